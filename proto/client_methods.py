@@ -46,25 +46,25 @@ CLASSES = {
 class SyncMethods:
     """What `Client` does."""
 
-    def _here(self) -> "SyncDriver":
+    def _current_driver(self) -> "SyncDriver":
         """The driver of this process."""
         raise NotImplementedError
 
     def _entries(self, pages: Iterator[Flow[list[T]]]) -> Iterator[T]:
         for page in pages:
-            yield from self._here().run(page)
+            yield from self._current_driver().run(page)
 ''',
     "AsyncMethods": '''
 class AsyncMethods:
     """What `AsyncClient` does."""
 
-    def _here(self) -> "AsyncDriver":
+    def _current_driver(self) -> "AsyncDriver":
         """The driver of this process and loop."""
         raise NotImplementedError
 
     async def _entries(self, pages: Iterator[Flow[list[T]]]) -> AsyncIterator[T]:
         for page in pages:
-            for entry in await self._here().run(page):
+            for entry in await self._current_driver().run(page):
                 yield entry
 ''',
     "PipelineMethods": '''
@@ -140,20 +140,24 @@ def _run_operation(function: ast.FunctionDef, awaits: str) -> str:
     given = ", ".join([f"ops.{_made(function)}", *(f"{name}={name}" for name in options)])
     returns = _returns(function).removeprefix("Operation[").removesuffix("]")
     return _method(
-        function, awaits, ", ".join(parameters), returns, f"return {awaits}self._here().run_operation({given})"
+        function,
+        awaits,
+        ", ".join(parameters),
+        returns,
+        f"return {awaits}self._current_driver().run_operation({given})",
     )
 
 
 def _run_call(function: ast.FunctionDef, awaits: str) -> str:
     """A function of `calls.py`, as a method of a client."""
-    parameters, returns = ast.unparse(function.args).removeprefix("core: Core, "), _returns(function)
+    parameters, returns = ast.unparse(function.args).removeprefix("core: ClientCore, "), _returns(function)
     run, made = f"{awaits}driver.run", f"calls.{_made(function)}".replace("(core", "(driver.core")
     if returns.startswith("Iterator"):
         returns = returns.replace("Flow[list[", "").removesuffix("]]")
         returns, run, awaits = f"Async{returns}" if awaits else returns, "self._entries", ""
     else:
         returns = returns.removeprefix("Flow[").removesuffix("]")
-    body = f"from raftcache.client.flows import calls\n\ndriver = self._here()\nreturn {run}({made})"
+    body = f"from raftcache.client.flows import calls\n\ndriver = self._current_driver()\nreturn {run}({made})"
     return _method(function, awaits, parameters, returns, body)
 
 

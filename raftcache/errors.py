@@ -38,14 +38,14 @@ class RaftCacheError(Exception):
     def __reduce__(self) -> tuple[object, ...]:
         """For copies and other processes. `Exception` would call the class with the message alone, and fail where its constructor
         wants more: whoever waits for a worker process then waits for ever."""
-        return _restored, (type(self), self.args), self.__dict__
+        return _unpickle, (type(self), self.args), self.__dict__
 
 
-def _restored(cls: type[RaftCacheError], args: tuple[object, ...]) -> RaftCacheError:
+def _unpickle(cls: type[RaftCacheError], args: tuple[object, ...]) -> RaftCacheError:
     return cls.__new__(cls, *args)
 
 
-ANSWER_DROPPED = {"answer": "dropped"}
+RESPONSE_DROPPED = {"answer": "dropped"}
 """Metadata of the unknown outcome of a request that another node carried out, and whose answer it dropped."""
 
 # --- Bad input: refused before anything is proposed -------------------------------------------------------------
@@ -278,6 +278,6 @@ def error_classes() -> dict[str, type[RaftCacheError]]:
     return found
 
 
-def error_of(reason: str, message: str, metadata: dict[str, str] | None = None) -> RaftCacheError:
+def error_from_reason(reason: str, message: str, metadata: dict[str, str] | None = None) -> RaftCacheError:
     """The error that `reason` names, as it came over a wire; an unknown reason is the indefinite root class."""
     return error_classes().get(reason, RaftCacheError)(message, metadata=metadata)

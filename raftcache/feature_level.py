@@ -17,7 +17,7 @@ Rules:
 - A release adds one level at most, and each of its features gets a constant here.
 
 No node is left behind:
-- `Administrator.raise_feature_level` needs an answer from every node, because a node that is down may come back with any
+- `ClusterAdmin.raise_feature_level` needs an answer from every node, because a node that is down may come back with any
   release. Each node first records durably that no release below the new level may start on its data directory
   (`DataDirectory.require_level`). Only then the level is raised, by a compare-and-swap that fails if a node has joined meanwhile.
 - An older release refuses to start on such a data directory, cannot join, and is refused by the handshake of the other nodes.

@@ -37,7 +37,7 @@ SHARDS_MAX = 1024
 """Of a cluster, without the catalog: each replica on a node has its own files, and each shard at least 16 slots."""
 
 
-def in_realm(cluster: ClusterId, realm: str) -> ClusterId:
+def cluster_id_in_realm(cluster: ClusterId, realm: str) -> ClusterId:
     """The id by which nodes and clients know a cluster: copies of its directories in another realm are another cluster to them."""
     if not realm or not cluster:
         return cluster

@@ -14,7 +14,7 @@ import pytest
 
 import raftcache
 
-PATIENCE_SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 """Timeout of the fixture's client: machines that run tests are busy."""
 _DEV = (sys.executable, "-m", "raftcache.cli", "dev")
 
@@ -25,7 +25,7 @@ class LocalCluster:
     def __init__(self, endpoints: str, environment: dict[str, str]) -> None:
         self.endpoints = endpoints
         """For `Client`, `AsyncClient` or RAFTCACHE_ENDPOINTS."""
-        self.client = raftcache.Client(endpoints, timeout=PATIENCE_SECONDS)
+        self.client = raftcache.Client(endpoints, timeout=TIMEOUT_SECONDS)
         """Open until the test ends."""
         self._environment = environment
         self._killed: set[int] = set()

@@ -50,7 +50,7 @@ class WorkBudget:
     work was charged, so every iteration makes progress.
     """
 
-    __slots__ = ("_begun", "_time", "_work", "_work_max")
+    __slots__ = ("_started", "_time", "_work", "_work_max")
 
     def __init__(self, clock: Clock, work_max: int, budget_ns: int = TURN_BUDGET_NS) -> None:
         """Creates a budget of `budget_ns` nanoseconds and `work_max` units of work, in whichever unit the caller passes
@@ -59,11 +59,11 @@ class WorkBudget:
         self._time = TimeBudget(clock, budget_ns)
         self._work_max = work_max
         self._work = 0
-        self._begun = False
+        self._started = False
 
     def restart(self) -> None:
         """Resets the budget for a new event loop iteration. Its time runs from the next call of `spent`."""
-        self._work, self._begun = 0, False
+        self._work, self._started = 0, False
 
     def charge(self, work: int) -> None:
         """Adds `work`, in the unit of `work_max`, to the amount used since the last `restart`."""
@@ -75,8 +75,8 @@ class WorkBudget:
 
     def spent(self) -> bool:
         """Returns whether the time or the amount of work is used up. The first call after `restart` starts the time."""
-        if not self._begun:
-            self._begun = True
+        if not self._started:
+            self._started = True
             self._time.restart()
         return self._work >= self._work_max or (self._work > 0 and self._time.spent())
 
@@ -96,7 +96,7 @@ class SharedBudget:
     Deferred callers continue in the order in which they were deferred. At least one step is done in every turn.
     """
 
-    __slots__ = ("_budget", "_call_soon", "_running", "_untouched", "_waiting")
+    __slots__ = ("_budget", "_call_soon", "_just_resumed", "_running", "_waiting")
 
     def __init__(
         self, clock: Clock, call_soon: Callable[[Callable[[], None]], object], budget_ns: int = TURN_BUDGET_NS
@@ -108,7 +108,7 @@ class SharedBudget:
         self._call_soon = call_soon
         self._running = False
         """Whether the budget of the current turn has begun. If so, `_next_turn` is scheduled."""
-        self._untouched = False
+        self._just_resumed = False
         """Whether the next call of `spent` is the first one of a caller that was just resumed."""
         self._waiting: deque[Callable[[], None]] = deque()
 
@@ -119,10 +119,10 @@ class SharedBudget:
         that was just resumed.
         """
         if not self._running:
-            self._begin()
+            self._start_turn()
             return False
-        if self._untouched:
-            self._untouched = False
+        if self._just_resumed:
+            self._just_resumed = False
             return False
         return self._budget.spent()
 
@@ -136,21 +136,21 @@ class SharedBudget:
         """
         self._waiting.append(resume)
         if not self._running:
-            self._begin()
+            self._start_turn()
 
-    def _begin(self) -> None:
+    def _start_turn(self) -> None:
         self._running = True
         self._budget.restart()
         self._call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
-        self._running = self._untouched = False
+        self._running = self._just_resumed = False
         if not self._waiting:
             return
-        self._begin()
+        self._start_turn()
         for _ in range(len(self._waiting)):
-            self._untouched = True
+            self._just_resumed = True
             self._waiting.popleft()()
-            self._untouched = False
+            self._just_resumed = False
             if self._budget.spent():
                 return

@@ -12,7 +12,7 @@ from benchmarks.suite.throughput import SEED, VALUE, keys_of
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
@@ -26,8 +26,8 @@ PUTS_PER_ENTRY = 1_000
 def slices_us(records: LmdbRecords) -> list[int]:
     """Of all slices, ascending."""
     ranges, term = ((Slot(0), Slot(SLOT_COUNT)),), Term(1)
-    Machine.create(records, shard=ShardId(1), ranges=ranges, epoch=1, index=Index(1), term=term, configuration=b"")
-    machine, keys, taken = Machine(records, KvLimits()), keys_of(KEYS), []
+    StateMachine.create(records, shard=ShardId(1), ranges=ranges, epoch=1, index=Index(1), term=term, configuration=b"")
+    machine, keys, taken = StateMachine(records, KvLimits()), keys_of(KEYS), []
     random.Random(SEED).shuffle(keys)
     for at in range(0, KEYS, PUTS_PER_ENTRY):
         puts = Command(PutMany(keys[at : at + PUTS_PER_ENTRY], [VALUE] * PUTS_PER_ENTRY), SHARD_WIDE)

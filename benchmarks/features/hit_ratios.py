@@ -12,7 +12,7 @@ from benchmarks.run import say
 from tests.framework.eviction.cache import Cache
 from tests.framework.eviction.reference_policies import REFERENCES
 from tests.framework.eviction.traces import TRACES, trace
-from tests.framework.nodes.cluster import Nodes
+from tests.framework.nodes.cluster import InProcessCluster
 
 KEYS = 4000
 REQUESTS_PER_KEY = 6
@@ -33,7 +33,7 @@ def measure(policy: str, name: str, percent: int, keys: int = KEYS) -> Ratios:
     """One trace, at a cache of `percent` of its keys."""
     requests, capacity = trace(name, keys=keys, requests=REQUESTS_PER_KEY * keys), keys * percent // 100
     middle, at_once = len(requests) // 2, max(4, capacity // 25)
-    cache = Cache(Nodes(3), policy, keys_max=capacity)
+    cache = Cache(InProcessCluster(3), policy, keys_max=capacity)
     before = cache.play(requests[:middle], at_once)
     cache.nodes.lead().crash()
     after = cache.play(requests[middle : middle + keys], at_once)

@@ -20,8 +20,8 @@ from pathlib import Path
 from benchmarks.measure import usage
 from benchmarks.run import TOP, say, scratch_directory
 from raftcache.catalog.changes.membership import with_replica_change
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
-from raftcache.catalog.patch import patch_between, patched
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
+from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.ids import ClusterId, NodeId, ShardId
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 
@@ -68,13 +68,11 @@ def measure_start(node: Node, after: str) -> None:
 
 
 def measure_directory(shards: int) -> None:
-    nodes = [
-        DirectoryNode(NodeId((1 << 61) + n), f"n{n}", f"n{n}:7401", f"n{n}:7400", f"n{n}:7402") for n in range(100)
-    ]
-    old = first_directory(ClusterId(1 << 61), nodes, shards)
+    nodes = [NodeMetadata(NodeId((1 << 61) + n), f"n{n}", f"n{n}:7401", f"n{n}:7400", f"n{n}:7402") for n in range(100)]
+    old = initial_metadata(ClusterId(1 << 61), nodes, shards)
     new = with_replica_change(old, ShardId(1), action="add", node=nodes[-1].node)
-    whole = min(timeit.repeat(lambda: Directory.decode(new.encode(), 2), number=1))
-    patch = min(timeit.repeat(lambda: patched(old, patch_between(old, new), 2), number=1))
+    whole = min(timeit.repeat(lambda: ClusterMetadata.decode(new.encode(), 2), number=1))
+    patch = min(timeit.repeat(lambda: apply_patch(old, patch_between(old, new), 2), number=1))
     say(f"directory, whole: {len(new.encode()):,} bytes, {whole * 1e3:.1f} ms to encode and decode")
     say(f"directory, patch: {len(patch_between(old, new)):,} bytes, {patch * 1e3:.1f} ms to make and apply")
 

@@ -27,7 +27,7 @@ from benchmarks.measure import usage
 from benchmarks.measure.systems import GET, PUT, Raftcache
 from benchmarks.run import TOP, say, scratch_directory
 from benchmarks.suite.throughput import KEYS, VALUE, Plan, fill, random_requests, unary
-from raftcache.gateway.redis.protocol.parser import Parser
+from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.gateway.redis.protocol.replies import encode
 from raftcache.version import BUILD
 from tests.framework.processes.cluster import Cluster, wait_until
@@ -140,7 +140,7 @@ def cost_us(function: Callable[[], object]) -> float:
     return min(timeit.repeat(function, timer=time.process_time, number=500, repeat=5)) * 1e6 / 500
 
 
-def parse(parser: Parser, data: bytes) -> None:
+def parse(parser: RespParser, data: bytes) -> None:
     parser.feed(data)
     while parser.next():
         pass
@@ -153,7 +153,7 @@ def main(seconds: float) -> None:
     say(f"the {BUILD} build")
     for command, reply in (((b"GET", keys[0]), VALUE), ((b"SET", keys[0], VALUE), "OK")):
         data = hiredis.pack_command(command)
-        alone, piped = (cost_us(partial(parse, Parser(), data * depth)) / depth for depth in (1, DEPTH))
+        alone, piped = (cost_us(partial(parse, RespParser(), data * depth)) / depth for depth in (1, DEPTH))
         reply_us = cost_us(partial(encode, reply, 2))
         say(f"{command[0].decode()}: parser {alone:.2f} us, in a pipeline {piped:.2f} us; reply {reply_us:.2f} us")
     with scratch_directory(TOP / "build") as scratch:

@@ -13,12 +13,12 @@ from time import monotonic_ns
 
 import uvloop
 
-from raftcache.telemetry.loop_lag import LoopLag
+from raftcache.telemetry.loop_lag import LoopLagMonitor
 
 
 @dataclass
 class Lags:
-    """Takes what `LoopLag` notes. Seconds."""
+    """Takes what `LoopLagMonitor` notes. Seconds."""
 
     noted: list[float]
 
@@ -29,7 +29,7 @@ class Lags:
 async def measure(seconds: float) -> dict[str, float]:
     """Probes the running loop, as a node does its own."""
     lags = Lags([])
-    probe = LoopLag(lags, monotonic_ns)
+    probe = LoopLagMonitor(lags, monotonic_ns)
     probe.start()
     await asyncio.sleep(seconds)
     probe.stop()

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 from benchmarks.run import TOP, say, scratch_directory
 from raftcache.clock import NS_PER_SECOND
-from raftcache.server.http.console import FRESH_NS
+from raftcache.server.http.console import CACHE_NS
 from raftcache.server.http.console_load import WINDOW_SECONDS
 from raftcache.shard.request import Request
 from raftcache.shard.routing.hot_keys import KeySampler
@@ -40,7 +40,7 @@ def main(shards: int) -> None:
         for name in ("cluster", "load", "ops", "events"):
             took = []
             for _ in range(ROUNDS):
-                time.sleep(FRESH_NS / NS_PER_SECOND)
+                time.sleep(CACHE_NS / NS_PER_SECOND)
                 began = time.perf_counter()
                 status, body = cluster.nodes[0].http(f"/api/v1/{name}")
                 took.append(time.perf_counter() - began)

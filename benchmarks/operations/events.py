@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from raftcache.clock import SystemClock
 from raftcache.telemetry.events import EventFilter
-from raftcache.telemetry.journal import Journal
+from raftcache.telemetry.journal import EventJournal
 
 ELECTIONS = 1_000
 STORMS = 150
@@ -21,7 +21,7 @@ def cpu_ms(work: Callable[[], object], times: int = 1) -> float:
 
 
 def main() -> None:
-    journal, keeper = (Journal(1 << 61, name, SystemClock().wall_ms, run=name * 6) for name in ("n1", "n2"))
+    journal, keeper = (EventJournal(1 << 61, name, SystemClock().wall_ms, run=name * 6) for name in ("n1", "n2"))
 
     def storm() -> None:
         for shard in range(ELECTIONS):

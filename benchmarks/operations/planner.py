@@ -10,36 +10,38 @@ from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice, pairwise
 
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.controller.balancer.balancer import PAUSES_PER_SLICE
-from raftcache.controller.balancer.cluster_stats import ROUNDS_TO_FAIL, Survey
-from raftcache.controller.balancer.convert import draw_picture
-from raftcache.controller.balancer.load_reports import Led, LoadReport
+from raftcache.controller.balancer.cluster_stats import ROUNDS_TO_FAIL, ClusterStats
+from raftcache.controller.balancer.convert import build_cluster_view
+from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.controller.balancer.planner import plan
 from raftcache.ids import ClusterId, NodeId
 
 ROUNDS = 9
 
 
-def cluster(nodes: int, shards: int, zone: Callable[[int], int], *, empty: int = 0) -> Directory:
-    entries = [DirectoryNode(NodeId(n), f"n{n}", "", "", "", zone=f"z{zone(n)}") for n in range(1, nodes + 1)]
-    directory = first_directory(ClusterId(1), entries[: nodes - empty], shards)
+def cluster(nodes: int, shards: int, zone: Callable[[int], int], *, empty: int = 0) -> ClusterMetadata:
+    entries = [NodeMetadata(NodeId(n), f"n{n}", "", "", "", zone=f"z{zone(n)}") for n in range(1, nodes + 1)]
+    directory = initial_metadata(ClusterId(1), entries[: nodes - empty], shards)
     return replace(directory, nodes={entry.node: entry for entry in entries})
 
 
-def measure(name: str, directory: Directory, *, dead: int = 0) -> None:
+def measure(name: str, directory: ClusterMetadata, *, dead: int = 0) -> None:
     """Prints the time of a round, and the longest for which it holds the event loop."""
-    reports = {node: LoadReport(0, 0, 1 << 40, welcome=True, slow_disk=False, led=[]) for node in directory.nodes}
+    reports = {
+        node: LoadReport(0, 0, 1 << 40, accepts_work=True, slow_disk=False, led_shards=[]) for node in directory.nodes
+    }
     for shard in directory.shards.values():
         heard = [placed.node for placed in shard.replicas if placed.node != dead]
-        reports[heard[0]].led.append(Led(shard.shard, 1, 1 << 30, 0, heard))
+        reports[heard[0]].led_shards.append(ShardLoad(shard.shard, 1, 1 << 30, 0, heard))
     answers = {node: None if node == dead else report for node, report in reports.items()}
-    survey, rounds, steps = Survey(), [], 0
+    survey, rounds, steps = ClusterStats(), [], 0
     for _ in range(ROUNDS_TO_FAIL + ROUNDS):
         marks, steps = [time.process_time()], 0
-        survey.take(answers, directory.settings.heal_after_ms, directory.settings)
+        survey.record_round(answers, directory.settings.heal_after_ms, directory.settings)
         marks.append(time.process_time())
-        planned = plan(draw_picture(directory, survey, now_ms=0, operated=False))
+        planned = plan(build_cluster_view(directory, survey, now_ms=0, operator_active=False))
         marks.append(time.process_time())
         while decisions := list(islice(planned, PAUSES_PER_SLICE)):
             marks.append(time.process_time())

@@ -154,7 +154,7 @@ ALERTS = (
         "ChangeStuck",
         "A change of the cluster makes no progress.",
         "stuck-change.md",
-        f"max by (job) ({names.OPS_STALLED.name}) > 0",
+        f"max by (job) ({names.JOBS_STALLED.name}) > 0",
         minutes=5,
     ),
 )

@@ -40,7 +40,7 @@ def dashboard() -> str:
         _panel("stat", "Nodes up", f"count({names.BUILD_INFO.name}{_CHOSEN})"),
         _panel("stat", "Calls per second", f"sum({_rate(names.RPC_HANDLED.name)})"),
         _panel("stat", "Replicas without a leader", f"sum({names.NODE_LEADERLESS.name}{_CHOSEN})"),
-        _panel("stat", "Open changes", f"max({names.OPS_OPEN.name}{_CHOSEN})"),
+        _panel("stat", "Open changes", f"max({names.JOBS_OPEN.name}{_CHOSEN})"),
     ]
     panels = _placed(figures, top=0, columns=4, height=4)
     panels += _placed([_graph(metric) for metric in _OVERVIEW], top=_bottom(panels))

@@ -28,7 +28,7 @@ from redis.exceptions import OutOfMemoryError, RedisError, TryAgainError, WatchE
 
 from faults.history import Json, Op, Status
 from raftcache.admin.v1 import admin_pb2_grpc
-from raftcache.client.transport.grpcio_pool import failure_of
+from raftcache.client.transport.grpcio_pool import failure_from_call
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
 
 CALL_SECONDS = (0.5, 1.0, 2.5)
@@ -149,7 +149,7 @@ class Client:
         try:
             response = await getattr(stub, method)(request, timeout=self.dice.choice(CALL_SECONDS))
         except grpc.aio.AioRpcError as error:
-            failure = failure_of(gateway.name, error)
+            failure = failure_from_call(gateway.name, error)
             status: Status = "fail" if failure.definite else "info"
             self._record(wanted, gateway, start_ns, status, reason=failure.reason)
             return Outcome(status, failure.reason)
@@ -262,7 +262,7 @@ class Client:
         try:
             return Outcome("ok", response=await getattr(stub, method)(request, timeout=max(CALL_SECONDS)))
         except grpc.aio.AioRpcError as error:
-            return Outcome("info", failure_of(reached[0].name, error).reason)
+            return Outcome("info", failure_from_call(reached[0].name, error).reason)
 
     async def _reach(self) -> tuple[Gateway, Any] | None:
         """A gateway to which there is a connection: mostly the client's own, else any.

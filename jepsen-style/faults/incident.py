@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.damage import CHECKPOINT, CUT, FLIP, HARD_STATE, LIVE, PARTS, SMALL, Place, contents, damage
 from faults.system.processes import Node
 
@@ -36,7 +36,7 @@ OTHER_FILE = re.compile(r"no checkpoint|/checkpoints/|\.wal|entry \d|has grown")
 class Incident:
     """See the module. The methods that strike leave nodes down; `repaired` starts them."""
 
-    def __init__(self, scene: Scene, victim: Node) -> None:
+    def __init__(self, scene: NemesisContext, victim: Node) -> None:
         self.victim = victim
         self.places: list[Place] = []
         self.deaths: list[int] = []

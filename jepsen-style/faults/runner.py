@@ -28,7 +28,7 @@ from faults.incident import MAPPED_FILE_DEATHS
 from faults.nemeses import NEMESES, Nemesis
 from faults.report import write_report
 from faults.report.facts import NemesisEvent, RunFacts, write_facts
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.cluster import REPLICAS, Cluster, ClusterUnavailable
 from faults.system.disks import DiskFailed
 from faults.system.network import REDIS_CLIENTS
@@ -125,7 +125,7 @@ class Run:
         self._progress = progress
         self._clients: list[Client] = []
         self._running = True
-        self._scene: Scene
+        self._scene: NemesisContext
         self._started_at = time.strftime("%Y-%m-%d %H:%M:%S")
         self._verdicts: list[Verdict] = []
 
@@ -144,7 +144,7 @@ class Run:
                 volume=self._volume(),
                 bug=plan.bug,
             )
-            self._scene = Scene(cluster, random.Random(f"{plan.seed}/nemesis"))
+            self._scene = NemesisContext(cluster, random.Random(f"{plan.seed}/nemesis"))
             try:
                 if await self._started(cluster):
                     await self._disturb()

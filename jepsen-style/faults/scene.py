@@ -10,7 +10,7 @@ from faults.system.processes import Node
 
 
 @dataclass(slots=True)
-class Scene:
+class NemesisContext:
     """One run's stage."""
 
     cluster: Cluster

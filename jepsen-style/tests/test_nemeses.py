@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from faults.nemeses import NEMESES, partitions
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.cluster import Cluster
 from faults.system.network import CLIENTS
 from faults.system.proxy import Conditions
@@ -20,25 +20,25 @@ OF_LINKS = [name for name, each in NEMESES.items() if each.group == "network" an
 
 
 @asynccontextmanager
-async def scene_of(root: Path, seed: int) -> AsyncIterator[Scene]:
+async def scene_of(root: Path, seed: int) -> AsyncIterator[NemesisContext]:
     """Links between nodes that are not started."""
     async with asyncio.TaskGroup() as tasks:
         cluster = Cluster(root, random.Random(seed), tasks, nodes=NODES, shards=1, settings={})
         try:
             for _ in range(NODES):
                 await cluster.add_node()
-            yield Scene(cluster, random.Random(seed))
+            yield NemesisContext(cluster, random.Random(seed))
         finally:
             await cluster.close()
 
 
-def hears(scene: Scene, one: str, other: str) -> bool:
+def hears(scene: NemesisContext, one: str, other: str) -> bool:
     """Whether what the other says reaches the one, on both links between them."""
     links = scene.network.links
     return not (links[other, one].forward.blocked or links[one, other].backward.blocked)
 
 
-def neighbours(scene: Scene, name: str) -> set[str]:
+def neighbours(scene: NemesisContext, name: str) -> set[str]:
     """Itself, and those with whom it can talk."""
     return {
         other for other in scene.names if other == name or (hears(scene, name, other) and hears(scene, other, name))

@@ -4,7 +4,7 @@
                  │          └──► cancelling ──► cancelled, or done if it was too late
                  └──► cancelled
 
-`job_submit` files and cancels them, `job_steps` decides their steps, and `OpQueue` takes those on the catalog's leader. An op that
+`job_submit` files and cancels them, `job_steps` decides their steps, and `JobRunner` takes those on the catalog's leader. An op that
 changes replicas gives each shard a change (`shard_change`) with the op's id, which the shard's leader carries out.
 
 Rules of this file:
@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Any, Final
 
-from raftcache.catalog.restore import Restoration, decode_restoration
+from raftcache.catalog.restore import RestoreSpec, decode_restore_spec
 from raftcache.ids import NodeId, ShardId
 
 HISTORY_MAX: Final = 100
@@ -29,7 +29,7 @@ NameOf = Callable[[NodeId], str]
 
 
 @dataclass(slots=True, frozen=True)
-class Replicas:
+class ReplicaChangeSpec:
     """One replica of a shard comes, goes or moves."""
 
     shard: ShardId
@@ -51,27 +51,27 @@ class Replicas:
 
 
 @dataclass(slots=True, frozen=True)
-class Drain:
-    """The nodes lead nothing and get no replicas, until an `Undrain`."""
+class DrainSpec:
+    """The nodes lead nothing and get no replicas, until an `UndrainSpec`."""
 
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
-        return f"drain {names(self.nodes, name_of)}"
+        return f"drain {format_nodes(self.nodes, name_of)}"
 
 
 @dataclass(slots=True, frozen=True)
-class Undrain:
+class UndrainSpec:
     """Drained nodes are active again."""
 
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
-        return f"undrain {names(self.nodes, name_of)}"
+        return f"undrain {format_nodes(self.nodes, name_of)}"
 
 
 @dataclass(slots=True, frozen=True)
-class Label:
+class LabelSpec:
     """The nodes get labels. An empty value removes one."""
 
     nodes: tuple[NodeId, ...]
@@ -79,21 +79,21 @@ class Label:
 
     def describe(self, name_of: NameOf) -> str:
         labels = " ".join(f"{name}={value}" for name, value in sorted(self.labels.items()))
-        return f"label {names(self.nodes, name_of)}: {labels}"
+        return f"label {format_nodes(self.nodes, name_of)}: {labels}"
 
 
 @dataclass(slots=True, frozen=True)
-class Decommission:
+class DecommissionSpec:
     """The nodes' replicas move to other nodes, then the nodes leave the cluster."""
 
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
-        return f"decommission {names(self.nodes, name_of)}"
+        return f"decommission {format_nodes(self.nodes, name_of)}"
 
 
 @dataclass(slots=True, frozen=True)
-class Replace:
+class ReplaceSpec:
     """The node's replicas move to its successor, then the node leaves the cluster."""
 
     node: NodeId
@@ -109,7 +109,7 @@ class Replace:
 
 
 @dataclass(slots=True, frozen=True)
-class Roll:
+class RollingRestartSpec:
     """All nodes restart, host by host; see `rolling_restart`."""
 
     release: str
@@ -124,22 +124,31 @@ class Roll:
         return f"upgrade to {self.release}" if self.release else "restart all nodes"
 
 
-Goal = Replicas | Drain | Undrain | Label | Decommission | Replace | Restoration | Roll
+JobSpec = (
+    ReplicaChangeSpec
+    | DrainSpec
+    | UndrainSpec
+    | LabelSpec
+    | DecommissionSpec
+    | ReplaceSpec
+    | RestoreSpec
+    | RollingRestartSpec
+)
 
-GOALS: Final[dict[str, type]] = {
-    "replicas": Replicas,
-    "drain": Drain,
-    "undrain": Undrain,
-    "label": Label,
-    "decommission": Decommission,
-    "replace": Replace,
-    "roll": Roll,
-    "restore": Restoration,
+JOB_KINDS: Final[dict[str, type]] = {
+    "replicas": ReplicaChangeSpec,
+    "drain": DrainSpec,
+    "undrain": UndrainSpec,
+    "label": LabelSpec,
+    "decommission": DecommissionSpec,
+    "replace": ReplaceSpec,
+    "roll": RollingRestartSpec,
+    "restore": RestoreSpec,
 }
 """By the names that stand in the directory."""
 
 
-class OpState(StrEnum):
+class JobState(StrEnum):
     """Values are part of the directory's format."""
 
     QUEUED = "queued"
@@ -151,7 +160,7 @@ class OpState(StrEnum):
 
 
 @dataclass(slots=True, frozen=True)
-class Origin:
+class JobOrigin:
     """Who wants an op, and why."""
 
     by: str = "operator"
@@ -161,19 +170,19 @@ class Origin:
     """The caller's own id for it. While the history has this key, it files nothing again."""
 
 
-OPERATOR: Final = Origin()
+OPERATOR: Final = JobOrigin()
 
 
 @dataclass(slots=True, frozen=True)
-class Op:
+class Job:
     """See the module. Times are by the wall clock of the node that wrote them."""
 
     id: int
-    goal: Goal
+    goal: JobSpec
     what: str
     """The goal in words. It is kept because nodes leave the directory, and their names with them."""
-    origin: Origin
-    state: OpState
+    origin: JobOrigin
+    state: JobState
     filed_ms: int
     progressed_ms: int = 0
     """When it last made progress; 0: not yet."""
@@ -185,62 +194,62 @@ class Op:
 
     @property
     def kind(self) -> str:
-        return next(name for name, kind in GOALS.items() if type(self.goal) is kind)
+        return next(name for name, kind in JOB_KINDS.items() if type(self.goal) is kind)
 
     @property
-    def open(self) -> bool:
-        return self.state in (OpState.QUEUED, OpState.RUNNING, OpState.CANCELLING)
+    def is_open(self) -> bool:
+        return self.state in (JobState.QUEUED, JobState.RUNNING, JobState.CANCELLING)
 
-    def stalled(self, now_ms: int) -> bool:
-        return self.open and now_ms - (self.progressed_ms or self.filed_ms) >= STALLED_MS
+    def is_stalled(self, now_ms: int) -> bool:
+        return self.is_open and now_ms - (self.progressed_ms or self.filed_ms) >= STALLED_MS
 
-    def running(self, now_ms: int, *, left: int, waits_for: str) -> "Op":
+    def with_progress(self, now_ms: int, *, left: int, waits_for: str) -> "Job":
         """With so many parts left to do."""
         total = max(self.total, left)
-        progressed = self.state is OpState.QUEUED or total - left > self.done
+        progressed = self.state is JobState.QUEUED or total - left > self.done
         since_ms = now_ms if progressed else self.progressed_ms
         return replace(
-            self, state=OpState.RUNNING, progressed_ms=since_ms, done=total - left, total=total, note=waits_for
+            self, state=JobState.RUNNING, progressed_ms=since_ms, done=total - left, total=total, note=waits_for
         )
 
-    def ended(self, state: OpState, now_ms: int, why: str = "") -> "Op":
+    def with_end(self, state: JobState, now_ms: int, why: str = "") -> "Job":
         return replace(
-            self, state=state, ended_ms=now_ms, done=self.total if state is OpState.DONE else self.done, note=why
+            self, state=state, ended_ms=now_ms, done=self.total if state is JobState.DONE else self.done, note=why
         )
 
 
-def names(nodes: tuple[NodeId, ...], name_of: NameOf) -> str:
+def format_nodes(nodes: tuple[NodeId, ...], name_of: NameOf) -> str:
     """`a, b, c, d and 60 more`: a host may have a node per core."""
     named = sorted(name_of(node) for node in nodes)
     return ", ".join(named[:4]) + (f" and {len(named) - 4} more" if len(named) > 4 else "")
 
 
-def with_ended(ops: dict[int, Op], ended: Op) -> dict[int, Op]:
+def with_ended_job(jobs: dict[int, Job], ended: Job) -> dict[int, Job]:
     """Puts an op into the history, which forgets its oldest. A restore stays for ever: it says whether the cluster is open."""
     alike = sorted(
-        (op.ended_ms, op.id)
-        for op in ops.values()
-        if not op.open
-        and (op.origin.by == OPERATOR.by) == (ended.origin.by == OPERATOR.by)
-        and not isinstance(op.goal, Restoration)
+        (job.ended_ms, job.id)
+        for job in jobs.values()
+        if not job.is_open
+        and (job.origin.by == OPERATOR.by) == (ended.origin.by == OPERATOR.by)
+        and not isinstance(job.goal, RestoreSpec)
     )
     forgotten = {number for _, number in alike[: 1 - HISTORY_MAX]}
-    return {number: op for number, op in ops.items() if number not in forgotten} | {ended.id: ended}
+    return {number: job for number, job in jobs.items() if number not in forgotten} | {ended.id: ended}
 
 
-def encode_op(op: Op) -> dict[str, Any]:
+def encode_job(job: Job) -> dict[str, Any]:
     """As the directory keeps it."""
-    return asdict(op) | {"kind": op.kind}
+    return asdict(job) | {"kind": job.kind}
 
 
-def decode_op(document: dict[str, Any]) -> Op:
-    """The inverse of `encode_op`. Raises: `KeyError`, `TypeError`, `ValueError` for what is none."""
+def decode_job(document: dict[str, Any]) -> Job:
+    """The inverse of `encode_job`. Raises: `KeyError`, `TypeError`, `ValueError` for what is none."""
     fields = dict(document)
-    kind = GOALS[fields.pop("kind")]
+    kind = JOB_KINDS[fields.pop("kind")]
     goal: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value for name, value in fields["goal"].items()
     }
-    fields["goal"] = decode_restoration(goal) if kind is Restoration else kind(**goal)
-    fields["origin"] = Origin(**fields["origin"])
-    fields["state"] = OpState(fields["state"])
-    return Op(**fields)
+    fields["goal"] = decode_restore_spec(goal) if kind is RestoreSpec else kind(**goal)
+    fields["origin"] = JobOrigin(**fields["origin"])
+    fields["state"] = JobState(fields["state"])
+    return Job(**fields)

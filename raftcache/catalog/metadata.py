@@ -18,18 +18,18 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import Any
 
-from raftcache.catalog.jobs import Op, OpState, decode_op, encode_op, with_ended
-from raftcache.catalog.namespaces import NamespaceList, decode_namespaces, first_namespaces
-from raftcache.catalog.placement import Site, spread
-from raftcache.catalog.restore import AWAITED, Restoration
-from raftcache.catalog.settings import ClusterSettings, changed_setting, encode_settings
-from raftcache.catalog.shard_change import Change, ReplicaChange, decode_change, encode_change
+from raftcache.catalog.jobs import Job, JobState, decode_job, encode_job, with_ended_job
+from raftcache.catalog.namespaces import NamespaceList, decode_namespaces, initial_namespaces
+from raftcache.catalog.placement import Locality, place_groups
+from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
+from raftcache.catalog.settings import ClusterSettings, encode_settings, with_changed_setting
+from raftcache.catalog.shard_change import ReplicaChange, ShardChange, decode_change, encode_change
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
-DIRECTORY_KEY = b"directory"
+METADATA_KEY = b"directory"
 VOTERS_MAX = 7
 """More voters add latency and no safety that an operator can use; etcd advises at most 7."""
 CATALOG_VOTERS = 3
@@ -46,7 +46,7 @@ class NodeState(StrEnum):
 
 
 @dataclass(slots=True, frozen=True)
-class DirectoryNode:
+class NodeMetadata:
     """Where a node was last known to be. Addresses are hints: the handshake proves who answers."""
 
     node: NodeId
@@ -60,8 +60,8 @@ class DirectoryNode:
     state: NodeState = NodeState.ACTIVE
 
     @property
-    def site(self) -> Site:
-        return Site(self.zone, self.rack, self.host)
+    def locality(self) -> Locality:
+        return Locality(self.zone, self.rack, self.host)
 
     @property
     def host_key(self) -> str:
@@ -71,16 +71,16 @@ class DirectoryNode:
     @property
     def labels(self) -> dict[str, str]:
         """Those that it has."""
-        return {name: value for name, value in self.site._asdict().items() if value}
+        return {name: value for name, value in self.locality._asdict().items() if value}
 
-    def labelled(self, labels: dict[str, str]) -> "DirectoryNode":
+    def with_labels(self, labels: dict[str, str]) -> "NodeMetadata":
         """With these labels; the others stay."""
-        site = Site(**(self.labels | labels))
-        return replace(self, zone=site.zone, rack=site.rack, host=site.host)
+        locality = Locality(**(self.labels | labels))
+        return replace(self, zone=locality.zone, rack=locality.rack, host=locality.host)
 
 
 @dataclass(slots=True, frozen=True)
-class DirectoryReplica:
+class ReplicaMetadata:
     """A replica's place. `membership`: `voter`, `learner`, or `join` (allocated; not yet in the group's log)."""
 
     replica: ReplicaId
@@ -89,7 +89,7 @@ class DirectoryReplica:
 
 
 @dataclass(slots=True, frozen=True)
-class DirectoryShard:
+class ShardMetadata:
     """One shard: the slot ranges `[lo, hi)` it owns (none for the catalog), its replicas, and the change in progress.
 
     The first replica is the preferred leader.
@@ -97,19 +97,19 @@ class DirectoryShard:
 
     shard: ShardId
     ranges: tuple[tuple[Slot, Slot], ...]
-    replicas: tuple[DirectoryReplica, ...]
-    change: Change | None = None
+    replicas: tuple[ReplicaMetadata, ...]
+    change: ShardChange | None = None
 
-    def on_node(self, node: NodeId) -> DirectoryReplica | None:
+    def on_node(self, node: NodeId) -> ReplicaMetadata | None:
         return next((replica for replica in self.replicas if replica.node == node), None)
 
-    def replica(self, replica_id: ReplicaId) -> DirectoryReplica | None:
+    def replica(self, replica_id: ReplicaId) -> ReplicaMetadata | None:
         return next((replica for replica in self.replicas if replica.replica == replica_id), None)
 
-    def voters(self) -> tuple[DirectoryReplica, ...]:
+    def voters(self) -> tuple[ReplicaMetadata, ...]:
         return tuple(replica for replica in self.replicas if replica.membership == "voter")
 
-    def receiver(self) -> NodeId | None:
+    def receiving_node(self) -> NodeId | None:
         """The node on which a change is filling a replica."""
         change = self.change
         coming = (
@@ -119,13 +119,13 @@ class DirectoryShard:
 
 
 @dataclass(slots=True, frozen=True)
-class Directory:
+class ClusterMetadata:
     """The document. `epoch` is not stored in it: it is the version of the key that holds it (1 at `init`)."""
 
     cluster: ClusterId
     epoch: int
-    nodes: dict[NodeId, DirectoryNode] = field(default_factory=dict)
-    shards: dict[ShardId, DirectoryShard] = field(default_factory=dict)
+    nodes: dict[NodeId, NodeMetadata] = field(default_factory=dict)
+    shards: dict[ShardId, ShardMetadata] = field(default_factory=dict)
     next_replica: int = 1
     next_change: int = 1
     session_limits: dict[str, int] = field(default_factory=dict)
@@ -135,40 +135,40 @@ class Directory:
     feature_level: int = BASE
     """What all nodes of the cluster understand (`feature_level`). It is the document's format, so that an older release refuses
     to read it, and cannot write it back without what it does not know."""
-    namespaces: NamespaceList = field(default_factory=first_namespaces)
-    ops: dict[int, Op] = field(default_factory=dict)
+    namespaces: NamespaceList = field(default_factory=initial_namespaces)
+    ops: dict[int, Job] = field(default_factory=dict)
     """By id: the open ones and the history. They share `next_change` with the changes of shards."""
 
     @property
-    def restore_op(self) -> Op | None:
+    def restore_job(self) -> Job | None:
         """The record of this cluster's restore from a backup, whether running or ended, or None if there is none.
 
         A restore that was cancelled before a backup was named does not count.
         """
-        restores = (op for op in self.ops.values() if isinstance(op.goal, Restoration))
-        return next((op for op in restores if op.open or op.goal != AWAITED), None)
+        restores = (job for job in self.ops.values() if isinstance(job.goal, RestoreSpec))
+        return next((job for job in restores if job.is_open or job.goal != RESTORE_AWAITED), None)
 
     @property
     def restoring(self) -> bool:
         """Whether the cluster is closed to clients."""
-        op = self.restore_op
-        return op is not None and op.state is not OpState.DONE
+        job = self.restore_job
+        return job is not None and job.state is not JobState.DONE
 
-    def open_ops(self) -> list[Op]:
+    def open_jobs(self) -> list[Job]:
         """The oldest first."""
-        return sorted([op for op in self.ops.values() if op.open], key=lambda op: op.id)
+        return sorted([job for job in self.ops.values() if job.is_open], key=lambda job: job.id)
 
-    def with_op(self, op: Op) -> "Directory":
+    def with_job(self, job: Job) -> "ClusterMetadata":
         """With this op in place of the one of its id; the same directory if they are equal."""
-        if self.ops.get(op.id) == op:
+        if self.ops.get(job.id) == job:
             return self
-        return replace(self, ops=self.ops | {op.id: op} if op.open else with_ended(self.ops, op))
+        return replace(self, ops=self.ops | {job.id: job} if job.is_open else with_ended_job(self.ops, job))
 
-    def shards_of(self, op: Op) -> list[DirectoryShard]:
+    def shards_of_job(self, job: Job) -> list[ShardMetadata]:
         """The shards that are changing for the op."""
-        return [shard for shard in self.shards.values() if shard.change is not None and shard.change.id == op.id]
+        return [shard for shard in self.shards.values() if shard.change is not None and shard.change.id == job.id]
 
-    def shards_on(self, nodes: tuple[NodeId, ...]) -> list[DirectoryShard]:
+    def shards_on(self, nodes: tuple[NodeId, ...]) -> list[ShardMetadata]:
         """The shards with a replica on any of the nodes."""
         return [shard for shard in self.shards.values() if any(placed.node in nodes for placed in shard.replicas)]
 
@@ -179,11 +179,11 @@ class Directory:
         """Its name; the id of a node that is not listed."""
         return self.nodes[node].name if node in self.nodes else str(node)
 
-    def with_shard(self, shard: DirectoryShard) -> "Directory":
+    def with_shard(self, shard: ShardMetadata) -> "ClusterMetadata":
         """The same directory with this shard, in place of the one of its number."""
         return replace(self, shards=self.shards | {shard.shard: shard})
 
-    def name_of(self, node: NodeId) -> str:
+    def display_name(self, node: NodeId) -> str:
         """How messages name it: an operator types names, and only the id is certain."""
         entry = self.nodes.get(node)
         return f"{entry.name} ({node})" if entry is not None else str(node)
@@ -210,11 +210,11 @@ class Directory:
         if self.namespaces.epoch:
             document["namespaces"] = self.namespaces.encode()
         if self.ops:
-            document["ops"] = [encode_op(self.ops[number]) for number in sorted(self.ops)]
+            document["ops"] = [encode_job(self.ops[number]) for number in sorted(self.ops)]
         return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
 
     @staticmethod
-    def decode(data: bytes, epoch: int) -> "Directory":
+    def decode(data: bytes, epoch: int) -> "ClusterMetadata":
         """Raises: `UnsupportedVersion` for a document that a newer release wrote."""
         document = json.loads(data)
         level = document["format"]
@@ -224,7 +224,7 @@ class Directory:
             )
         nodes = [decode_node(entry) for entry in document["nodes"]]
         shards = [_decode_shard(entry) for entry in document["shards"]]
-        return Directory(
+        return ClusterMetadata(
             cluster=ClusterId(int(document["cluster"])),
             epoch=epoch,
             nodes={node.node: node for node in nodes},
@@ -235,11 +235,11 @@ class Directory:
             settings=ClusterSettings(**document["settings"]),
             feature_level=level,
             namespaces=decode_namespaces(document.get("namespaces")),
-            ops={entry["id"]: decode_op(entry) for entry in document.get("ops", ())},
+            ops={entry["id"]: decode_job(entry) for entry in document.get("ops", ())},
         )
 
 
-def encode_node(node: DirectoryNode) -> dict[str, Any]:
+def encode_node(node: NodeMetadata) -> dict[str, Any]:
     """Converts a node's entry into the JSON-compatible dict that the cluster metadata stores."""
     entry = {
         "node": str(node.node),
@@ -254,14 +254,14 @@ def encode_node(node: DirectoryNode) -> dict[str, Any]:
     return entry
 
 
-def decode_node(entry: dict[str, Any]) -> DirectoryNode:
+def decode_node(entry: dict[str, Any]) -> NodeMetadata:
     """The inverse of `encode_node`."""
-    return DirectoryNode(
+    return NodeMetadata(
         **(entry | {"node": NodeId(int(entry["node"])), "state": NodeState(entry.get("state", "active"))})
     )
 
 
-def _encode_shard(shard: DirectoryShard) -> dict[str, Any]:
+def _encode_shard(shard: ShardMetadata) -> dict[str, Any]:
     return {
         "shard": shard.shard,
         "ranges": [list(pair) for pair in shard.ranges],
@@ -270,13 +270,12 @@ def _encode_shard(shard: DirectoryShard) -> dict[str, Any]:
     }
 
 
-def _decode_shard(entry: dict[str, Any]) -> DirectoryShard:
-    return DirectoryShard(
+def _decode_shard(entry: dict[str, Any]) -> ShardMetadata:
+    return ShardMetadata(
         shard=ShardId(entry["shard"]),
         ranges=tuple((Slot(lo), Slot(hi)) for lo, hi in entry["ranges"]),
         replicas=tuple(
-            DirectoryReplica(ReplicaId(r["replica"]), NodeId(int(r["node"])), r["membership"])
-            for r in entry["replicas"]
+            ReplicaMetadata(ReplicaId(r["replica"]), NodeId(int(r["node"])), r["membership"]) for r in entry["replicas"]
         ),
         change=None if entry["change"] is None else decode_change(entry["change"]),
     )
@@ -291,14 +290,14 @@ def split_slots(shards: int) -> list[tuple[Slot, Slot]]:
     return [(Slot(lo), Slot(hi)) for lo, hi in pairwise(bounds)]
 
 
-def first_directory(
+def initial_metadata(
     cluster: ClusterId,
-    nodes: list[DirectoryNode],
+    nodes: list[NodeMetadata],
     shards: int,
     session_limits: dict[str, int] | None = None,
     *,
     feature_level: int = BASE,
-) -> Directory:
+) -> ClusterMetadata:
     """The plan of `init`: the catalog and `shards` shards, each with up to three voters on different hosts.
 
     Raises: `InvalidRequest` where the number of shards or nodes makes no sense.
@@ -311,21 +310,21 @@ def first_directory(
         raise InvalidRequest("init was given the same node twice: name each node's peer address once")
     ordered = sorted(nodes, key=lambda node: node.node)
     voters = min(CATALOG_VOTERS, len(ordered))
-    sites = {node.node: node.site for node in ordered}
-    if any(any(site) for site in sites.values()):
-        groups = spread(sites, groups=shards + 1, voters=voters)
+    localities = {node.node: node.locality for node in ordered}
+    if any(any(locality) for locality in localities.values()):
+        groups = place_groups(localities, groups=shards + 1, voters=voters)
     else:
         groups = [[ordered[(number + k) % len(ordered)].node for k in range(voters)] for number in range(shards + 1)]
     next_replica = 1
-    placed: dict[ShardId, DirectoryShard] = {}
+    placed: dict[ShardId, ShardMetadata] = {}
     for number, ranges in enumerate([(), *[(pair,) for pair in split_slots(shards)]]):
         members = []
         for member in groups[number]:
-            members.append(DirectoryReplica(ReplicaId(next_replica), member, "voter"))
+            members.append(ReplicaMetadata(ReplicaId(next_replica), member, "voter"))
             next_replica += 1
-        placed[ShardId(number)] = DirectoryShard(ShardId(number), ranges, tuple(members))
+        placed[ShardId(number)] = ShardMetadata(ShardId(number), ranges, tuple(members))
     listed = {node.node: node for node in ordered}
-    return Directory(
+    return ClusterMetadata(
         cluster,
         epoch=1,
         nodes=listed,
@@ -336,10 +335,10 @@ def first_directory(
     )
 
 
-NAME_IT = "start this one with another --name (node.name; without it, a node has its host's name)"
+RENAME_ADVICE = "start this one with another --name (node.name; without it, a node has its host's name)"
 
 
-def with_node(directory: Directory, node: DirectoryNode) -> Directory:
+def with_node(metadata: ClusterMetadata, node: NodeMetadata) -> ClusterMetadata:
     """Adds a node, or brings it up to date. Names are unique: commands know nodes by them.
 
     A listed node keeps its state, and the labels that `node` does not have.
@@ -347,49 +346,49 @@ def with_node(directory: Directory, node: DirectoryNode) -> Directory:
     Raises: `PreconditionFailed` where another node has the name. One that is listed already keeps its old name instead, so that
     its addresses are right in any case.
     """
-    listed = directory.nodes.get(node.node)
+    listed = metadata.nodes.get(node.node)
     if listed is not None:
-        node = replace(node.labelled(listed.labels | node.labels), state=listed.state)
-    if node.name in (other.name for other in directory.nodes.values() if other.node != node.node):
+        node = replace(node.with_labels(listed.labels | node.labels), state=listed.state)
+    if node.name in (other.name for other in metadata.nodes.values() if other.node != node.node):
         if listed is None:
-            raise PreconditionFailed(f"the cluster has a node named {node.name} already: {NAME_IT}")
+            raise PreconditionFailed(f"the cluster has a node named {node.name} already: {RENAME_ADVICE}")
         node = replace(node, name=listed.name)
-    return directory if node == listed else replace(directory, nodes=directory.nodes | {node.node: node})
+    return metadata if node == listed else replace(metadata, nodes=metadata.nodes | {node.node: node})
 
 
-def with_feature_level(directory: Directory, level: int, *, promised: set[NodeId]) -> Directory:
+def with_feature_level(metadata: ClusterMetadata, level: int, *, promised: set[NodeId]) -> ClusterMetadata:
     """Raises the feature level; `promised` are the nodes on whose data no older release starts any more.
 
     Raises: `Unavailable` where a node has joined since they were asked.
     """
-    if directory.feature_level >= level:
-        return directory
-    if directory.nodes.keys() - promised:
+    if metadata.feature_level >= level:
+        return metadata
+    if metadata.nodes.keys() - promised:
         raise Unavailable("a node has joined meanwhile; ask again")
-    return replace(directory, feature_level=level)
+    return replace(metadata, feature_level=level)
 
 
-def with_setting(directory: Directory, name: str, value: str) -> Directory:
-    """Changes one of `ClusterSettings`. Raises: as `changed_setting`."""
-    settings = changed_setting(directory.settings, name=name, value=value)
-    return directory if settings == directory.settings else replace(directory, settings=settings)
+def with_setting(metadata: ClusterMetadata, name: str, value: str) -> ClusterMetadata:
+    """Changes one of `ClusterSettings`. Raises: as `with_changed_setting`."""
+    settings = with_changed_setting(metadata.settings, name=name, value=value)
+    return metadata if settings == metadata.settings else replace(metadata, settings=settings)
 
 
-def without_node(directory: Directory, node: NodeId) -> Directory:
+def without_node(metadata: ClusterMetadata, node: NodeId) -> ClusterMetadata:
     """Forgets a node that holds nothing. Raises: `PreconditionFailed` while it holds replicas or is to receive one."""
-    if node not in directory.nodes:
-        return directory
-    holding = sorted(shard.shard for shard in directory.shards.values() if shard.on_node(node))
+    if node not in metadata.nodes:
+        return metadata
+    holding = sorted(shard.shard for shard in metadata.shards.values() if shard.on_node(node))
     if holding:
-        name = directory.nodes[node].name
+        name = metadata.nodes[node].name
         raise PreconditionFailed(
-            f"node {name} still holds replicas, of shards {spans(holding)}; run `raftcache node decommission {name}`, or move each:\n"
+            f"node {name} still holds replicas, of shards {format_shard_ranges(holding)}; run `raftcache node decommission {name}`, or move each:\n"
             f"  raftcache shard replicas move {holding[0]} {name} TARGET"
         )
-    return replace(directory, nodes={n: d for n, d in directory.nodes.items() if n != node})
+    return replace(metadata, nodes={n: d for n, d in metadata.nodes.items() if n != node})
 
 
-def spans(shards: list[ShardId]) -> str:
+def format_shard_ranges(shards: list[ShardId]) -> str:
     """`0-4, 7`: there may be a thousand of them, and an error has room for some lines."""
     runs: list[tuple[int, int]] = []
     for number in sorted(shards):
@@ -398,10 +397,10 @@ def spans(shards: list[ShardId]) -> str:
     return ", ".join(f"{first}-{last}" if first < last else f"{first}" for first, last in runs)
 
 
-def with_change(directory: Directory, shard: DirectoryShard, change: Change) -> Directory:
+def with_change(metadata: ClusterMetadata, shard: ShardMetadata, change: ShardChange) -> ClusterMetadata:
     """`shard` as it is listed from now on, with the change that begins. A change without an op gets its id here."""
     assert shard.change is None, f"shard {shard.shard} has a change in progress: {shard.change}"
     if change.id:
-        return directory.with_shard(replace(shard, change=change))
-    allocated = replace(directory, next_change=directory.next_change + 1)
-    return allocated.with_shard(replace(shard, change=replace(change, id=directory.next_change)))
+        return metadata.with_shard(replace(shard, change=change))
+    allocated = replace(metadata, next_change=metadata.next_change + 1)
+    return allocated.with_shard(replace(shard, change=replace(change, id=metadata.next_change)))

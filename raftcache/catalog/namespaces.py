@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed
-from raftcache.statemachine.model.layout import FIRST_NAMED
-from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl
+from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
+from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl_error
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, UNLIMITED, Eviction, Namespace
 
 NAMESPACES_MAX: Final = 64
@@ -29,7 +29,7 @@ class NamespaceChange:
     eviction: Eviction | None = None
     default_ttl_ms: int | None = None
 
-    def applied_to(self, old: Namespace) -> Namespace:
+    def apply_to(self, old: Namespace) -> Namespace:
         """Raises: `InvalidRequest`."""
         new = Namespace(
             old.number,
@@ -40,7 +40,7 @@ class NamespaceChange:
             old.default_ttl_ms if self.default_ttl_ms is None else self.default_ttl_ms,
         )
         if new.default_ttl_ms > TTL_MS_MAX:
-            raise bad_ttl(new.default_ttl_ms)
+            raise bad_ttl_error(new.default_ttl_ms)
         if new.eviction is not Eviction.NONE and not new.is_limited():
             raise InvalidRequest(
                 f"namespace {new.name} would never evict, as it has no limit: give it one of bytes or of keys",
@@ -77,23 +77,23 @@ class NamespaceList:
                 metadata={"field": "name"},
             )
         if (old := self.by_name.get(name)) is not None:
-            if old != settings.applied_to(Namespace(old.number, name)):
+            if old != settings.apply_to(Namespace(old.number, name)):
                 raise PreconditionFailed(
                     f"namespace {name} exists with other settings: `raftcache namespace set {name}` changes them"
                 )
             return self
         if len(self.by_name) >= NAMESPACES_MAX:
             raise PreconditionFailed(f"a cluster has at most {NAMESPACES_MAX} namespaces: drop one first")
-        new = settings.applied_to(Namespace(self.next_number, name))
+        new = settings.apply_to(Namespace(self.next_number, name))
         return NamespaceList(self.epoch + 1, self.next_number + 1, self.by_name | {name: new})
 
     def with_changed(self, name: str, change: NamespaceChange) -> "NamespaceList":
         """Raises: `NamespaceNotFound`, `InvalidRequest`."""
         old = self.named(name)
-        new = change.applied_to(old)
+        new = change.apply_to(old)
         return self if new == old else replace(self, epoch=self.epoch + 1, by_name=self.by_name | {name: new})
 
-    def with_emptied(self, numbers: list[int]) -> "NamespaceList":
+    def with_flushed(self, numbers: list[int]) -> "NamespaceList":
         """Drops these namespaces, and gives each a successor with its name and settings. Raises: as `without`."""
         listed = self
         for old in self.by_name.values():
@@ -115,14 +115,14 @@ class NamespaceList:
         return {"epoch": self.epoch, "next_number": self.next_number, "listed": listed}
 
 
-def first_namespaces() -> NamespaceList:
+def initial_namespaces() -> NamespaceList:
     """What a cluster begins with, and its shards too."""
-    return NamespaceList(0, FIRST_NAMED, {DEFAULT_NAME: Namespace()})
+    return NamespaceList(0, FIRST_NAMED_NAMESPACE, {DEFAULT_NAME: Namespace()})
 
 
 def decode_namespaces(document: dict[str, Any] | None) -> NamespaceList:
     """The inverse of `NamespaceList.encode`; None: the directory has none."""
     if document is None:
-        return first_namespaces()
+        return initial_namespaces()
     listed = [Namespace(**(entry | {"eviction": Eviction(entry["eviction"])})) for entry in document["listed"]]
     return NamespaceList(document["epoch"], document["next_number"], {each.name: each for each in listed})

@@ -3,17 +3,17 @@
 from dataclasses import dataclass
 from typing import Any
 
-from raftcache.catalog.metadata import Directory, DirectoryNode
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
 
 
 @dataclass(slots=True, frozen=True)
-class Identified:
+class NodeIdentity:
     """Who answered at an address."""
 
     address: str
-    entry: DirectoryNode
+    entry: NodeMetadata
     cluster: ClusterId | None
     feature_level: int
     """The newest that its release knows."""
@@ -25,31 +25,31 @@ class Identified:
     free_bytes: int = 0
     """The node's free disk space beyond `storage.disk_free_bytes_min`."""
 
-    def check_fits(self, directory: Directory) -> None:
+    def check_can_join(self, metadata: ClusterMetadata) -> None:
         """Raises: `PreconditionFailed` if the node cannot be a member of this cluster."""
-        if self.cluster not in (None, directory.cluster):
+        if self.cluster not in (None, metadata.cluster):
             raise PreconditionFailed(
-                f"the node at {self.address} belongs to cluster {self.cluster}, not to {directory.cluster}: "
+                f"the node at {self.address} belongs to cluster {self.cluster}, not to {metadata.cluster}: "
                 "check the address; if it is right, start that node on an empty data directory"
             )
-        if self.feature_level < directory.feature_level:
+        if self.feature_level < metadata.feature_level:
             raise PreconditionFailed(
-                f"the cluster has feature level {directory.feature_level}, and the release of the node at {self.address} knows "
+                f"the cluster has feature level {metadata.feature_level}, and the release of the node at {self.address} knows "
                 f"up to {self.feature_level}: start a newer release on it"
             )
 
 
-def decode_identified(address: str, answer: dict[str, Any]) -> Identified:
+def decode_node_identity(address: str, answer: dict[str, Any]) -> NodeIdentity:
     """Raises: `ValueError`, `KeyError`, `TypeError` for a malformed answer."""
-    entry = DirectoryNode(
+    entry = NodeMetadata(
         NodeId(int(answer["node"])),
         answer["name"],
         answer["peer_address"],
         answer["client_address"],
         answer["admin_address"],
-    ).labelled(answer.get("labels", {}))
+    ).with_labels(answer.get("labels", {}))
     cluster = ClusterId(int(answer["cluster"]))
-    return Identified(
+    return NodeIdentity(
         address,
         entry,
         cluster or None,

@@ -3,7 +3,7 @@
     {"next_replica":[],"nodes":[17],"shards":[]} <tab> {"format":3,"next_replica":3004,"shards":[...],...}
 
 First come the fields that changed, each with the keys that it lost. Then comes a directory that holds only what is new: of a
-field that is a dict the changed entries, of another field its value. So a new field of `Directory` needs no code here.
+field that is a dict the changed entries, of another field its value. So a new field of `ClusterMetadata` needs no code here.
 
 What a patch leaves alone stays the same object, which makes the next comparison cheap.
 """
@@ -12,9 +12,9 @@ import json
 from dataclasses import fields, replace
 from typing import Any, Final, TypeVar
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 
-_FIELDS: Final = [each.name for each in fields(Directory) if each.name != "epoch"]
+_FIELDS: Final = [each.name for each in fields(ClusterMetadata) if each.name != "epoch"]
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -28,7 +28,7 @@ def changed_keys(old: dict[K, V], new: dict[K, V]) -> list[K]:
     return written + [key for key in old if key not in new]
 
 
-def patch_between(old: Directory, new: Directory) -> bytes:
+def patch_between(old: ClusterMetadata, new: ClusterMetadata) -> bytes:
     """What makes `new` of `old`."""
     lost: dict[str, list[Any]] = {}
     written: dict[str, Any] = {}
@@ -40,27 +40,27 @@ def patch_between(old: Directory, new: Directory) -> bytes:
                 written[name] = {key: after[key] for key in keys if key in after}
         elif before is not after and before != after:
             lost[name], written[name] = [], after
-    part = replace(Directory(new.cluster, 0, feature_level=new.feature_level), **written)
+    part = replace(ClusterMetadata(new.cluster, 0, feature_level=new.feature_level), **written)
     return json.dumps(lost, separators=(",", ":")).encode() + b"\t" + part.encode()
 
 
-def patched(old: Directory, patch: bytes, epoch: int) -> Directory:
+def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetadata:
     """`old` must be the directory that the patch was made from.
 
-    Raises: as `Directory.decode`; `ValueError` for a patch of another cluster.
+    Raises: as `ClusterMetadata.decode`; `ValueError` for a patch of another cluster.
     """
     head, _, document = patch.partition(b"\t")
-    part = Directory.decode(document, epoch)
+    part = ClusterMetadata.decode(document, epoch)
     if part.cluster != old.cluster:
         raise ValueError(f"a patch of the directory of cluster {part.cluster}")
     values: dict[str, Any] = {"epoch": epoch}
     for name, lost in json.loads(head).items():
         written = getattr(part, name)
-        values[name] = _merged(getattr(old, name), written, lost) if isinstance(written, dict) else written
+        values[name] = _merge(getattr(old, name), written, lost) if isinstance(written, dict) else written
     return replace(old, **values)
 
 
-def _merged(old: dict[Any, Any], written: dict[Any, Any], lost: list[Any]) -> dict[Any, Any]:
+def _merge(old: dict[Any, Any], written: dict[Any, Any], lost: list[Any]) -> dict[Any, Any]:
     """In the order of the keys, like a decoded one."""
     merged = old | written
     if len(merged) > len(old):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from raftcache.ids import NodeId
 
 
-class Site(NamedTuple):
+class Locality(NamedTuple):
     """A node's failure domains, by its labels."""
 
     zone: str = ""
@@ -22,7 +22,7 @@ class Site(NamedTuple):
     host: str = ""
 
 
-class Crowding(NamedTuple):
+class DomainOverlap(NamedTuple):
     """With how many other replicas of its shard a replica shares each failure domain. Less is better."""
 
     host: int
@@ -30,43 +30,43 @@ class Crowding(NamedTuple):
     rack: int
 
 
-def crowding(site: Site, others: Iterable[Site]) -> Crowding:
-    """Of a replica at `site`, whose shard has its other replicas at `others`."""
+def domain_overlap(locality: Locality, others: Iterable[Locality]) -> DomainOverlap:
+    """Of a replica at `locality`, whose shard has its other replicas at `others`."""
     host = zone = rack = 0
     for other in others:
-        if site.host and other.host == site.host:
+        if locality.host and other.host == locality.host:
             host += 1
-        if other.zone == site.zone or not other.zone or not site.zone:
+        if other.zone == locality.zone or not other.zone or not locality.zone:
             zone += 1
-            if other.rack == site.rack or not other.rack or not site.rack:
+            if other.rack == locality.rack or not other.rack or not locality.rack:
                 rack += 1
-    return Crowding(host, zone, rack)
+    return DomainOverlap(host, zone, rack)
 
 
-def unlabelled(sites: Mapping[NodeId, Site]) -> tuple[str, tuple[NodeId, ...]]:
+def missing_label(localities: Mapping[NodeId, Locality]) -> tuple[str, tuple[NodeId, ...]]:
     """Returns `(label, nodes that lack it)` for a label that only some nodes have, checking `zone` before `rack`.
     Returns `("", ())` if there is no such label.
     """
     for label, lacking in (
-        ("zone", [node for node, site in sites.items() if not site.zone]),
-        ("rack", [node for node, site in sites.items() if not site.rack]),
+        ("zone", [node for node, locality in localities.items() if not locality.zone]),
+        ("rack", [node for node, locality in localities.items() if not locality.rack]),
     ):
-        if 0 < len(lacking) < len(sites):
+        if 0 < len(lacking) < len(localities):
             return label, tuple(sorted(lacking))
     return "", ()
 
 
 def choose_node(
-    sites: Mapping[NodeId, Site], candidates: Mapping[NodeId, int], *, beside: Sequence[NodeId]
+    localities: Mapping[NodeId, Locality], candidates: Mapping[NodeId, int], *, beside: Sequence[NodeId]
 ) -> NodeId | None:
     """The best node for a replica whose shard keeps its replicas on the nodes `beside`; None if every candidate shares a host with one.
 
-    `sites`: of all nodes. `candidates`: the nodes that may get it, each with its number of replicas.
+    `localities`: of all nodes. `candidates`: the nodes that may get it, each with its number of replicas.
     """
-    others = [sites[node] for node in beside]
-    best: tuple[Crowding, NodeId] | None = None
+    others = [localities[node] for node in beside]
+    best: tuple[DomainOverlap, NodeId] | None = None
     for _, node in sorted([(replicas, node) for node, replicas in candidates.items() if node not in beside]):
-        crowded = crowding(sites[node], others)
+        crowded = domain_overlap(localities[node], others)
         if not any(crowded):
             return node
         if not crowded.host and (best is None or crowded < best[0]):
@@ -74,9 +74,9 @@ def choose_node(
     return best[1] if best is not None else None
 
 
-def spread(sites: Mapping[NodeId, Site], *, groups: int, voters: int) -> list[list[NodeId]]:
+def place_groups(localities: Mapping[NodeId, Locality], *, groups: int, voters: int) -> list[list[NodeId]]:
     """The nodes of each of `groups` new groups, the preferred leader first. With fewer hosts than `voters`, one on each host."""
-    nodes = sorted(sites)
+    nodes = sorted(localities)
     # Leaders take turns. Their replicas count from the start, so that the last groups do not upset the balance.
     placed = [[nodes[number % len(nodes)]] for number in range(groups)]
     replicas = dict.fromkeys(nodes, 0)
@@ -88,7 +88,7 @@ def spread(sites: Mapping[NodeId, Site], *, groups: int, voters: int) -> list[li
             turns = {
                 node: replicas[node] * len(nodes) + (place - number) % len(nodes) for place, node in enumerate(nodes)
             }
-            node = choose_node(sites, turns, beside=members)
+            node = choose_node(localities, turns, beside=members)
             if node is None:
                 break
             members.append(node)

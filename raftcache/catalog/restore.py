@@ -7,13 +7,13 @@ from typing import Final
 
 from raftcache.ids import NodeId
 
-RESTORING: Final = (
+RESTORING_MESSAGE: Final = (
     "clients are refused until a backup is restored completely; "
     "if `raftcache backup restore` has not begun or was interrupted, run it"
 )
 
 
-class Stage(IntEnum):
+class RestoreStage(IntEnum):
     """Values are part of the directory's format."""
 
     AWAITED = 0
@@ -24,23 +24,23 @@ class Stage(IntEnum):
 
 
 @dataclass(slots=True, frozen=True)
-class Restoration:
+class RestoreSpec:
     """See the module."""
 
     backup: int
     """The id in its manifest."""
     revision: int
     """Where the revisions of all shards begin."""
-    stage: Stage
+    stage: RestoreStage
 
     def describe(self, _: Callable[[NodeId], str]) -> str:
-        return "restore a backup" if self.stage is Stage.AWAITED else f"restore backup {self.backup}"
+        return "restore a backup" if self.stage is RestoreStage.AWAITED else f"restore backup {self.backup}"
 
 
-AWAITED: Final = Restoration(0, 0, Stage.AWAITED)
+RESTORE_AWAITED: Final = RestoreSpec(0, 0, RestoreStage.AWAITED)
 """The goal with which a cluster that is made for a restore begins."""
 
 
-def decode_restoration(fields: dict[str, int]) -> Restoration:
+def decode_restore_spec(fields: dict[str, int]) -> RestoreSpec:
     """The inverse of `asdict`."""
-    return Restoration(fields["backup"], fields["revision"], Stage(fields["stage"]))
+    return RestoreSpec(fields["backup"], fields["revision"], RestoreStage(fields["stage"]))

@@ -42,23 +42,23 @@ class ClusterSettings:
 
 
 @dataclass(slots=True, frozen=True)
-class _Setting:
+class _SettingFormat:
     """How operators write a field of `ClusterSettings`."""
 
     field: str
     unit: str = "switch"
     """`switch`, `ms`, `bytes`, `%`, or empty for a number."""
-    least: int = 0
-    most: int = 1
+    minimum: int = 0
+    maximum: int = 1
 
-    def text(self, value: int) -> str:
+    def format(self, value: int) -> str:
         if self.unit == "switch":
             return "on" if value else "off"
         if self.unit == "ms":
             return format_duration(value, unit="ms") if value else "0s"
         return format_size(value) if self.unit == "bytes" else f"{value}{self.unit}"
 
-    def number(self, text: str) -> int:
+    def to_number(self, text: str) -> int:
         """Raises: `ValueError`."""
         if self.unit == "switch":
             return ["off", "on"].index(text)
@@ -69,32 +69,34 @@ class _Setting:
 
     def parse(self, name: str, text: str) -> Any:
         with suppress(ValueError):
-            number = self.number(text)
-            if self.least <= number <= self.most:
+            number = self.to_number(text)
+            if self.minimum <= number <= self.maximum:
                 # Compiled, one expression for both would turn the bool into an int.
                 if self.unit == "switch":
                     return text == "on"
                 return number
-        allowed = "on or off" if self.unit == "switch" else f"{self.text(self.least)} to {self.text(self.most)}"
+        allowed = (
+            "on or off" if self.unit == "switch" else f"{self.format(self.minimum)} to {self.format(self.maximum)}"
+        )
         raise InvalidRequest(f"{name} is {allowed}, not {text!r}", metadata={"field": "value"})
 
 
 SETTINGS: Final = {
-    "read-leases": _Setting("read_leases"),
-    "heal": _Setting("heal"),
-    "heal.after": _Setting("heal_after_ms", "ms", 1_000, YEAR_MS),
-    "heal.limit": _Setting("heal_limit_percent", "%", 0, 100),
-    "balance": _Setting("balance"),
-    "balance.leaders": _Setting("balance_leaders"),
-    "balance.after": _Setting("balance_after_ms", "ms", 1_000, DAY_MS),
-    "balance.pin": _Setting("balance_pin_ms", "ms", 0, YEAR_MS),
-    "ops.moves-max": _Setting("ops_moves_max", "", 0, 256),
-    "ops.bytes-per-second": _Setting("ops_bytes_per_second", "bytes", 0, TIB),
+    "read-leases": _SettingFormat("read_leases"),
+    "heal": _SettingFormat("heal"),
+    "heal.after": _SettingFormat("heal_after_ms", "ms", 1_000, YEAR_MS),
+    "heal.limit": _SettingFormat("heal_limit_percent", "%", 0, 100),
+    "balance": _SettingFormat("balance"),
+    "balance.leaders": _SettingFormat("balance_leaders"),
+    "balance.after": _SettingFormat("balance_after_ms", "ms", 1_000, DAY_MS),
+    "balance.pin": _SettingFormat("balance_pin_ms", "ms", 0, YEAR_MS),
+    "ops.moves-max": _SettingFormat("ops_moves_max", "", 0, 256),
+    "ops.bytes-per-second": _SettingFormat("ops_bytes_per_second", "bytes", 0, TIB),
 }
 DEFAULTS: Final = ClusterSettings()
 
 
-def changed_setting(settings: ClusterSettings, *, name: str, value: str) -> ClusterSettings:
+def with_changed_setting(settings: ClusterSettings, *, name: str, value: str) -> ClusterSettings:
     """Returns a copy of `settings` with one setting changed. `name` and `value` are as operators write them, such as
     `heal.after` and `10m`.
 
@@ -112,20 +114,20 @@ def changed_setting(settings: ClusterSettings, *, name: str, value: str) -> Clus
 def value_as_text(name: str, value: str) -> str:
     """A valid value with the unit in which it is understood: `20` becomes `20s`."""
     setting = SETTINGS[name]
-    return setting.text(setting.number(value))
+    return setting.format(setting.to_number(value))
 
 
 def encode_settings(settings: ClusterSettings) -> dict[str, Any]:
     """As the directory keeps them."""
-    return {setting.field: getattr(settings, setting.field) for setting in _stated(settings).values()}
+    return {setting.field: getattr(settings, setting.field) for setting in _non_default(settings).values()}
 
 
 def settings_as_text(settings: ClusterSettings) -> dict[str, str]:
     """As operators write them."""
-    return {name: setting.text(getattr(settings, setting.field)) for name, setting in _stated(settings).items()}
+    return {name: setting.format(getattr(settings, setting.field)) for name, setting in _non_default(settings).items()}
 
 
-def _stated(settings: ClusterSettings) -> dict[str, _Setting]:
+def _non_default(settings: ClusterSettings) -> dict[str, _SettingFormat]:
     """Returns the definitions, by name, of the settings whose values differ from their defaults."""
     return {
         name: setting

@@ -1,6 +1,6 @@
 """Changes in progress: what a shard is to become, kept in the directory until its group has got there.
 
-    directory: `DirectoryShard.change` ──► the shard's leader: next step, from facts ──► ... ──► the directory says it is so
+    directory: `ShardMetadata.change` ──► the shard's leader: next step, from facts ──► ... ──► the directory says it is so
 
 Rules of this file:
 - a change says what is wanted, and never how far it is: that is read from the group's log and the directory each time, so
@@ -49,7 +49,7 @@ class ReplicaChange:
 
 
 @dataclass(slots=True, frozen=True)
-class ShardBirth:
+class NewShard:
     """A new shard begins with one replica (`new_shard`)."""
 
     founder: ReplicaId
@@ -61,20 +61,20 @@ class ShardBirth:
         return f"new shard, which begins with replica {self.founder}"
 
 
-Change = ReplicaChange | ShardBirth
+ShardChange = ReplicaChange | NewShard
 
-KINDS: dict[str, type[ReplicaChange] | type[ShardBirth]] = {"replicas": ReplicaChange, "birth": ShardBirth}
+CHANGE_KINDS: dict[str, type[ReplicaChange] | type[NewShard]] = {"replicas": ReplicaChange, "birth": NewShard}
 """By the names that stand in the directory."""
 
 
-def encode_change(change: Change) -> dict[str, Any]:
+def encode_change(change: ShardChange) -> dict[str, Any]:
     """Converts a shard's change in progress into the JSON-compatible dict that the cluster metadata stores."""
     document = asdict(change)
-    kind = next(name for name, kind in KINDS.items() if isinstance(change, kind))
+    kind = next(name for name, kind in CHANGE_KINDS.items() if isinstance(change, kind))
     return {"kind": kind, **document}
 
 
-def decode_change(document: dict[str, Any]) -> Change:
+def decode_change(document: dict[str, Any]) -> ShardChange:
     """The inverse of `encode_change`. Raises: `KeyError`, `TypeError` for what is none."""
     fields = dict(document)
-    return KINDS[fields.pop("kind")](**fields)
+    return CHANGE_KINDS[fields.pop("kind")](**fields)

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
-from raftcache.cli.toolkit.failures import failure_of
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import to_cli_error
 from raftcache.cli.toolkit.options import SHARED_OPTIONS
 from raftcache.errors import RaftCacheError
 from raftcache.version import BUILD, VERSION
@@ -25,9 +25,9 @@ from raftcache.version import BUILD, VERSION
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-Table = dict[str, dict[str, tuple[str, str]]]
+CommandIndex = dict[str, dict[str, tuple[str, str]]]
 
-COMMANDS: Table = {
+COMMANDS: CommandIndex = {
     "Try it": {
         "dev": ("raftcache.cli.dev.commands:dev", "Start a cluster on this machine."),
     },
@@ -85,7 +85,7 @@ COMMANDS: Table = {
 }
 """Heading -> command -> where it is, and what it does."""
 
-MEANT: dict[str, str] = {
+SYNONYMS: dict[str, str] = {
     **dict.fromkeys(("set", "write", "store", "setnx", "setex"), "put"),
     **dict.fromkeys(("read", "mget", "getset", "getdel", "getex", "fetch", "show"), "get"),
     **dict.fromkeys(("delete", "remove", "rm", "unset"), "del"),
@@ -107,12 +107,12 @@ MEANT: dict[str, str] = {
 }
 """What other stores call a command, and what it is called here. Similar letters would suggest `get` to who types `set`."""
 
-UNWRITABLE = {errno.EBADF, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.ENOSPC}
+OUTPUT_ERRNOS = {errno.EBADF, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.ENOSPC}
 """What becomes of a write to standard output that cannot be made. A pipe that nobody reads any more is left to click, which
 ends the command without a word."""
 
 
-class Root(click.Group):
+class RootGroup(click.Group):
     """Finds subcommands by the table, and turns errors into exit codes."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -141,7 +141,7 @@ class Root(click.Group):
         if name and self.get_command(ctx, name) is None and not ctx.resilient_parsing:
             import difflib
 
-            meant = MEANT.get(name.lower())
+            meant = SYNONYMS.get(name.lower())
             near = [meant] if meant else difflib.get_close_matches(name, self.list_commands(ctx), n=1, cutoff=0.5)
             hint = f" Did you mean {near[0]}?" if near else ""
             ctx.fail(f"No such command {name!r}.{hint}")
@@ -160,19 +160,19 @@ class Root(click.Group):
         try:
             return super().main(given, *rest, **options)
         except OSError as error:
-            if error.filename is not None or error.errno not in UNWRITABLE:
+            if error.filename is not None or error.errno not in OUTPUT_ERRNOS:
                 raise
-            Failure(f"standard output cannot be written: {error.strerror}; what was asked for may be done").show()
+            CliError(f"standard output cannot be written: {error.strerror}; what was asked for may be done").show()
             # What could not be written would be tried again at the interpreter's end.
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - open until the end
-            sys.exit(Exit.FAILURE)
+            sys.exit(ExitCode.FAILURE)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         for number, argument in enumerate(args, 1):
             _require_text(ctx, number, argument)
-        return super().parse_args(ctx, self._shared_options_last(ctx, args))
+        return super().parse_args(ctx, self._move_shared_options(ctx, args))
 
-    def _shared_options_last(self, ctx: click.Context, args: list[str]) -> list[str]:
+    def _move_shared_options(self, ctx: click.Context, args: list[str]) -> list[str]:
         """`--endpoints a:7400 shard list` as `shard list --endpoints a:7400`: many write first what holds for all commands."""
         path: list[str] = []
         shared: list[list[str]] = []
@@ -191,27 +191,27 @@ class Root(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
-        except Failure as failure:
+        except CliError as failure:
             failure.show()
             ctx.exit(failure.code)
         except RaftCacheError as error:
-            unforeseen = failure_of(error)
+            unforeseen = to_cli_error(error)
             unforeseen.show()
             ctx.exit(unforeseen.code)
         except ModuleNotFoundError as error:
             if error.name is None or error.name.startswith("raftcache"):
                 raise
             if error.name in sys.stdlib_module_names:
-                Failure(f"this command runs on Linux only: Python has no {error.name} here").show()
+                CliError(f"this command runs on Linux only: Python has no {error.name} here").show()
             else:
-                Failure(
+                CliError(
                     f"this command needs {error.name}, which is not installed",
                     hint="pip install '.[server]' in a clone of raftcache installs what nodes need, certificates included",
                 ).show()
-            ctx.exit(Exit.FAILURE)
+            ctx.exit(ExitCode.FAILURE)
         except KeyboardInterrupt:
             click.echo("raftcache: interrupted", err=True)
-            ctx.exit(Exit.INTERRUPTED)
+            ctx.exit(ExitCode.INTERRUPTED)
 
 
 def _require_text(ctx: click.Context, number: int, argument: str) -> None:
@@ -227,7 +227,7 @@ def _require_text(ctx: click.Context, number: int, argument: str) -> None:
         )
 
 
-@click.group(cls=Root, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
+@click.group(cls=RootGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 @click.version_option(f"{VERSION} ({BUILD})", "--version", prog_name="raftcache")
 def main() -> None:
     """A Raft-replicated, strongly consistent, sharded key-value cache.

@@ -17,13 +17,13 @@ import click
 
 from raftcache.cli.data import keys
 from raftcache.cli.toolkit.dev_state import state_directory
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target, keys_options
 from raftcache.cli.toolkit.output import note, output_option
 
 PROMPT = "raftcache> "
 HISTORY_LINES_MAX = 1_000
-ENDS = (["exit"], ["quit"])
+EXIT_COMMANDS = (["exit"], ["quit"])
 """Lines that end the shell, typed or read."""
 
 
@@ -44,31 +44,31 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
     raftcache shell < commands.txt
     """
     del target, output  # wrong options end the shell before its first command
-    options = _given(ctx)
-    keys.kept_clients = {}
-    ctx.call_on_close(_stop_keeping)
+    options = _given_options(ctx)
+    keys.shell_clients = {}
+    ctx.call_on_close(_close_clients)
     if sys.stdin is not None and sys.stdin.isatty():
         note("`help` lists the commands; Ctrl-D ends the shell")
-        for line in _typed(options):
-            _run(line, options)
+        for line in _read_lines(options):
+            _run_line(line, options)
         return
     lines, sys.stdin = sys.stdin or (), None
-    status: int = Exit.OK
+    status: int = ExitCode.OK
     for line in lines:
-        if line.split() in ENDS:
+        if line.split() in EXIT_COMMANDS:
             break
-        status = _run(line, options) or status
-        if status == Exit.INTERRUPTED:
+        status = _run_line(line, options) or status
+        if status == ExitCode.INTERRUPTED:
             break
     ctx.exit(status)
 
 
-def _stop_keeping() -> None:
-    keys.close_kept_clients()
-    keys.kept_clients = None
+def _close_clients() -> None:
+    keys.close_shell_clients()
+    keys.shell_clients = None
 
 
-def _given(ctx: click.Context) -> list[str]:
+def _given_options(ctx: click.Context) -> list[str]:
     """The options that the shell was started with, for each of its commands."""
     given = []
     for parameter in ctx.command.params:
@@ -78,7 +78,7 @@ def _given(ctx: click.Context) -> list[str]:
     return given
 
 
-def _run(line: str, options: list[str]) -> int:
+def _run_line(line: str, options: list[str]) -> int:
     """Runs one line; its exit code."""
     from raftcache.cli.main import main
 
@@ -86,11 +86,11 @@ def _run(line: str, options: list[str]) -> int:
         words = shlex.split(line)
     except ValueError as error:
         note(f"raftcache: {str(error).lower()}")
-        return Exit.USAGE
+        return ExitCode.USAGE
     if words[:1] == ["raftcache"]:
         del words[0]
     if not words or words[0].startswith("#"):
-        return Exit.OK
+        return ExitCode.OK
     if words == ["help"]:
         words = ["--help"]
     # `raftcache dev` has its own idea of what signals mean.
@@ -98,20 +98,20 @@ def _run(line: str, options: list[str]) -> int:
     try:
         status: int = main([*options, *words], prog_name="raftcache")
     except SystemExit as end:
-        status = end.code if isinstance(end.code, int) else Exit.FAILURE
+        status = end.code if isinstance(end.code, int) else ExitCode.FAILURE
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
     if status:
         # It may be the cluster that is gone, and another one have its addresses.
-        keys.close_kept_clients()
+        keys.close_shell_clients()
     return status
 
 
 # --- In a terminal ------------------------------------------------------------------------------------------------
 
 
-def _typed(options: list[str]) -> Iterator[str]:
+def _read_lines(options: list[str]) -> Iterator[str]:
     """The lines that somebody types, until the end."""
     history = state_directory().parent / "history"
     try:
@@ -119,7 +119,7 @@ def _typed(options: list[str]) -> Iterator[str]:
     except ModuleNotFoundError:  # Windows has its own, without completion
         readline = None  # type: ignore[assignment]
     else:
-        _prepare(history, options)
+        _set_up_readline(history, options)
     while True:
         try:
             line = input(PROMPT)
@@ -132,12 +132,12 @@ def _typed(options: list[str]) -> Iterator[str]:
         if readline is not None:
             with suppress(OSError):
                 readline.write_history_file(history)
-        if line.split() in ENDS:
+        if line.split() in EXIT_COMMANDS:
             return
         yield line
 
 
-def _prepare(history: Path, options: list[str]) -> None:
+def _set_up_readline(history: Path, options: list[str]) -> None:
     """History and completion."""
     import readline
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Self
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.methods import AsyncMethods
-from raftcache.client.model.arguments import whole
+from raftcache.client.model.arguments import check_integer
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.expiry import Duration
-from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
+from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, ConfiguredClient
 from raftcache.client.model.results import EventKind
 
 if TYPE_CHECKING:
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from raftcache.client.pipelines import AsyncPipeline
     from raftcache.client.watch import AsyncWatch
 
-_PREVIOUS: list[AsyncDriver] = []
+_ABANDONED_DRIVERS: list[AsyncDriver] = []
 """Drivers of loops that have ended, and of a process that this one was forked from: never used again, and never let go of,
 because to close their connections would need their loop, or would be done with the parent's sockets."""
 
 
-class AsyncClient(AsyncMethods, Configured):
+class AsyncClient(AsyncMethods, ConfiguredClient):
     """A client of a raftcache cluster, for one event loop at a time: as `Client`, with methods to await.
 
         async with raftcache.AsyncClient("n1:7400,n2:7400,n3:7400") as rc:
@@ -59,13 +59,15 @@ class AsyncClient(AsyncMethods, Configured):
         from raftcache.client.watch import AsyncWatch, watch_request
 
         create = watch_request(key, (prefix, start, end), position, previous, kinds)
-        return AsyncWatch(self._here(), create, self._options.timeout_of(timeout))
+        return AsyncWatch(self._current_driver(), create, self._options.resolve_timeout(timeout))
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "AsyncPipeline":
         """A stream of operations, for use in an `async with` block: see `AsyncPipeline`. `timeout` is each operation's."""
         from raftcache.client.pipelines import AsyncPipeline
 
-        return AsyncPipeline(self._here(), self._options.timeout_of(timeout), whole("window", window, lo=1))
+        return AsyncPipeline(
+            self._current_driver(), self._options.resolve_timeout(timeout), check_integer("window", window, lo=1)
+        )
 
     def lease(
         self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL
@@ -74,7 +76,7 @@ class AsyncClient(AsyncMethods, Configured):
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
 
-        return lock_contexts.AsyncLeaseContext(self._here, leases.lease_factory(key, ttl))
+        return lock_contexts.AsyncLeaseContext(self._current_driver, leases.lease_factory(key, ttl))
 
     def lock(
         self,
@@ -88,13 +90,15 @@ class AsyncClient(AsyncMethods, Configured):
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
 
-        return lock_contexts.AsyncLeaseContext(self._here, leases.lock_factory(name, ttl, wait, value), ensure=True)
+        return lock_contexts.AsyncLeaseContext(
+            self._current_driver, leases.lock_factory(name, ttl, wait, value), ensure=True
+        )
 
     def election(self, name: str | bytes) -> "AsyncElection":
         """An election, to campaign in or to observe: see `Election`."""
         from raftcache.client.lock_contexts import AsyncElection
 
-        return AsyncElection(self._here, name)
+        return AsyncElection(self._current_driver, name)
 
     async def close(self) -> None:
         """Ends what is in flight and closes the connections. May be called again; everything else then raises `ClientClosed`."""
@@ -111,17 +115,17 @@ class AsyncClient(AsyncMethods, Configured):
     ) -> None:
         await self.close()
 
-    def _here(self) -> AsyncDriver:
+    def _current_driver(self) -> AsyncDriver:
         driver, loop = self._driver, asyncio.get_running_loop()
         if driver is None or driver.loop is not loop or driver.process_id != os.getpid():
-            driver = self._driver = self._elsewhere(driver, loop)
+            driver = self._driver = self._replace_driver(driver, loop)
         return driver
 
-    def _elsewhere(self, driver: AsyncDriver | None, loop: asyncio.AbstractEventLoop) -> AsyncDriver:
+    def _replace_driver(self, driver: AsyncDriver | None, loop: asyncio.AbstractEventLoop) -> AsyncDriver:
         if self._closed:
             raise ClientClosed("the client is closed")
         if driver is not None:
             if driver.process_id == os.getpid() and driver.loop.is_running():
                 raise RuntimeError("this AsyncClient is in use on another event loop: make one for each loop")
-            _PREVIOUS.append(driver)
+            _ABANDONED_DRIVERS.append(driver)
         return AsyncDriver(self._options, loop, "" if driver is None else driver.core.routes.cluster)

@@ -9,20 +9,20 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
-from raftcache.client.flows.failure import overdue
+from raftcache.client.flows.failure import attempt_timed_out
 from raftcache.client.flows.steps import (
     RECHECK_AFTER_SECONDS,
     RECHECK_EVERY_SECONDS,
     ClientCall,
     Flow,
+    ParallelCalls,
     Pause,
-    Together,
     WaitFor,
 )
 from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import Operation
-from raftcache.client.model.options import Options
+from raftcache.client.model.options import ClientOptions
 from raftcache.client.sync_driver import new_core
 from raftcache.client.transport.async_transport import AsyncTransport
 
@@ -32,7 +32,7 @@ T = TypeVar("T")
 class AsyncDriver:
     """Runs flows in the caller's task."""
 
-    def __init__(self, options: Options, loop: asyncio.AbstractEventLoop, cluster: str = "") -> None:
+    def __init__(self, options: ClientOptions, loop: asyncio.AbstractEventLoop, cluster: str = "") -> None:
         self.core = new_core(options, asyncio.Event, cluster)
         self.process_id = os.getpid()
         self.loop = loop
@@ -45,7 +45,9 @@ class AsyncDriver:
         try:
             while True:
                 step = flow.send(answer)
-                answer = await (call(step) if type(step) is ClientCall and step.recheck is None else self._others(step))
+                answer = await (
+                    call(step) if type(step) is ClientCall and step.recheck is None else self._run_step(step)
+                )
         except StopIteration as stop:
             result: T = stop.value
             return result
@@ -66,13 +68,13 @@ class AsyncDriver:
         core.closed = True
         await self.transport.close()
 
-    async def _others(self, step: ClientCall | Together | Pause | WaitFor) -> Any:
+    async def _run_step(self, step: ClientCall | ParallelCalls | Pause | WaitFor) -> Any:
         match step:
             case ClientCall():
                 return await self._call(step)
-            case Together(calls) if all(call.recheck is None for call in calls):
-                return await self.transport.together(calls)
-            case Together(calls):
+            case ParallelCalls(calls) if all(call.recheck is None for call in calls):
+                return await self.transport.call_all(calls)
+            case ParallelCalls(calls):
                 async with asyncio.TaskGroup() as group:
                     tasks = [group.create_task(self._call(call), name="raftcache-call") for call in calls]
                 return [task.result() for task in tasks]
@@ -100,7 +102,7 @@ class AsyncDriver:
             async with scope:
                 return await self.transport.call(call)
         except TimeoutError:
-            return overdue(call.endpoint, sent=True)
+            return attempt_timed_out(call.endpoint, sent=True)
         finally:
             timer.cancel()
             for checker in checkers:
@@ -118,7 +120,7 @@ class AsyncDriver:
         checkers.append(self.loop.create_task(check(), name="raftcache-recheck"))
 
 
-def _transport_class(options: Options) -> type[AsyncTransport]:
+def _transport_class(options: ClientOptions) -> type[AsyncTransport]:
     if options.transport == "grpcio":
         from raftcache.client.transport.grpcio_transport import GrpcioAsyncTransport
 

@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.flows.calls import lock_holder
-from raftcache.client.flows.leases import Lease, Lock, lock_factory, next_holder
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.leases import Lease, Lock, lock_factory, wait_for_new_holder
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.model.expiry import Duration
 from raftcache.client.model.keys import encode_key
 from raftcache.client.model.options import DEFAULT_LEASE_TTL
@@ -45,7 +45,7 @@ _HELD_LOCKS: ContextVar[tuple[tuple[object, Lock[Any]], ...]] = ContextVar("raft
 """The locks that were acquired in this context, each with its thread or task. Some may have been released since."""
 
 
-class _NotEntered:
+class _MisuseGuard:
     """Explains the mistake of using a context in place of the lock or lease that its `with` block gives."""
 
     _STATEMENT = "with"
@@ -62,7 +62,7 @@ class _NotEntered:
             )
 
 
-class LeaseContext(_NotEntered, Generic[Held]):
+class LeaseContext(_MisuseGuard, Generic[Held]):
     """What `Client.lease`, `Client.lock` and `Election.campaign` return: a context manager that is also a decorator.
 
     Each `with` block, and each call of a decorated function, acquires a lease or lock of its own. Threads may share the object.
@@ -70,10 +70,14 @@ class LeaseContext(_NotEntered, Generic[Held]):
     """
 
     def __init__(
-        self, here: Callable[[], SyncDriver], new: Callable[[Core, threading.Event], Held], *, ensure: bool = False
+        self,
+        get_driver: Callable[[], SyncDriver],
+        new: Callable[[ClientCore, threading.Event], Held],
+        *,
+        ensure: bool = False,
     ) -> None:
-        self._here = here
-        self._new = new
+        self._get_driver = get_driver
+        self._new_lease = new
         self._ensure = ensure
         self._blocks: _OpenBlocks[AbstractContextManager[Held]] = _OpenBlocks()
 
@@ -111,13 +115,15 @@ class LeaseContext(_NotEntered, Generic[Held]):
 
         With `ensure`, a block that ends normally raises `LockLost` or `LeaseExpired` if the lease was lost meanwhile.
         """
-        driver = self._here()
-        held = self._new(driver.core, threading.Event())
-        keeper = threading.Thread(target=lambda: driver.run(held.keeping()), name="raftcache-keep-alive", daemon=True)
+        driver = self._get_driver()
+        held = self._new_lease(driver.core, threading.Event())
+        keeper = threading.Thread(
+            target=lambda: driver.run(held.keep_alive_flow()), name="raftcache-keep-alive", daemon=True
+        )
         try:
-            with _refusing_reentry(held, threading.get_ident()):
-                driver.run(held.asking())
-                driver.run(held.acquiring())
+            with _forbid_reentry(held, threading.get_ident()):
+                driver.run(held.grant_flow())
+                driver.run(held.acquire_flow())
             keeper.start()
             yield held
             if ensure:
@@ -125,21 +131,25 @@ class LeaseContext(_NotEntered, Generic[Held]):
         finally:
             # A forked child leaves the lease to its parent.
             if driver.process_id == os.getpid():
-                driver.run(held.releasing())
+                driver.run(held.release_flow())
                 if keeper.is_alive():
                     keeper.join()
 
 
-class AsyncLeaseContext(_NotEntered, Generic[Held]):
+class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
     """The `LeaseContext` of an `AsyncClient`, for `async with` and for decorating an `async def`. Tasks may share the object."""
 
     _STATEMENT = "async with"
 
     def __init__(
-        self, here: Callable[[], AsyncDriver], new: Callable[[Core, asyncio.Event], Held], *, ensure: bool = False
+        self,
+        get_driver: Callable[[], AsyncDriver],
+        new: Callable[[ClientCore, asyncio.Event], Held],
+        *,
+        ensure: bool = False,
     ) -> None:
-        self._here = here
-        self._new = new
+        self._get_driver = get_driver
+        self._new_lease = new
         self._ensure = ensure
         self._blocks: _OpenBlocks[AbstractAsyncContextManager[Held]] = _OpenBlocks()
 
@@ -173,14 +183,14 @@ class AsyncLeaseContext(_NotEntered, Generic[Held]):
 
         With `ensure`, a block that ends normally raises `LockLost` or `LeaseExpired` if the lease was lost meanwhile.
         """
-        driver = self._here()
-        held = self._new(driver.core, asyncio.Event())
+        driver = self._get_driver()
+        held = self._new_lease(driver.core, asyncio.Event())
         try:
-            with _refusing_reentry(held, asyncio.current_task()):
-                await _ask(driver, held)
-                await driver.run(held.acquiring())
+            with _forbid_reentry(held, asyncio.current_task()):
+                await _request_grant(driver, held)
+                await driver.run(held.acquire_flow())
             # A TaskGroup would wrap what the caller's block raises.
-            keeper = driver.loop.create_task(driver.run(held.keeping()), name="raftcache-keep-alive")
+            keeper = driver.loop.create_task(driver.run(held.keep_alive_flow()), name="raftcache-keep-alive")
             try:
                 yield held
                 if ensure:
@@ -189,11 +199,11 @@ class AsyncLeaseContext(_NotEntered, Generic[Held]):
                 keeper.cancel()
                 await asyncio.wait([keeper])
         finally:
-            await driver.run(held.releasing())
+            await driver.run(held.release_flow())
 
 
 @dataclass(slots=True, eq=False)
-class _Block(Generic[T]):
+class _WithBlock(Generic[T]):
     """A `with` block that has begun: the context manager that ends it, and the stack frame and thread or task that began it."""
 
     manager: T
@@ -209,13 +219,13 @@ class _OpenBlocks(Generic[T]):
     """
 
     def __init__(self) -> None:
-        self._blocks: list[_Block[T]] = []
+        self._blocks: list[_WithBlock[T]] = []
 
     def add(self, manager: T, frame: FrameType, owner: object) -> None:
         """Records that a `with` block was entered, from the stack frame `frame` in the thread or task `owner`.
         `manager` is the context manager that must be called to leave it.
         """
-        self._blocks.append(_Block(manager, frame, owner))
+        self._blocks.append(_WithBlock(manager, frame, owner))
 
     def take(self, frame: FrameType, owner: object) -> T:
         """Removes the block that `frame` or the thread or task `owner` entered last, and returns its context manager.
@@ -232,7 +242,7 @@ class _OpenBlocks(Generic[T]):
 
 
 @contextmanager
-def _refusing_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
+def _forbid_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
     """Wraps the acquisition of `wanted`, and records a lock as held by the thread or task `owner` afterwards.
 
     Raises: `LockHeld` if `owner` holds that lock already, because it would wait for itself.
@@ -240,7 +250,7 @@ def _refusing_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
     # A task inherits the context of its creator, and may wait for the creator's lock.
     held = [(owner, lock) for holder, lock in _HELD_LOCKS.get() if holder == owner and not lock.lost.is_set()]
     for _, lock in held:
-        lock.check_not_blocking(wanted)
+        lock.check_not_reentered(wanted)
     yield
     if isinstance(wanted, Lock):
         _HELD_LOCKS.set((*held, (owner, wanted)))
@@ -259,9 +269,9 @@ def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
         raise TypeError(f"{function!r}: decorate `def` with a Client, and `async def` with an AsyncClient")
 
 
-async def _ask(driver: AsyncDriver, held: Lease[Any]) -> None:
+async def _request_grant(driver: AsyncDriver, held: Lease[Any]) -> None:
     """A cancelled task lingers for the answer: a claim that nobody knows of blocks its lock for a whole TTL."""
-    asking = driver.loop.create_task(driver.run(held.asking()), name="raftcache-grant")
+    asking = driver.loop.create_task(driver.run(held.grant_flow()), name="raftcache-grant")
     try:
         await asyncio.wait([asking])
     except asyncio.CancelledError:
@@ -274,8 +284,8 @@ async def _ask(driver: AsyncDriver, held: Lease[Any]) -> None:
 class Election:
     """Chooses one leader among candidates: what `Client.election` gives. It is the lock of the same name."""
 
-    def __init__(self, here: Callable[[], SyncDriver], name: str | bytes) -> None:
-        self._here = here
+    def __init__(self, get_driver: Callable[[], SyncDriver], name: str | bytes) -> None:
+        self._get_driver = get_driver
         self._name = encode_key(name)
 
     def campaign(
@@ -286,11 +296,11 @@ class Election:
 
         Raises: `LockHeld` after `wait` seconds, or at once if this thread leads already.
         """
-        return LeaseContext(self._here, lock_factory(self._name, ttl, wait, value))
+        return LeaseContext(self._get_driver, lock_factory(self._name, ttl, wait, value))
 
     def leader(self) -> Holder | None:
         """Who leads now."""
-        driver = self._here()
+        driver = self._get_driver()
         return driver.run(lock_holder(driver.core, self._name))
 
     def observe(self) -> Iterator[Holder | None]:
@@ -298,33 +308,33 @@ class Election:
 
         Raises: `DeadlineExceeded` if the cluster does not answer for the client's timeout.
         """
-        driver, leader = self._here(), self.leader()
+        driver, leader = self._get_driver(), self.leader()
         while True:
             yield leader
-            leader = driver.run(next_holder(driver.core, self._name, leader))
+            leader = driver.run(wait_for_new_holder(driver.core, self._name, leader))
 
 
 class AsyncElection:
     """As `Election`, for `async with`, `await` and `async for`."""
 
-    def __init__(self, here: Callable[[], AsyncDriver], name: str | bytes) -> None:
-        self._here = here
+    def __init__(self, get_driver: Callable[[], AsyncDriver], name: str | bytes) -> None:
+        self._get_driver = get_driver
         self._name = encode_key(name)
 
     def campaign(
         self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
     ) -> AsyncLeaseContext[Lock[asyncio.Event]]:
         """See `Election.campaign`."""
-        return AsyncLeaseContext(self._here, lock_factory(self._name, ttl, wait, value))
+        return AsyncLeaseContext(self._get_driver, lock_factory(self._name, ttl, wait, value))
 
     async def leader(self) -> Holder | None:
         """See `Election.leader`."""
-        driver = self._here()
+        driver = self._get_driver()
         return await driver.run(lock_holder(driver.core, self._name))
 
     async def observe(self) -> AsyncIterator[Holder | None]:
         """See `Election.observe`."""
-        driver, leader = self._here(), await self.leader()
+        driver, leader = self._get_driver(), await self.leader()
         while True:
             yield leader
-            leader = await driver.run(next_holder(driver.core, self._name, leader))
+            leader = await driver.run(wait_for_new_holder(driver.core, self._name, leader))

@@ -43,13 +43,13 @@ T = TypeVar("T")
 class SyncMethods:
     """What `Client` does."""
 
-    def _here(self) -> "SyncDriver":
+    def _current_driver(self) -> "SyncDriver":
         """The driver of this process."""
         raise NotImplementedError
 
     def _entries(self, pages: Iterator[Flow[list[T]]]) -> Iterator[T]:
         for page in pages:
-            yield from self._here().run(page)
+            yield from self._current_driver().run(page)
 
     def get(
         self,
@@ -63,7 +63,9 @@ class SyncMethods:
 
         With `max_age` the nearest replica answers if it is at most so many seconds behind, else the leader.
         """
-        return self._here().run_operation(ops.get(key, max_age=max_age), consistency=consistency, timeout=timeout)
+        return self._current_driver().run_operation(
+            ops.get(key, max_age=max_age), consistency=consistency, timeout=timeout
+        )
 
     def put(
         self,
@@ -89,7 +91,7 @@ class SyncMethods:
 
         Raises: `ConditionFailed` with what is stored; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
         """
-        return self._here().run_operation(
+        return self._current_driver().run_operation(
             ops.put(
                 key,
                 value,
@@ -123,7 +125,7 @@ class SyncMethods:
 
         Raises: `ConditionFailed` with what is stored; `AmbiguousResult`.
         """
-        return self._here().run_operation(
+        return self._current_driver().run_operation(
             ops.delete(
                 key,
                 if_absent=if_absent,
@@ -149,7 +151,7 @@ class SyncMethods:
         timeout: float | None = None,
     ) -> CasResult:
         """Writes a key if its value is `expected`; None expects it to be absent. The TTL is as in `put`. Raises: `AmbiguousResult`."""
-        return self._here().run_operation(
+        return self._current_driver().run_operation(
             ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease), timeout=timeout
         )
 
@@ -172,7 +174,7 @@ class SyncMethods:
         Raises: `ConditionFailed`, with what is stored and its TTL, if the sum would pass `minimum` or `maximum`;
         `InvalidRequest` if the value is not a number or the sum leaves 64 bits; `AmbiguousResult`.
         """
-        return self._here().run_operation(
+        return self._current_driver().run_operation(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding),
             timeout=timeout,
         )
@@ -190,21 +192,21 @@ class SyncMethods:
 
         Raises: `ValueTooLarge` if the whole would be; `AmbiguousResult`.
         """
-        return self._here().run_operation(ops.append(key, value, ttl=ttl, sliding=sliding), timeout=timeout)
+        return self._current_driver().run_operation(ops.append(key, value, ttl=ttl, sliding=sliding), timeout=timeout)
 
     def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None) -> bool:
         """Gives a key another TTL, as `put` takes it; False if there is no such key. Version and revision stay. Raises: `AmbiguousResult`."""
-        return self._here().run_operation(ops.touch(key, ttl, sliding=sliding), timeout=timeout)
+        return self._current_driver().run_operation(ops.touch(key, ttl, sliding=sliding), timeout=timeout)
 
     def persist(self, key: str | bytes, *, timeout: float | None = None) -> bool:
         """Removes the TTL of a key; False if there is no such key. Raises: `AmbiguousResult`."""
-        return self._here().run_operation(ops.persist(key), timeout=timeout)
+        return self._current_driver().run_operation(ops.persist(key), timeout=timeout)
 
     def ttl(
         self, key: str | bytes, *, consistency: Consistency | None = None, timeout: float | None = None
     ) -> float | None:
         """Seconds until a key expires; `math.inf` if it does not, None if there is no such key. Renews no sliding TTL."""
-        return self._here().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
+        return self._current_driver().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
 
     def get_and_set(
         self,
@@ -217,19 +219,19 @@ class SyncMethods:
         timeout: float | None = None,
     ) -> Entry | None:
         """Writes a key as `put` does, and returns what was there. Raises: `AmbiguousResult`."""
-        return self._here().run_operation(
+        return self._current_driver().run_operation(
             ops.get_and_set(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl), timeout=timeout
         )
 
     def get_and_delete(self, key: str | bytes, *, timeout: float | None = None) -> Entry | None:
         """Removes a key, and returns what was there: of many callers, one gets it. Raises: `AmbiguousResult`."""
-        return self._here().run_operation(ops.get_and_delete(key), timeout=timeout)
+        return self._current_driver().run_operation(ops.get_and_delete(key), timeout=timeout)
 
     def get_and_touch(
         self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None
     ) -> Entry | None:
         """Gives a key another TTL, and returns its entry with the TTL that it had. Raises: `AmbiguousResult`."""
-        return self._here().run_operation(ops.get_and_touch(key, ttl, sliding=sliding), timeout=timeout)
+        return self._current_driver().run_operation(ops.get_and_touch(key, ttl, sliding=sliding), timeout=timeout)
 
     @overload
     def txn(
@@ -266,7 +268,7 @@ class SyncMethods:
 
         Raises: `Fenced` if `guard` is outdated, and neither branch runs; `CrossSlot`, `InvalidRequest`, `AmbiguousResult`.
         """
-        return self._here().run_operation(ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout)
+        return self._current_driver().run_operation(ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout)
 
     @overload
     def batch(
@@ -299,7 +301,7 @@ class SyncMethods:
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.batch(driver.core, operations, consistency=consistency, timeout=timeout))
 
     def get_many(
@@ -316,7 +318,7 @@ class SyncMethods:
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.get_many(driver.core, keys, max_age=max_age, consistency=consistency, timeout=timeout))
 
     def scan(
@@ -336,7 +338,7 @@ class SyncMethods:
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return self._entries(
             calls.scan(
                 driver.core,
@@ -362,7 +364,7 @@ class SyncMethods:
         """The number of keys with a prefix, or in `[start, end)`. Counts as `scan` reads."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(
             calls.count(driver.core, prefix=prefix, start=start, end=end, consistency=consistency, timeout=timeout)
         )
@@ -385,7 +387,7 @@ class SyncMethods:
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(
             calls.delete_range(driver.core, prefix=prefix, start=start, end=end, progress=progress, timeout=timeout)
         )
@@ -394,76 +396,76 @@ class SyncMethods:
         """One of all keys, each about equally likely; None if there is none. Asks every shard."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.random_key(driver.core, timeout=timeout))
 
     def invalidate_tag(self, tag: str, *, timeout: float | None = None) -> None:
         """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.invalidate_tag(driver.core, tag, timeout=timeout))
 
     def shard_map(self, *, timeout: float | None = None) -> ShardMap:
         """The routing table, as some node knows it now."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.shard_map(driver.core, timeout=timeout))
 
     def grant_lease(self, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> int:
         """Grants a lease for keys in the slot of `key`, and returns its id. Unlike `lease`, nothing keeps it alive."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.grant_lease(driver.core, key, ttl, timeout=timeout))
 
     def keep_alive(self, lease: int, *, timeout: float | None = None) -> float:
         """Begins the TTL of a lease anew, and returns it. Raises: `LeaseExpired`, `AmbiguousResult`."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.keep_alive(driver.core, lease, timeout=timeout))
 
     def revoke_lease(self, lease: int, *, timeout: float | None = None) -> bool:
         """Ends a lease and deletes its keys, at one revision; False if it was gone. Raises: `AmbiguousResult`."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.revoke_lease(driver.core, lease, timeout=timeout))
 
     def lease_info(self, lease: int, *, timeout: float | None = None) -> LeaseInfo | None:
         """The remaining time and the keys of a lease; None if it is gone."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.lease_info(driver.core, lease, timeout=timeout))
 
     def lock_holder(self, name: str | bytes, *, timeout: float | None = None) -> Holder | None:
         """Who holds a lock; None if it is free."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.lock_holder(driver.core, name, timeout=timeout))
 
     def ping(self, *, timeout: float | None = None) -> Pong:
         """Asks any node whether it is there."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return driver.run(calls.ping(driver.core, timeout=timeout))
 
 
 class AsyncMethods:
     """What `AsyncClient` does."""
 
-    def _here(self) -> "AsyncDriver":
+    def _current_driver(self) -> "AsyncDriver":
         """The driver of this process and loop."""
         raise NotImplementedError
 
     async def _entries(self, pages: Iterator[Flow[list[T]]]) -> AsyncIterator[T]:
         for page in pages:
-            for entry in await self._here().run(page):
+            for entry in await self._current_driver().run(page):
                 yield entry
 
     async def get(
@@ -478,7 +480,9 @@ class AsyncMethods:
 
         With `max_age` the nearest replica answers if it is at most so many seconds behind, else the leader.
         """
-        return await self._here().run_operation(ops.get(key, max_age=max_age), consistency=consistency, timeout=timeout)
+        return await self._current_driver().run_operation(
+            ops.get(key, max_age=max_age), consistency=consistency, timeout=timeout
+        )
 
     async def put(
         self,
@@ -504,7 +508,7 @@ class AsyncMethods:
 
         Raises: `ConditionFailed` with what is stored; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
         """
-        return await self._here().run_operation(
+        return await self._current_driver().run_operation(
             ops.put(
                 key,
                 value,
@@ -538,7 +542,7 @@ class AsyncMethods:
 
         Raises: `ConditionFailed` with what is stored; `AmbiguousResult`.
         """
-        return await self._here().run_operation(
+        return await self._current_driver().run_operation(
             ops.delete(
                 key,
                 if_absent=if_absent,
@@ -564,7 +568,7 @@ class AsyncMethods:
         timeout: float | None = None,
     ) -> CasResult:
         """Writes a key if its value is `expected`; None expects it to be absent. The TTL is as in `put`. Raises: `AmbiguousResult`."""
-        return await self._here().run_operation(
+        return await self._current_driver().run_operation(
             ops.cas(key, expected, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl, lease=lease), timeout=timeout
         )
 
@@ -587,7 +591,7 @@ class AsyncMethods:
         Raises: `ConditionFailed`, with what is stored and its TTL, if the sum would pass `minimum` or `maximum`;
         `InvalidRequest` if the value is not a number or the sum leaves 64 bits; `AmbiguousResult`.
         """
-        return await self._here().run_operation(
+        return await self._current_driver().run_operation(
             ops.incr(key, delta, initial=initial, minimum=minimum, maximum=maximum, ttl=ttl, sliding=sliding),
             timeout=timeout,
         )
@@ -605,21 +609,23 @@ class AsyncMethods:
 
         Raises: `ValueTooLarge` if the whole would be; `AmbiguousResult`.
         """
-        return await self._here().run_operation(ops.append(key, value, ttl=ttl, sliding=sliding), timeout=timeout)
+        return await self._current_driver().run_operation(
+            ops.append(key, value, ttl=ttl, sliding=sliding), timeout=timeout
+        )
 
     async def touch(self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None) -> bool:
         """Gives a key another TTL, as `put` takes it; False if there is no such key. Version and revision stay. Raises: `AmbiguousResult`."""
-        return await self._here().run_operation(ops.touch(key, ttl, sliding=sliding), timeout=timeout)
+        return await self._current_driver().run_operation(ops.touch(key, ttl, sliding=sliding), timeout=timeout)
 
     async def persist(self, key: str | bytes, *, timeout: float | None = None) -> bool:
         """Removes the TTL of a key; False if there is no such key. Raises: `AmbiguousResult`."""
-        return await self._here().run_operation(ops.persist(key), timeout=timeout)
+        return await self._current_driver().run_operation(ops.persist(key), timeout=timeout)
 
     async def ttl(
         self, key: str | bytes, *, consistency: Consistency | None = None, timeout: float | None = None
     ) -> float | None:
         """Seconds until a key expires; `math.inf` if it does not, None if there is no such key. Renews no sliding TTL."""
-        return await self._here().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
+        return await self._current_driver().run_operation(ops.ttl(key), consistency=consistency, timeout=timeout)
 
     async def get_and_set(
         self,
@@ -632,19 +638,19 @@ class AsyncMethods:
         timeout: float | None = None,
     ) -> Entry | None:
         """Writes a key as `put` does, and returns what was there. Raises: `AmbiguousResult`."""
-        return await self._here().run_operation(
+        return await self._current_driver().run_operation(
             ops.get_and_set(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl), timeout=timeout
         )
 
     async def get_and_delete(self, key: str | bytes, *, timeout: float | None = None) -> Entry | None:
         """Removes a key, and returns what was there: of many callers, one gets it. Raises: `AmbiguousResult`."""
-        return await self._here().run_operation(ops.get_and_delete(key), timeout=timeout)
+        return await self._current_driver().run_operation(ops.get_and_delete(key), timeout=timeout)
 
     async def get_and_touch(
         self, key: str | bytes, ttl: Ttl, *, sliding: bool = False, timeout: float | None = None
     ) -> Entry | None:
         """Gives a key another TTL, and returns its entry with the TTL that it had. Raises: `AmbiguousResult`."""
-        return await self._here().run_operation(ops.get_and_touch(key, ttl, sliding=sliding), timeout=timeout)
+        return await self._current_driver().run_operation(ops.get_and_touch(key, ttl, sliding=sliding), timeout=timeout)
 
     @overload
     async def txn(
@@ -681,7 +687,9 @@ class AsyncMethods:
 
         Raises: `Fenced` if `guard` is outdated, and neither branch runs; `CrossSlot`, `InvalidRequest`, `AmbiguousResult`.
         """
-        return await self._here().run_operation(ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout)
+        return await self._current_driver().run_operation(
+            ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout
+        )
 
     @overload
     async def batch(
@@ -714,7 +722,7 @@ class AsyncMethods:
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.batch(driver.core, operations, consistency=consistency, timeout=timeout))
 
     async def get_many(
@@ -731,7 +739,7 @@ class AsyncMethods:
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(
             calls.get_many(driver.core, keys, max_age=max_age, consistency=consistency, timeout=timeout)
         )
@@ -753,7 +761,7 @@ class AsyncMethods:
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return self._entries(
             calls.scan(
                 driver.core,
@@ -779,7 +787,7 @@ class AsyncMethods:
         """The number of keys with a prefix, or in `[start, end)`. Counts as `scan` reads."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(
             calls.count(driver.core, prefix=prefix, start=start, end=end, consistency=consistency, timeout=timeout)
         )
@@ -802,7 +810,7 @@ class AsyncMethods:
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(
             calls.delete_range(driver.core, prefix=prefix, start=start, end=end, progress=progress, timeout=timeout)
         )
@@ -811,63 +819,63 @@ class AsyncMethods:
         """One of all keys, each about equally likely; None if there is none. Asks every shard."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.random_key(driver.core, timeout=timeout))
 
     async def invalidate_tag(self, tag: str, *, timeout: float | None = None) -> None:
         """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.invalidate_tag(driver.core, tag, timeout=timeout))
 
     async def shard_map(self, *, timeout: float | None = None) -> ShardMap:
         """The routing table, as some node knows it now."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.shard_map(driver.core, timeout=timeout))
 
     async def grant_lease(self, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> int:
         """Grants a lease for keys in the slot of `key`, and returns its id. Unlike `lease`, nothing keeps it alive."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.grant_lease(driver.core, key, ttl, timeout=timeout))
 
     async def keep_alive(self, lease: int, *, timeout: float | None = None) -> float:
         """Begins the TTL of a lease anew, and returns it. Raises: `LeaseExpired`, `AmbiguousResult`."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.keep_alive(driver.core, lease, timeout=timeout))
 
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> bool:
         """Ends a lease and deletes its keys, at one revision; False if it was gone. Raises: `AmbiguousResult`."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.revoke_lease(driver.core, lease, timeout=timeout))
 
     async def lease_info(self, lease: int, *, timeout: float | None = None) -> LeaseInfo | None:
         """The remaining time and the keys of a lease; None if it is gone."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.lease_info(driver.core, lease, timeout=timeout))
 
     async def lock_holder(self, name: str | bytes, *, timeout: float | None = None) -> Holder | None:
         """Who holds a lock; None if it is free."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.lock_holder(driver.core, name, timeout=timeout))
 
     async def ping(self, *, timeout: float | None = None) -> Pong:
         """Asks any node whether it is there."""
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return await driver.run(calls.ping(driver.core, timeout=timeout))
 
 

@@ -17,20 +17,20 @@ from typing import Any, Generic, Self, TypeVar
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.flows.calls import ping
-from raftcache.client.flows.failure import CallFailure, lost
-from raftcache.client.flows.pipeline_state import GRACE_SECONDS, F, PipelineState, Settled
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.failure import CallFailure, response_lost
+from raftcache.client.flows.pipeline_state import GRACE_SECONDS, F, OperationOutcome, PipelineState
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.routes import NO_SHARD
 from raftcache.client.methods import AsyncPipelineMethods, PipelineMethods
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import PIPELINE, Operation
 from raftcache.client.sync_driver import SyncDriver
-from raftcache.client.transport.channels import MessageStream
+from raftcache.client.transport.channels import AsyncMessageStream
 from raftcache.v1.kv_pb2 import PipelineRequest, PipelineResponse
 
 T = TypeVar("T")
 
-PipelineStream = MessageStream[PipelineRequest, PipelineResponse]
+PipelineStream = AsyncMessageStream[PipelineRequest, PipelineResponse]
 
 _ALREADY_OPEN = "the pipeline is already open: share it inside one block, or call `pipeline()` for each block"
 
@@ -56,7 +56,7 @@ class Pipeline(PipelineMethods):
         lock = threading.RLock()
         self._changed = threading.Condition(lock)
         """Guards the state; notified when there may be room."""
-        self._more = threading.Condition(lock)
+        self._work_available = threading.Condition(lock)
         """Notified when there is something to send, or the pipeline is finished."""
         self._state: PipelineState[Future[Any]] | None = None
         self._in_block = threading.Lock()
@@ -99,7 +99,7 @@ class Pipeline(PipelineMethods):
         try:
             with self._changed:
                 state.closing = True
-                self._more.notify()
+                self._work_available.notify()
                 while wait and not state.finished():
                     self._changed.wait()
             if wait:
@@ -108,7 +108,7 @@ class Pipeline(PipelineMethods):
             self._stream.cancel("the pipeline was ended")
             self._reader.join()
             self._writer.join()
-            _leave_if_failing(self._driver.core, state)
+            _avoid_endpoint_if_failing(self._driver.core, state)
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
         state = self._state
@@ -116,18 +116,18 @@ class Pipeline(PipelineMethods):
             raise ClientClosed("the pipeline is not open: use it in a `with` block")
         future: Future[T] = Future()
         with self._changed:
-            while not state.has_room():
+            while not state.can_enqueue():
                 self._changed.wait()
             state.enqueue(operation, future)
-            self._more.notify()
+            self._work_available.notify()
         return future
 
     def _write(self, state: "PipelineState[Future[Any]]") -> None:
         """Sends the pipeline's requests from the writing thread, and ends the stream when all are answered."""
         while True:
-            with self._more:
+            with self._work_available:
                 while (request := state.next_request()) is None and not state.finished():
-                    self._more.wait()
+                    self._work_available.wait()
             if request is None:
                 self._stream.end()
                 return
@@ -139,7 +139,7 @@ class Pipeline(PipelineMethods):
         """Receives responses in the reading thread and completes their futures, until the stream ends or a response is
         overdue.
         """
-        failure: CallFailure | None = lost(state.endpoint, "the pipeline was ended")
+        failure: CallFailure | None = response_lost(state.endpoint, "the pipeline was ended")
         try:
             while (response := self._next_response(state)) is not None:
                 with self._changed:
@@ -157,19 +157,19 @@ class Pipeline(PipelineMethods):
             with self._changed:
                 seconds = state.expires_in()
             try:
-                return self._stream.read(state.patience if seconds is None else seconds)
+                return self._stream.read(state.response_timeout if seconds is None else seconds)
             except TimeoutError:
                 if seconds is not None:
                     self._stream.cancel("no answer in time")
 
-    def _settle(self, state: "PipelineState[Future[Any]]", settled: "list[Settled[Future[Any]]]") -> None:
+    def _settle(self, state: "PipelineState[Future[Any]]", settled: "list[OperationOutcome[Future[Any]]]") -> None:
         for one in settled:
             one.apply()
         with self._changed:
-            state.on_told(settled)
+            state.on_delivered(settled)
             self._changed.notify_all()
             if state.finished():
-                self._more.notify()
+                self._work_available.notify()
 
 
 class AsyncPipeline(AsyncPipelineMethods):
@@ -186,8 +186,8 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._driver = driver
         self._timeout = timeout
         self._window = window
-        self._carrier: _Carrier[asyncio.Future[Any]] | None = None
-        self._room = asyncio.Event()
+        self._pump: _StreamPump[asyncio.Future[Any]] | None = None
+        self._window_freed = asyncio.Event()
         """Set by every answer: there may be room."""
         self._in_block = False
 
@@ -218,45 +218,45 @@ class AsyncPipeline(AsyncPipelineMethods):
         state = PipelineState[asyncio.Future[Any]](
             endpoint, self._timeout, self._window, core.clock, core.options.namespace
         )
-        carrier = self._carrier = _Carrier(state, self._on_settled)
+        pump = self._pump = _StreamPump(state, self._on_settled)
         self._tasks = await asyncio.TaskGroup().__aenter__()
-        self._tasks.create_task(carrier.write(stream), name="raftcache-pipeline-writer")
-        reading = self._tasks.create_task(carrier.read(stream), name="raftcache-pipeline-reader")
-        reading.add_done_callback(carrier.finish)
+        self._tasks.create_task(pump.write(stream), name="raftcache-pipeline-writer")
+        reading = self._tasks.create_task(pump.read(stream), name="raftcache-pipeline-reader")
+        reading.add_done_callback(pump.finish)
 
     async def _close(self, *, wait: bool) -> None:
-        assert self._carrier is not None
-        self._carrier.state.closing = True
-        self._carrier.more.set()
+        assert self._pump is not None
+        self._pump.state.closing = True
+        self._pump.work_available.set()
         if not wait:
             self._stream.cancel("the pipeline was ended")
         # The body's exception is not the group's: it would come out wrapped.
         await self._tasks.__aexit__(None, None, None)
-        _leave_if_failing(self._driver.core, self._carrier.state)
+        _avoid_endpoint_if_failing(self._driver.core, self._pump.state)
 
     async def _enqueue(self, operation: Operation[T]) -> "asyncio.Future[T]":
-        carrier = self._carrier
-        if carrier is None:
+        pump = self._pump
+        if pump is None:
             raise ClientClosed("the pipeline is not open: use it in an `async with` block")
-        while not carrier.state.has_room():
-            self._room.clear()
-            await self._room.wait()
+        while not pump.state.can_enqueue():
+            self._window_freed.clear()
+            await self._window_freed.wait()
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        carrier.state.enqueue(operation, future)
-        carrier.more.set()
+        pump.state.enqueue(operation, future)
+        pump.work_available.set()
         return future
 
-    def _on_settled(self, settled: list[Settled[asyncio.Future[Any]]]) -> None:
-        assert self._carrier is not None
+    def _on_settled(self, settled: list[OperationOutcome[asyncio.Future[Any]]]) -> None:
+        assert self._pump is not None
         for one in settled:
             one.apply()
-        self._carrier.state.on_told(settled)
-        self._room.set()
-        if self._carrier.state.finished():
-            self._carrier.more.set()
+        self._pump.state.on_delivered(settled)
+        self._window_freed.set()
+        if self._pump.state.finished():
+            self._pump.work_available.set()
 
 
-def _leave_if_failing(core: Core, state: PipelineState[Any]) -> None:
+def _avoid_endpoint_if_failing(core: ClientCore, state: PipelineState[Any]) -> None:
     """Makes the next pipeline use another endpoint if this pipeline ended with failures.
 
     A node that is cut off from the cluster still answers the ping by which a pipeline picks its endpoint.
@@ -265,15 +265,15 @@ def _leave_if_failing(core: Core, state: PipelineState[Any]) -> None:
         core.routes.on_not_leader(NO_SHARD, state.endpoint, "")
 
 
-class _Carrier(Generic[F]):
+class _StreamPump(Generic[F]):
     """Carries requests and responses between the state of an `AsyncPipeline` and its stream."""
 
-    def __init__(self, state: PipelineState[F], on_settled: Callable[[list[Settled[F]]], None]) -> None:
+    def __init__(self, state: PipelineState[F], on_settled: Callable[[list[OperationOutcome[F]]], None]) -> None:
         self.state = state
         self._on_settled = on_settled
-        self.more = asyncio.Event()
+        self.work_available = asyncio.Event()
         """There is something to send, or the end."""
-        self._failure: CallFailure | None = lost(state.endpoint, "the pipeline was ended")
+        self._failure: CallFailure | None = response_lost(state.endpoint, "the pipeline was ended")
         """Why there are no more answers; None: the node ended the stream well."""
 
     async def read(self, stream: PipelineStream) -> None:
@@ -294,22 +294,22 @@ class _Carrier(Generic[F]):
         state = self.state
         with suppress(TimeoutError):
             while not state.finished():
-                self.more.clear()
+                self.work_available.clear()
                 request = state.next_request()
                 if request is None:
-                    await self._wait_for_more()
+                    await self._wait_for_work()
                 else:
-                    async with asyncio.timeout(state.patience):
+                    async with asyncio.timeout(state.response_timeout):
                         if not await stream.write(request):
                             return
             stream.end()
             return
         stream.cancel("no answer in time")
 
-    async def _wait_for_more(self) -> None:
+    async def _wait_for_work(self) -> None:
         """Raises: `TimeoutError` if an answer is overdue."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self.state.expires_in()):
-                await self.more.wait()
+                await self.work_available.wait()
         if self.state.expires_in() == 0:
             raise TimeoutError

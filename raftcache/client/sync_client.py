@@ -7,10 +7,10 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from raftcache.client.methods import SyncMethods
-from raftcache.client.model.arguments import whole
+from raftcache.client.model.arguments import check_integer
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.expiry import Duration
-from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Configured
+from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, ConfiguredClient
 from raftcache.client.model.results import Entry, EventKind
 from raftcache.client.sync_driver import SyncDriver, SyncTransport
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_PARENTS: list[SyncDriver] = []
+_INHERITED_DRIVERS: list[SyncDriver] = []
 """Drivers of a process that this one was forked from: never used again, and never let go of, because to close their
 connections would be to do it with the parent's sockets."""
 
 
-class Client(SyncMethods, Configured):
+class Client(SyncMethods, ConfiguredClient):
     """A client of a raftcache cluster. Safe with threads, with gevent and after a fork: make one for the whole program.
 
         with raftcache.Client("n1:7400,n2:7400,n3:7400") as rc:
@@ -61,20 +61,22 @@ class Client(SyncMethods, Configured):
         from raftcache.client.watch import Watch, watch_request
 
         create = watch_request(key, (prefix, start, end), position, previous, kinds)
-        return Watch(self._here(), create, self._options.timeout_of(timeout))
+        return Watch(self._current_driver(), create, self._options.resolve_timeout(timeout))
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "Pipeline":
         """A stream of operations, for use in a `with` block: see `Pipeline`. `timeout` is each operation's."""
         from raftcache.client.pipelines import Pipeline
 
-        return Pipeline(self._here(), self._options.timeout_of(timeout), whole("window", window, lo=1))
+        return Pipeline(
+            self._current_driver(), self._options.resolve_timeout(timeout), check_integer("window", window, lo=1)
+        )
 
     def lease(self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL) -> "LeaseContext[Lease[threading.Event]]":
         """A lease for keys in the slot of `key`, kept alive for a `with` block and revoked at its end: see `Lease`."""
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
 
-        return lock_contexts.LeaseContext(self._here, leases.lease_factory(key, ttl))
+        return lock_contexts.LeaseContext(self._current_driver, leases.lease_factory(key, ttl))
 
     def lock(
         self,
@@ -95,13 +97,15 @@ class Client(SyncMethods, Configured):
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
 
-        return lock_contexts.LeaseContext(self._here, leases.lock_factory(name, ttl, wait, value), ensure=True)
+        return lock_contexts.LeaseContext(
+            self._current_driver, leases.lock_factory(name, ttl, wait, value), ensure=True
+        )
 
     def election(self, name: str | bytes) -> "Election":
         """An election, to campaign in or to observe: see `Election`."""
         from raftcache.client.lock_contexts import Election
 
-        return Election(self._here, name)
+        return Election(self._current_driver, name)
 
     def close(self) -> None:
         """Ends what is in flight and closes the connections. May be called again; everything else then raises `ClientClosed`."""
@@ -125,15 +129,15 @@ class Client(SyncMethods, Configured):
         """
         from raftcache.client.flows import calls
 
-        driver = self._here()
+        driver = self._current_driver()
         return map(driver.run, calls.scan(driver.core, prefix=prefix))
 
-    def _begin(self) -> None:
+    def _init_state(self) -> None:
         self._driver = self._new_driver()
         self._lock = threading.Lock()
         self._closed = False
 
-    def _here(self) -> SyncDriver:
+    def _current_driver(self) -> SyncDriver:
         driver = self._driver
         return driver if driver.process_id == os.getpid() else self._after_fork()
 
@@ -142,7 +146,7 @@ class Client(SyncMethods, Configured):
             if self._closed:
                 raise ClientClosed("the client is closed")
             if self._driver.process_id != os.getpid():
-                _PARENTS.append(self._driver)
+                _INHERITED_DRIVERS.append(self._driver)
                 self._driver = self._new_driver(self._driver.core.routes.cluster)
             return self._driver
 

@@ -13,12 +13,12 @@ from typing import Any, Generic, Protocol, TypeVar, cast
 from google.protobuf.message import DecodeError
 
 from raftcache.client.flows.failure import CallFailure
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.sessions import WriteSessions
-from raftcache.client.flows.steps import ClientCall, Flow, Pause, Together, WaitFor
+from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, WaitFor
 from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
-from raftcache.client.model.options import Options
+from raftcache.client.model.options import ClientOptions
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 
@@ -28,11 +28,11 @@ RunFlow = Callable[[Flow[bool]], bool]
 """Runs the flow that the `leader_check` of a call has made, and returns its result."""
 
 
-def new_core(options: Options, new_waiter: Callable[[], Any], cluster: str) -> Core:
+def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str) -> ClientCore:
     """What the flows of one client in one process share. `cluster`: the one that it belongs to, if that is known."""
     sessions = WriteSessions(new_waiter) if options.sessions else None
     # Clients that start together must not pause together.
-    core = Core(options, sessions, SystemClock(), Random(int.from_bytes(os.urandom(8), "big")))
+    core = ClientCore(options, sessions, SystemClock(), Random(int.from_bytes(os.urandom(8), "big")))
     core.routes.cluster = cluster
     return core
 
@@ -74,7 +74,7 @@ class SyncTransport(Protocol):
         """The answer's message, or a `CallFailure`. Raises: `ConfigError` for what no attempt can mend; `ClientClosed`."""
         ...
 
-    def together(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
+    def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
         """As `call`, several at once; in their order."""
         ...
 
@@ -128,7 +128,7 @@ class SyncMessageStream(Generic[Request, Response]):
 class SyncDriver:
     """Runs flows in the caller's thread. Safe with threads."""
 
-    def __init__(self, options: Options, cluster: str, transport: SyncTransport) -> None:
+    def __init__(self, options: ClientOptions, cluster: str, transport: SyncTransport) -> None:
         self.core = new_core(options, Event, cluster)
         self.process_id = os.getpid()
         self.transport = transport
@@ -140,7 +140,7 @@ class SyncDriver:
         try:
             while True:
                 step = flow.send(answer)
-                answer = call(step, self.run) if type(step) is ClientCall else self._others(step)
+                answer = call(step, self.run) if type(step) is ClientCall else self._run_step(step)
         except StopIteration as stop:
             result: T = stop.value
             return result
@@ -169,12 +169,12 @@ class SyncDriver:
         core.closed = True
         self.transport.close()
 
-    def _others(self, step: ClientCall | Together | Pause | WaitFor) -> Any:
+    def _run_step(self, step: ClientCall | ParallelCalls | Pause | WaitFor) -> Any:
         match step:
-            case Together([call]):
+            case ParallelCalls([call]):
                 return [self.transport.call(call, self.run)]
-            case Together(calls):
-                return self.transport.together(calls, self.run)
+            case ParallelCalls(calls):
+                return self.transport.call_all(calls, self.run)
             case Pause(seconds):
                 time.sleep(seconds)
             case WaitFor(waiter, seconds):

@@ -10,17 +10,17 @@ from typing import Final, Self
 
 from raftcache.client.async_driver import AsyncDriver
 from raftcache.client.flows.calls import ping
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.model.errors import ClientClosed
-from raftcache.client.model.keys import bounds_of, encode_key
-from raftcache.client.model.ops import entry_of
+from raftcache.client.model.keys import encode_key, range_bounds
+from raftcache.client.model.ops import parse_entry
 from raftcache.client.model.results import Entry, EventKind
 from raftcache.client.sync_driver import SyncDriver
-from raftcache.client.watch_stream import PROGRESS_MS, ResumingStream, SyncResumingStream
+from raftcache.client.watch_stream import PROGRESS_MS, AsyncResumingStream, SyncResumingStream
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import InvalidRequest
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.v1 import watch_pb2
 
 _KINDS: Final[dict[watch_pb2.EventKind.ValueType, EventKind]] = {
@@ -64,7 +64,7 @@ def watch_request(
         raise TypeError(f"position is the text of `watch.position`, and not {position!r}")
     create = watch_pb2.WatchCreate(position=position or "", previous=previous, progress_ms=PROGRESS_MS)
     if key is None:
-        create.lo, create.hi = bounds_of(*bounds)
+        create.lo, create.hi = range_bounds(*bounds)
     elif bounds == (None, None, None):
         create.key = encode_key(key)
     else:
@@ -77,10 +77,10 @@ def watch_request(
     return create
 
 
-class _Inbox:
+class _EventBuffer:
     """The events that have come, and how far the user has taken them."""
 
-    def __init__(self, core: Core, create: watch_pb2.WatchCreate, timeout: float) -> None:
+    def __init__(self, core: ClientCore, create: watch_pb2.WatchCreate, timeout: float) -> None:
         create.namespace = core.options.namespace
         self._timeout = timeout
         self._events: list[Event] = []
@@ -91,7 +91,7 @@ class _Inbox:
         self._unused = threading.Lock()
         """Acquired by the first `with` block, and never released."""
 
-    def _claim(self) -> None:
+    def _enter_once(self) -> None:
         """Raises: `RuntimeError` for a second block, which would discard the events that the first one has not taken."""
         if not self._unused.acquire(blocking=False):
             raise RuntimeError("a watch is entered only once: call `watch()` for each block")
@@ -99,7 +99,7 @@ class _Inbox:
     def _position(self) -> str:
         if self._taken == len(self._events):
             return self._after
-        position, unfinished = Position.decode(self._before), self._events[self._taken].revision
+        position, unfinished = WatchPosition.decode(self._before), self._events[self._taken].revision
         for event in self._events[: self._taken]:
             if event.revision < unfinished:
                 position.advance(slot_of(event.key), event.revision)
@@ -111,7 +111,7 @@ class _Inbox:
         return self._taken == len(self._events)
 
     def _fill(self, responses: list[watch_pb2.WatchResponse]) -> None:
-        self._events = [_event_of(event, response.shard) for response in responses for event in response.events]
+        self._events = [_parse_event(event, response.shard) for response in responses for event in response.events]
         self._taken, self._before, self._after = 0, self._after, responses[-1].position
         self._entered = True
 
@@ -120,7 +120,7 @@ class _Inbox:
         return self._events[self._taken - 1]
 
 
-class Watch(_Inbox):
+class Watch(_EventBuffer):
     """The changes of some keys; made by `Client.watch`.
 
         with rc.watch(prefix="config/") as watch:
@@ -159,7 +159,7 @@ class Watch(_Inbox):
         self._stream.close()
 
     def __enter__(self) -> Self:
-        self._claim()
+        self._enter_once()
         try:
             if self._driver.core.routes.table is None:
                 self._driver.run(ping(self._driver.core, timeout=self._timeout))  # learns of the other nodes
@@ -189,7 +189,7 @@ class Watch(_Inbox):
         self._fill(self._stream.read(self._driver, until))
 
 
-class AsyncWatch(_Inbox):
+class AsyncWatch(_EventBuffer):
     """The changes of some keys; made by `AsyncClient.watch`.
 
         async with rc.watch(prefix="config/") as watch:
@@ -202,7 +202,7 @@ class AsyncWatch(_Inbox):
     def __init__(self, driver: AsyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
         super().__init__(driver.core, create, timeout)
         self._driver = driver
-        self._stream = ResumingStream(driver.core, create, timeout)
+        self._stream = AsyncResumingStream(driver.core, create, timeout)
 
     @property
     def position(self) -> str:
@@ -224,7 +224,7 @@ class AsyncWatch(_Inbox):
         self._stream.close()
 
     async def __aenter__(self) -> Self:
-        self._claim()
+        self._enter_once()
         try:
             if self._driver.core.routes.table is None:
                 await self._driver.run(ping(self._driver.core, timeout=self._timeout))
@@ -254,7 +254,7 @@ class AsyncWatch(_Inbox):
         self._fill(await self._stream.read(await self._driver.transport.channels()))
 
 
-def _event_of(message: watch_pb2.WatchEvent, shard: int) -> Event:
-    entry = entry_of(message.entry) if message.HasField("entry") else None
-    previous = entry_of(message.previous) if message.HasField("previous") else None
+def _parse_event(message: watch_pb2.WatchEvent, shard: int) -> Event:
+    entry = parse_entry(message.entry) if message.HasField("entry") else None
+    previous = parse_entry(message.previous) if message.HasField("previous") else None
     return Event(_KINDS[message.kind], message.key, message.revision, shard, entry, previous)

@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.client.flows.failure import CallFailure, failure_of_detail, lost
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.failure import CallFailure, failure_from_detail, response_lost
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.routes import NO_SHARD
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import SERVICE, StreamMethod
 from raftcache.client.sync_driver import SyncDriver, SyncMessageStream
-from raftcache.client.transport.channels import Channels, MessageStream
+from raftcache.client.transport.channels import AsyncChannels, AsyncMessageStream
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Compacted, Unavailable
 from raftcache.v1.watch_pb2 import WatchCreate, WatchRequest, WatchResponse
@@ -33,12 +33,12 @@ RETRY_SECONDS: Final = 0.1
 """Between two streams: an election takes ten times as long."""
 
 
-class _Resumption:
+class _ResumeState:
     """The logic that both kinds of watch share: it decides which responses reach the user, and when and where to open a
     new stream.
     """
 
-    def __init__(self, core: Core, create: WatchCreate, timeout: float) -> None:
+    def __init__(self, core: ClientCore, create: WatchCreate, timeout: float) -> None:
         self._core = core
         self._create = create
         self._timeout = timeout
@@ -86,9 +86,9 @@ class _Resumption:
         """
         self._silent_seconds = 0.0
         if response is None:
-            self._recover(ended_by or lost(self._endpoint, "the node ended the watch"))
+            self._recover(ended_by or response_lost(self._endpoint, "the node ended the watch"))
         elif response.ended:
-            failure = failure_of_detail(response.error)
+            failure = failure_from_detail(response.error)
             if isinstance(failure.error, Compacted):
                 failure.error.position = response.position
             elif response.position:
@@ -103,7 +103,7 @@ class _Resumption:
         return []
 
     def _on_silence(self) -> None:
-        self._recover(lost(self._endpoint, "the watch has fallen silent"))
+        self._recover(response_lost(self._endpoint, "the watch has fallen silent"))
 
     def _recover(self, failure: CallFailure) -> None:
         """Prepares a stream to another node, or raises."""
@@ -111,7 +111,7 @@ class _Resumption:
         self._silent_seconds = 0.0
         self._require_open()
         failure.error.node = self._endpoint
-        if not failure.again:
+        if not failure.retryable:
             raise failure.error
         if failure.unreachable:
             self._core.routes.on_unreachable(self._endpoint, self._core.clock.monotonic_ns())
@@ -130,10 +130,10 @@ class _Resumption:
             cancel("the watch has left this stream")
 
 
-class ResumingStream(_Resumption):
+class AsyncResumingStream(_ResumeState):
     """The stream of an `AsyncWatch`, which reconnects and resumes after a failure. One task at a time may use it."""
 
-    async def read(self, channels: Channels) -> list[WatchResponse]:
+    async def read(self, channels: AsyncChannels) -> list[WatchResponse]:
         """The responses up to the next position. Raises: `Compacted`, `Unavailable`, `ClientClosed`, the node's refusal."""
         while True:
             if (pause := self._retry_at - self._now()) > 0:
@@ -147,7 +147,7 @@ class ResumingStream(_Resumption):
             if responses := self._on_response(response, self._stream.failure):
                 return responses
 
-    async def _next(self, channels: Channels) -> WatchResponse | None:
+    async def _next(self, channels: AsyncChannels) -> WatchResponse | None:
         began = self._now()
         try:
             async with asyncio.timeout(SILENCE_SECONDS - self._silent_seconds):
@@ -157,9 +157,9 @@ class ResumingStream(_Resumption):
         finally:
             self._on_waited(began)
 
-    async def _open(self, channels: Channels) -> None:
+    async def _open(self, channels: AsyncChannels) -> None:
         opened = channels.open_stream(self._choose_endpoint(), WATCH.path, self._core.routes.cluster)
-        self._stream: MessageStream[WatchRequest, WatchResponse] = MessageStream(opened, WATCH)
+        self._stream: AsyncMessageStream[WatchRequest, WatchResponse] = AsyncMessageStream(opened, WATCH)
         self._cancel = opened.cancel
         try:
             await self._stream.write(WatchRequest(create=self._create))
@@ -168,7 +168,7 @@ class ResumingStream(_Resumption):
             raise
 
 
-class SyncResumingStream(_Resumption):
+class SyncResumingStream(_ResumeState):
     """The stream of a `Watch`, which reconnects and resumes after a failure. One thread reads it, and any thread may
     close it.
     """
@@ -176,7 +176,7 @@ class SyncResumingStream(_Resumption):
     def read(self, driver: SyncDriver, until: float = math.inf) -> list[WatchResponse]:
         """Blocks until the watch reaches its next resumable position, and returns the responses up to there.
 
-        Raises: `TimeoutError` at `until`, in seconds of the client's clock; otherwise as `ResumingStream.read`.
+        Raises: `TimeoutError` at `until`, in seconds of the client's clock; otherwise as `AsyncResumingStream.read`.
         """
         while True:
             if (pause := self._retry_at - self._now()) > 0:

@@ -29,7 +29,7 @@ from raftcache.config.quantities import (
     parse_duration,
     parse_size,
 )
-from raftcache.config.settings import AUTO, Config, Kind, Setting
+from raftcache.config.settings import AUTO, Config, Setting, SettingType
 from raftcache.config.validation import check
 from raftcache.errors import ConfigError
 from raftcache.net.addresses import parse_address
@@ -41,11 +41,11 @@ Value = str | int | float | bool
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class RawSetting:
     """A value as it stood in its source, and where that was, in words for an error message."""
 
     raw: object
-    where: str
+    source: str
 
 
 def load(
@@ -58,10 +58,10 @@ def load(
 
     Raises: `ConfigError` (definite) at the first thing that is wrong; `metadata["path"]` is the setting.
     """
-    found: dict[tuple[str, str], Found] = {}
+    found: dict[tuple[str, str], RawSetting] = {}
     # Later sources win.
     if state_directory := (environ or {}).get("STATE_DIRECTORY", "").partition(":")[0]:
-        found["node", "data_dir"] = Found(state_directory, "environment variable STATE_DIRECTORY")
+        found["node", "data_dir"] = RawSetting(state_directory, "environment variable STATE_DIRECTORY")
     if path is not None:
         found.update(_from_file(path))
     found.update(_from_environment(environ or {}))
@@ -70,7 +70,7 @@ def load(
     values: dict[str, dict[str, Value]] = {}
     for (section, key), item in found.items():
         setting = setting_of(_field(section, key))
-        values.setdefault(section, {})[key] = _read(f"{section}.{key}", setting, item)
+        values.setdefault(section, {})[key] = _parse_value(f"{section}.{key}", setting, item)
     config = Config(
         **{section.name: section_type(section)(**values.get(section.name, {})) for section in fields(Config)}
     )
@@ -90,7 +90,7 @@ def as_environment(config: Config) -> dict[str, str]:
 def parse_assignment(text: str) -> tuple[str, str]:
     """`limits.value_bytes_max=2MiB`, as `--set` takes it, into path and text. Raises: `ConfigError`."""
     path, equals, value = text.partition("=")
-    if equals and (hint := _in_its_section(path)):
+    if equals and (hint := _suggest_section(path)):
         raise ConfigError(f"{text!r} names no section{hint}", metadata={"path": path})
     if not equals or path.count(".") != 1:
         raise ConfigError(f"{text!r} is not an assignment; write section.key=value", metadata={"path": path})
@@ -133,7 +133,7 @@ def _field(section: str, key: str) -> "Field[object]":
 # --- The sources --------------------------------------------------------------------------------------------------
 
 
-def _from_file(path: Path) -> dict[tuple[str, str], Found]:
+def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
     try:
         with path.open("rb") as file:
             document = tomllib.load(file)
@@ -151,11 +151,11 @@ def _from_file(path: Path) -> dict[tuple[str, str], Found]:
             raise _error(section, str(path), f"{table!r} is not a section; write [{section}] on a line of its own")
         for key, raw in table.items():
             _require_key(section, key, where=str(path))
-            found[section, key] = Found(raw, str(path))
+            found[section, key] = RawSetting(raw, str(path))
     return found
 
 
-def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], Found]:
+def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], RawSetting]:
     found = {}
     for name, raw in sorted(environ.items()):
         if not name.startswith(ENVIRONMENT_PREFIX) or "__" not in name:
@@ -164,28 +164,28 @@ def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], Found
         where = f"environment variable {name}"
         _require_section(section, where=where)
         _require_key(section, key, where=where)
-        found[section, key] = Found(raw, where)
+        found[section, key] = RawSetting(raw, where)
     return found
 
 
-def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], Found]:
+def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], RawSetting]:
     found = {}
     for path, raw in flags.items():
         section, _, key = path.partition(".")
         where = "command line"
         _require_section(section, where=where)
         _require_key(section, key, where=where)
-        found[section, key] = Found(raw, where)
+        found[section, key] = RawSetting(raw, where)
     return found
 
 
 def _require_section(section: str, *, where: str) -> None:
     names = section_names()
     if section not in names:
-        hint = _near(section, names)
+        hint = _suggest_similar(section, names)
         if not hint:
             # Somebody wrote `tick_ms = 100` above the first section, or in the wrong one.
-            hint = _in_its_section(section) or f"; there are {', '.join(names)}"
+            hint = _suggest_section(section) or f"; there are {', '.join(names)}"
         raise _error(section, where, f"there is no such section{hint}")
 
 
@@ -194,16 +194,16 @@ def _require_key(section: str, key: str, *, where: str) -> None:
     if key in known:
         return
     path = f"{section}.{key}"
-    hint = _in_its_section(key) or _near(key, known) or f"; there are {', '.join(known)}"
+    hint = _suggest_section(key) or _suggest_similar(key, known) or f"; there are {', '.join(known)}"
     raise _error(path, where, f"there is no such setting{hint}")
 
 
-def _in_its_section(key: str) -> str:
+def _suggest_section(key: str) -> str:
     owners = [name for name in section_names() if key in section_fields(name)]
     return f"; did you mean {owners[0]}.{key}?" if owners else ""
 
 
-def _near(word: str, known: Iterable[str]) -> str:
+def _suggest_similar(word: str, known: Iterable[str]) -> str:
     matches = difflib.get_close_matches(word, list(known), n=1, cutoff=0.6)
     return f"; did you mean {matches[0]}?" if matches else ""
 
@@ -218,36 +218,38 @@ _TRUE = frozenset({"true", "1", "yes", "on"})
 _FALSE = frozenset({"false", "0", "no", "off"})
 
 
-def _read(path: str, setting: Setting, found: Found) -> Value:
+def _parse_value(path: str, setting: Setting, found: RawSetting) -> Value:
     """The value, of the field's type and within its range. Raises: `ConfigError`."""
     raw = found.raw
     try:
         match setting.kind:
-            case Kind.TEXT:
-                return _text(raw)
-            case Kind.ADDRESS:
-                text = _text(raw)
+            case SettingType.TEXT:
+                return _parse_text(raw)
+            case SettingType.ADDRESS:
+                text = _parse_text(raw)
                 if text:
                     parse_address(text)
                 return text
-            case Kind.SIZE | Kind.DURATION_MS | Kind.DURATION_US | Kind.COUNT:
-                return _in_range(setting, _whole_number(setting, raw))
-            case Kind.COUNT_OR_AUTO:
-                return AUTO if raw == AUTO else str(_in_range(setting, _whole_number(setting, raw)))
-            case Kind.RATIO:
-                return _ratio(setting, raw)
-            case Kind.FLAG:
-                return _flag(raw)
-            case Kind.CHOICE:
-                text = _text(raw)
+            case SettingType.SIZE | SettingType.DURATION_MS | SettingType.DURATION_US | SettingType.COUNT:
+                return _check_range(setting, _parse_integer(setting, raw))
+            case SettingType.COUNT_OR_AUTO:
+                return AUTO if raw == AUTO else str(_check_range(setting, _parse_integer(setting, raw)))
+            case SettingType.RATIO:
+                return _parse_ratio(setting, raw)
+            case SettingType.FLAG:
+                return _parse_flag(raw)
+            case SettingType.CHOICE:
+                text = _parse_text(raw)
                 text = setting.aliases.get(text, text)
                 if text not in setting.choices:
-                    raise ValueError(f"is not one of {', '.join(setting.choices)}{_near(text, setting.choices)}")
+                    raise ValueError(
+                        f"is not one of {', '.join(setting.choices)}{_suggest_similar(text, setting.choices)}"
+                    )
                 return text
             case _:
                 assert_never(setting.kind)
     except ValueError as error:
-        raise _error(path, found.where, f"{_quote(raw)} {error}") from error
+        raise _error(path, found.source, f"{_quote(raw)} {error}") from error
 
 
 def _quote(raw: object) -> str:
@@ -258,21 +260,21 @@ def _quote(raw: object) -> str:
     return text if len(text) <= 80 else f"{text[:77]}..."
 
 
-def _text(raw: object) -> str:
+def _parse_text(raw: object) -> str:
     if not isinstance(raw, str):
         raise ValueError("is not text; write it in quotes")
     return raw
 
 
-def _whole_number(setting: Setting, raw: object) -> int:
+def _parse_integer(setting: Setting, raw: object) -> int:
     # TOML's true is Python's 1.
     if isinstance(raw, int) and not isinstance(raw, bool):
         return raw
-    counts = {Kind.COUNT: "1000", Kind.COUNT_OR_AUTO: f"4 or {AUTO}"}
-    examples = {Kind.SIZE: SIZE_EXAMPLES, **counts}.get(setting.kind, DURATION_EXAMPLES)
+    counts = {SettingType.COUNT: "1000", SettingType.COUNT_OR_AUTO: f"4 or {AUTO}"}
+    examples = {SettingType.SIZE: SIZE_EXAMPLES, **counts}.get(setting.kind, DURATION_EXAMPLES)
     if not isinstance(raw, str):
         raise ValueError(f"is not a number; write {examples}")
-    if setting.kind is Kind.SIZE:
+    if setting.kind is SettingType.SIZE:
         return parse_size(raw)
     if setting.kind in counts:
         if not re.fullmatch(r"[0-9]{1,15}", raw.strip()):
@@ -283,21 +285,21 @@ def _whole_number(setting: Setting, raw: object) -> int:
 
 def format_value(setting: Setting, number: int) -> str:
     """A whole number in the unit of its setting, as a person writes it, without quotes."""
-    if setting.kind is Kind.SIZE:
+    if setting.kind is SettingType.SIZE:
         return format_size(number)
-    if setting.kind in (Kind.COUNT, Kind.COUNT_OR_AUTO):
+    if setting.kind in (SettingType.COUNT, SettingType.COUNT_OR_AUTO):
         return str(number)
     return format_duration(number, unit=setting.kind.value)
 
 
-def _in_range(setting: Setting, number: int) -> int:
+def _check_range(setting: Setting, number: int) -> int:
     if not setting.lo <= number <= setting.hi:
         lo, hi = format_value(setting, int(setting.lo)), format_value(setting, int(setting.hi))
         raise ValueError(f"is out of range; allowed are {lo} to {hi}")
     return number
 
 
-def _ratio(setting: Setting, raw: object) -> float:
+def _parse_ratio(setting: Setting, raw: object) -> float:
     if isinstance(raw, bool) or not isinstance(raw, int | float | str):
         raise ValueError("is not a number; write 0.01")
     try:
@@ -310,7 +312,7 @@ def _ratio(setting: Setting, raw: object) -> float:
     return number
 
 
-def _flag(raw: object) -> bool:
+def _parse_flag(raw: object) -> bool:
     if isinstance(raw, bool):
         return raw
     if isinstance(raw, str) and raw.lower() in _TRUE:

@@ -10,16 +10,16 @@ Node 1 keeps the directory and the peer address, so a single node becomes the fi
 
 from dataclasses import dataclass, fields, replace
 
-from raftcache.config.settings import Config, Listen, Storage
+from raftcache.config.settings import Config, ListenSection, StorageSection
 from raftcache.net.addresses import format_address, parse_address
 
-NODES = "nodes"
+NODES_DIRECTORY = "nodes"
 LOG_SEGMENTS_MIN = 8
 """Of a node's share of the log: twice the least that works, so that it is not busy with checkpoints."""
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class HostedNode:
     """A node's place on its host."""
 
     host: Config
@@ -34,26 +34,26 @@ class Seat:
             node=replace(
                 node,
                 name=f"{node.name}.{self.number}",
-                data_dir=node.data_dir if self.number == 1 else f"{node.data_dir}/{NODES}/{self.number}",
+                data_dir=node.data_dir if self.number == 1 else f"{node.data_dir}/{NODES_DIRECTORY}/{self.number}",
                 processes="1",
             ),
-            listen=own_addresses(self.host.listen, self.number),
+            listen=node_addresses(self.host.listen, self.number),
             limits=replace(limits, memory_bytes_max=limits.memory_bytes_max // count),
-            storage=_share_of_disk(self.host.storage, count),
+            storage=_storage_per_node(self.host.storage, count),
         )
 
-    def siblings(self) -> list[str]:
+    def sibling_peer_addresses(self) -> list[str]:
         """The peer addresses of the nodes for which this one's stands too. Only node 1 has the host's address."""
-        others = [seat.config().listen for seat in seats(self.host)[1:]] if self.number == 1 else []
+        others = [seat.config().listen for seat in hosted_nodes(self.host)[1:]] if self.number == 1 else []
         return [listen.advertise_peer or listen.peer for listen in others]
 
 
-def seats(host: Config) -> list[Seat]:
+def hosted_nodes(host: Config) -> list[HostedNode]:
     """One for each process."""
-    return [Seat(host, number) for number in range(1, int(host.node.processes) + 1)]
+    return [HostedNode(host, number) for number in range(1, int(host.node.processes) + 1)]
 
 
-def own_addresses(listen: Listen, number: int) -> Listen:
+def node_addresses(listen: ListenSection, number: int) -> ListenSection:
     """Where only this node listens."""
 
     def shifted(address: str, steps: int = number) -> str:
@@ -77,12 +77,12 @@ def own_addresses(listen: Listen, number: int) -> Listen:
     )
 
 
-def port_problem(listen: Listen, count: int) -> str:
+def find_port_conflict(listen: ListenSection, count: int) -> str:
     """Why so many nodes cannot have their ports; empty if they can."""
     taken: dict[tuple[str, int], str] = {}
     for number in range(count + 1):
-        addresses = own_addresses(listen, number) if number else listen
-        for name in (item.name for item in fields(Listen)):
+        addresses = node_addresses(listen, number) if number else listen
+        for name in (item.name for item in fields(ListenSection)):
             address = getattr(addresses, name)
             if not address or not isinstance(address, str) or (number, name) == (1, "peer"):
                 continue
@@ -96,10 +96,10 @@ def port_problem(listen: Listen, count: int) -> str:
     return ""
 
 
-def _share_of_disk(storage: Storage, count: int) -> Storage:
+def _storage_per_node(storage: StorageSection, count: int) -> StorageSection:
     log_bytes_min = max(LOG_SEGMENTS_MIN * storage.segment_bytes, storage.log_bytes_per_checkpoint)
     # All nodes see the same free space, and each needs a reserve in it for its own log.
-    reserves = count * min(storage.disk_free_bytes_min, Storage().disk_free_bytes_min)
+    reserves = count * min(storage.disk_free_bytes_min, StorageSection().disk_free_bytes_min)
     return replace(
         storage,
         log_bytes_max=min(storage.log_bytes_max, max(storage.log_bytes_max // count, log_bytes_min)),

@@ -3,7 +3,7 @@
 Rules of this file:
 - `KiB MiB GiB TiB` are powers of 1024, `kB MB GB TB` powers of 1000, as in IEC 80000-13; the case of the letters does not
   matter, except that nothing here makes a difference between `b` and `B`;
-- a bare number counts in the unit of the setting's name (`_bytes_`, `_ms`, `_us`);
+- a bare number counts in the unit of the setting's name (`_bytes_`, `_to_milliseconds`, `_us`);
 - what is written by `format_*` is read back by `parse_*` as the same number.
 """
 

@@ -8,7 +8,7 @@ import textwrap
 from dataclasses import fields
 
 from raftcache.config.load import format_value, section_fields, section_names, section_type, setting_of
-from raftcache.config.settings import Config, Kind, Setting
+from raftcache.config.settings import Config, Setting, SettingType
 
 _WIDTH = 120
 
@@ -56,16 +56,16 @@ def sample() -> str:
         parts.append(f"\n# {doc}\n[{section.name}]\n")
         for key, item in section_fields(section.name).items():
             setting = setting_of(item)
-            about = f"{setting.about}{_allowed(setting)}".replace("\n", " ")
+            about = f"{setting.description}{_allowed_values(setting)}".replace("\n", " ")
             parts.append("\n" + textwrap.fill(about, _WIDTH, initial_indent="# ", subsequent_indent="# ") + "\n")
             parts.append(f"#{key} = {_toml(setting, getattr(getattr(reference, section.name), key))}\n")
     return "".join(parts)
 
 
-def _allowed(setting: Setting) -> str:
+def _allowed_values(setting: Setting) -> str:
     if setting.choices:
         return f" One of {', '.join(setting.choices)}."
-    if setting.kind is Kind.RATIO:
+    if setting.kind is SettingType.RATIO:
         return f" {setting.lo:g} to {setting.hi:g}."
     if setting.hi:
         return f" {format_value(setting, int(setting.lo))} to {format_value(setting, int(setting.hi))}."
@@ -78,7 +78,7 @@ def _toml(setting: Setting, value: object) -> str:
         return "true" if value else "false"
     if isinstance(value, int):
         text = format_value(setting, value)
-        return text if setting.kind is Kind.COUNT else _quote(text)
+        return text if setting.kind is SettingType.COUNT else _quote(text)
     if isinstance(value, float):
         return repr(value)
     assert isinstance(value, str), value

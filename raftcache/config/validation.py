@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from raftcache.config.processes import port_problem
+from raftcache.config.processes import find_port_conflict
 from raftcache.config.quantities import format_size
 from raftcache.config.settings import AUTO, FRAME_OVERHEAD_BYTES, MEMORY_BYTES_MIN, OPERATION_OVERHEAD_BYTES, Config
 from raftcache.errors import ConfigError
-from raftcache.labels import LABEL_RULE, LABELS, is_label
+from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
 from raftcache.net.addresses import parse_address
 
 HEARTBEATS_PER_ELECTION_MIN = 5
@@ -23,7 +23,7 @@ MEMTABLES_PER_MEMORY_MIN = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Violation:
+class ConfigViolation:
     """One broken rule. `path` is the setting to change first."""
 
     path: str
@@ -36,25 +36,25 @@ def check(config: Config) -> None:
         raise ConfigError(f"{violation.path}: {violation.problem}", metadata={"path": violation.path})
 
 
-def violations(config: Config) -> Iterator[Violation]:
+def violations(config: Config) -> Iterator[ConfigViolation]:
     """All broken rules."""
-    yield from _timing(config)
-    yield from _sizes(config)
-    yield from _addresses(config)
-    yield from _tls(config)
-    yield from _processes(config)
+    yield from _check_timing(config)
+    yield from _check_sizes(config)
+    yield from _check_addresses(config)
+    yield from _check_tls(config)
+    yield from _check_processes(config)
     for label in LABELS:
-        if (value := getattr(config.node, label)) and not is_label(value):
-            yield Violation(f"node.{label}", f"takes {LABEL_RULE}")
+        if (value := getattr(config.node, label)) and not is_valid_label(value):
+            yield ConfigViolation(f"node.{label}", f"takes {LABEL_RULE}")
     if config.redis.keyspace_events.strip("KEA$gxe"):
-        yield Violation("redis.keyspace_events", "takes only the letters K, E, A, $, g, x and e")
+        yield ConfigViolation("redis.keyspace_events", "takes only the letters K, E, A, $, g, x and e")
 
 
-def _timing(config: Config) -> Iterator[Violation]:
+def _check_timing(config: Config) -> Iterator[ConfigViolation]:
     raft = config.raft
     # Raft §5.6: broadcast time << election timeout.
     if raft.election_timeout_ticks < HEARTBEATS_PER_ELECTION_MIN * raft.heartbeat_ticks:
-        yield Violation(
+        yield ConfigViolation(
             "raft.election_timeout_ticks",
             f"{raft.election_timeout_ticks} is less than {HEARTBEATS_PER_ELECTION_MIN} heartbeats of "
             f"{raft.heartbeat_ticks} ticks: with it set raft.heartbeat_ticks to "
@@ -62,18 +62,20 @@ def _timing(config: Config) -> Iterator[Violation]:
         )
 
 
-_Demand = tuple[str, int, int, str]
+_SizeRequirement = tuple[str, int, int, str]
 """What must be large enough, its value, the least it may be, and what needs that."""
 
 
-def _sizes(config: Config) -> Iterator[Violation]:
+def _check_sizes(config: Config) -> Iterator[ConfigViolation]:
     """Whatever is allowed in has to fit into everything that it will pass through."""
-    for path, value, least, why in (*_limits(config), *_room_for_limits(config)):
+    for path, value, least, why in (*_limit_requirements(config), *_capacity_requirements(config)):
         if value < least:
-            yield Violation(path, f"{format_size(value)} is less than {format_size(least)}, which is needed for {why}")
+            yield ConfigViolation(
+                path, f"{format_size(value)} is less than {format_size(least)}, which is needed for {why}"
+            )
 
 
-def _limits(config: Config) -> tuple[_Demand, ...]:
+def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
     limits, raft = config.limits, config.raft
     record = limits.key_bytes_max + limits.value_bytes_max
     return (
@@ -132,7 +134,7 @@ def _limits(config: Config) -> tuple[_Demand, ...]:
     )
 
 
-def _room_for_limits(config: Config) -> tuple[_Demand, ...]:
+def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
     limits, raft, storage = config.limits, config.raft, config.storage
     memtables = MEMTABLES_PER_MEMORY_MIN * storage.memtable_bytes
     return (
@@ -190,22 +192,24 @@ def _ports(config: Config) -> tuple[_Port, ...]:
     )
 
 
-def _addresses(config: Config) -> Iterator[Violation]:
+def _check_addresses(config: Config) -> Iterator[ConfigViolation]:
     taken: dict[tuple[str, int], str] = {}
     for port in _ports(config):
         if not port.address:
-            yield Violation(f"listen.{port.name}", "is empty; write host:port")
+            yield ConfigViolation(f"listen.{port.name}", "is empty; write host:port")
             continue
         host, number = parse_address(port.address)
         if is_wildcard(host) and port.advertised == "":
-            yield Violation(
+            yield ConfigViolation(
                 f"listen.advertise_{port.name}",
                 f"is needed, because listen.{port.name} is the wildcard {port.address}, which nobody can dial",
             )
         if port.advertised and is_wildcard(parse_address(port.advertised)[0]):
-            yield Violation(f"listen.advertise_{port.name}", f"{port.advertised} is a wildcard, which nobody can dial")
+            yield ConfigViolation(
+                f"listen.advertise_{port.name}", f"{port.advertised} is a wildcard, which nobody can dial"
+            )
         if number and (host, number) in taken:
-            yield Violation(f"listen.{port.name}", f"{port.address} is taken by listen.{taken[host, number]}")
+            yield ConfigViolation(f"listen.{port.name}", f"{port.address} is taken by listen.{taken[host, number]}")
         taken[host, number] = port.name
 
 
@@ -214,33 +218,33 @@ def memory_needed(config: Config) -> int:
     return max(MEMORY_BYTES_MIN, MEMTABLES_PER_MEMORY_MIN * config.storage.memtable_bytes)
 
 
-def _processes(config: Config) -> Iterator[Violation]:
+def _check_processes(config: Config) -> Iterator[ConfigViolation]:
     if config.node.processes == "1":
         return
     count = 1 if config.node.processes == AUTO else int(config.node.processes)
-    if problem := port_problem(config.listen, count):
-        yield Violation("node.processes", problem)
+    if problem := find_port_conflict(config.listen, count):
+        yield ConfigViolation("node.processes", problem)
     needed = count * memory_needed(config)
     if 0 < (memory := config.limits.memory_bytes_max) < needed:
         why = " with this storage.memtable_bytes" if memory_needed(config) > MEMORY_BYTES_MIN else ""
-        yield Violation(
+        yield ConfigViolation(
             "node.processes",
             f"{count} nodes need {format_size(needed)} of memory{why}, and the limit is {format_size(memory)}",
         )
 
 
-def _tls(config: Config) -> Iterator[Violation]:
+def _check_tls(config: Config) -> Iterator[ConfigViolation]:
     tls = config.tls
     if bool(tls.client_cert) != bool(tls.client_key):
-        yield Violation("tls.client_cert", "client_cert and client_key go together; only one of them is set")
+        yield ConfigViolation("tls.client_cert", "client_cert and client_key go together; only one of them is set")
     if tls.client_ca and not tls.client_cert:
-        yield Violation("tls.client_ca", "is set, but client_cert and client_key are not")
+        yield ConfigViolation("tls.client_ca", "is set, but client_cert and client_key are not")
     if len({bool(tls.peer_cert), bool(tls.peer_key), bool(tls.peer_ca)}) > 1:
-        yield Violation("tls.peer_cert", "peer_cert, peer_key and peer_ca go together; only some of them are set")
+        yield ConfigViolation("tls.peer_cert", "peer_cert, peer_key and peer_ca go together; only some of them are set")
     for port in _ports(config):
         if not port.address or port.certificate or tls.insecure or is_loopback(parse_address(port.address)[0]):
             continue
-        yield Violation(
+        yield ConfigViolation(
             f"listen.{port.name}",
             f"{port.address} is not a loopback address, and anybody there could use the port; "
             f"set tls.{port.certificate_setting} (with its key and CA), or tls.insecure = true",

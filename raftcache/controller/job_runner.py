@@ -10,48 +10,48 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftcache.catalog.changes.job_steps import Facts, advance
-from raftcache.catalog.jobs import Drain, Op
-from raftcache.catalog.metadata import Directory
-from raftcache.controller.balancer.balancer import Planning
+from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
+from raftcache.catalog.jobs import DrainSpec, Job
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.controller.balancer.balancer import Balancer
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.leader_transfer import Leaderships
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.reconcile.replicated_document import SharedDocument
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.rpc.kinds import KIND_LEADING
 from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS: Final = 2
 """As often as shards' leaders take theirs."""
-GONE_NS: Final = 60_000 * MS
+GIVE_UP_AFTER_NS: Final = 60_000 * MS
 """A move to a node that is away, full, stuck or out of its leader's reach for this long is given up. A restart takes less."""
 SILENT_ELECTIONS: Final = 3
 """A node that is away for so many election timeouts counts as leading nothing."""
-ASK_TIMEOUT_NS: Final = 1_000 * MS
+RPC_TIMEOUT_NS: Final = 1_000 * MS
 
 _NUMBER: Final = struct.Struct("<Q")
 
 
-class OpQueue:
+class JobRunner:
     """See the module. One per node; everything runs on the loop."""
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        places: Places,
-        leaderships: Leaderships,
-        planning: Planning,
-        directory: SharedDocument[Directory],
+        env: Env,
+        registry: ReplicaRegistry,
+        leaderships: LeaderTransfers,
+        balancer: Balancer,
+        metadata: ReplicatedDocument[ClusterMetadata],
     ) -> None:
-        self._surroundings = surroundings
-        self._places = places
-        self._directory = directory
+        self._env = env
+        self._registry = registry
+        self._metadata = metadata
         self._leaderships = leaderships
-        self._planning = planning
+        self._balancer = balancer
         self._ticks = 0
-        self._reported = places.directory
+        self._reported = registry.metadata
         """The events of its ops are in the log of the node that led then."""
         self._away_since_ns: dict[NodeId, int] = {}
         self._unable_since_ns: dict[NodeId, int] = {}
@@ -59,68 +59,68 @@ class OpQueue:
         self._blocked_since_ns: dict[tuple[ShardId, NodeId], int] = {}
         """By shard and receiver: since when the shard's leader has been unable to fill the new replica."""
         self._leading: dict[tuple[int, NodeId], int] = {}
-        """See `Facts.leading`."""
-        self._at_rest: tuple[int, Facts] | None = None
+        """See `NodeConditions.leading`."""
+        self._idle_inputs: tuple[int, NodeConditions] | None = None
         """With this epoch and these facts, whatever the time, every op waits."""
         self._writing = False
 
     def tick(self) -> None:
         """Takes the next steps, if this node leads the catalog."""
         self._ticks += 1
-        catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
-        before, self._reported = self._reported, directory
-        if catalog is None or not catalog.leads:
+        catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
+        before, self._reported = self._reported, metadata
+        if catalog is None or not catalog.is_leader:
             self._away_since_ns, self._unable_since_ns, self._blocked_since_ns, self._leading = {}, {}, {}, {}
             return
-        if directory is not before:
-            for op in directory.ops.values():
-                self._report(before.ops.get(op.id), op)
+        if metadata is not before:
+            for job in metadata.ops.values():
+                self._log_events(before.ops.get(job.id), job)
         if self._ticks % STEP_EVERY_TICKS or self._writing:
             return
-        facts = self._gather(directory)
-        if self._at_rest == (directory.epoch, facts):
+        conditions = self._gather_conditions(metadata)
+        if self._idle_inputs == (metadata.epoch, conditions):
             return
-        step = partial(advance, facts=replace(facts, now_ms=self._surroundings.clock.wall_ms()))
-        if step(directory) is directory:
-            self._at_rest = directory.epoch, facts
+        step = partial(advance_jobs, conditions=replace(conditions, now_ms=self._env.clock.wall_ms()))
+        if step(metadata) is metadata:
+            self._idle_inputs = metadata.epoch, conditions
         else:
             self._writing = True
-            self._directory.update(step, self._on_written)
+            self._metadata.update(step, self._on_written)
 
-    def stalled(self) -> list[int]:
+    def stalled_jobs(self) -> list[int]:
         """The ids of the ops that make no progress."""
-        now_ms = self._surroundings.clock.wall_ms()
-        return [op.id for op in self._places.directory.ops.values() if op.stalled(now_ms)]
+        now_ms = self._env.clock.wall_ms()
+        return [job.id for job in self._registry.metadata.ops.values() if job.is_stalled(now_ms)]
 
-    def _on_written(self, _: Directory | RaftCacheError) -> None:
+    def _on_written(self, _: ClusterMetadata | RaftCacheError) -> None:
         self._writing = False
 
-    def _report(self, before: Op | None, op: Op) -> None:
-        observer = self._surroundings.observer
+    def _log_events(self, before: Job | None, job: Job) -> None:
+        observer = self._env.observer
         if before is None:
-            observer.event("op_filed", op=op.id, what=op.what, by=op.origin.by, reason=op.origin.reason)
-        if not op.open and (before is None or before.open):
-            observer.event("op_ended", op=op.id, what=op.what, state=op.state.value, reason=op.note)
+            observer.event("op_filed", op=job.id, what=job.what, by=job.origin.by, reason=job.origin.reason)
+        if not job.is_open and (before is None or before.is_open):
+            observer.event("op_ended", op=job.id, what=job.what, state=job.state.value, reason=job.note)
 
-    def _gather(self, directory: Directory) -> Facts:
+    def _gather_conditions(self, metadata: ClusterMetadata) -> NodeConditions:
         """The facts but for the time."""
-        network, now_ns = self._surroundings.network, self._surroundings.clock.monotonic_ns()
-        live = {node for node in directory.nodes if node == self._places.node or network.connected(node)}
+        network, now_ns = self._env.network, self._env.clock.monotonic_ns()
+        live = {node for node in metadata.nodes if node == self._registry.node or network.connected(node)}
         self._away_since_ns = {
-            node: self._away_since_ns.get(node, now_ns) for node in directory.nodes if node not in live
+            node: self._away_since_ns.get(node, now_ns) for node in metadata.nodes if node not in live
         }
         full, stuck = self._leaderships.full_nodes(), self._leaderships.stuck_nodes()
         self._unable_since_ns = {node: self._unable_since_ns.get(node, now_ns) for node in full | stuck}
         unable = self._away_since_ns | self._unable_since_ns
-        gone = {node for node, since_ns in unable.items() if now_ns - since_ns >= GONE_NS}
+        gone = {node for node, since_ns in unable.items() if now_ns - since_ns >= GIVE_UP_AFTER_NS}
         draining = [
-            (op.id, node) for op in directory.open_ops() if isinstance(op.goal, Drain) for node in op.goal.nodes
+            (job.id, node) for job in metadata.open_jobs() if isinstance(job.goal, DrainSpec) for node in job.goal.nodes
         ]
         self._leading = {asked: self._leading[asked] for asked in draining if asked in self._leading}
-        for op_id, node in draining:
-            self._count_leaderships(op_id, node, now_ns)
-        receivers = self._planning.receivers()
-        return Facts(
+        for job_id, node in draining:
+            self._count_leaderships(job_id, node, now_ns)
+        receivers = self._balancer.receivers()
+        return NodeConditions(
             0,
             live,
             gone,
@@ -130,41 +130,41 @@ class OpQueue:
             last_resorts=receivers.last_resorts,
             space=receivers.space,
             blocked=receivers.blocked,
-            blocked_for_long=self._blocked_for_long(directory, receivers.blocked, now_ns),
+            blocked_for_long=self._blocked_for_long(metadata, receivers.blocked, now_ns),
         )
 
     def _blocked_for_long(
-        self, directory: Directory, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int
+        self, metadata: ClusterMetadata, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int
     ) -> set[tuple[ShardId, NodeId]]:
         """Updates since when each replica move has been `blocked`, and returns `(shard, receiving node)` for those
-        blocked for at least `GONE_NS`.
+        blocked for at least `GIVE_UP_AFTER_NS`.
         """
         before, self._blocked_since_ns = self._blocked_since_ns, {}
         for shard, nodes in blocked.items():
-            receiver = directory.shards[shard].receiver() if shard in directory.shards else None
+            receiver = metadata.shards[shard].receiving_node() if shard in metadata.shards else None
             if receiver is not None and receiver in nodes:
                 self._blocked_since_ns[shard, receiver] = before.get((shard, receiver), now_ns)
-        return {change for change, since_ns in self._blocked_since_ns.items() if now_ns - since_ns >= GONE_NS}
+        return {change for change, since_ns in self._blocked_since_ns.items() if now_ns - since_ns >= GIVE_UP_AFTER_NS}
 
-    def _count_leaderships(self, op_id: int, node: NodeId, now_ns: int) -> None:
-        settings, question = self._surroundings.settings, _NUMBER.pack(op_id)
-        if node == self._places.node:
-            self._on_counted(op_id, node, self.on_leading_asked(question))
+    def _count_leaderships(self, job_id: int, node: NodeId, now_ns: int) -> None:
+        settings, request = self._env.settings, _NUMBER.pack(job_id)
+        if node == self._registry.node:
+            self._on_counted(job_id, node, self.on_leading_asked(request))
         elif node not in self._away_since_ns:
-            on_reply = partial(self._on_counted, op_id, node)
-            self._surroundings.network.request(node, KIND_LEADING, question, on_reply, now_ns + ASK_TIMEOUT_NS)
+            on_reply = partial(self._on_counted, job_id, node)
+            self._env.network.request(node, KIND_LEADING, request, on_reply, now_ns + RPC_TIMEOUT_NS)
         elif (
             now_ns - self._away_since_ns[node] >= SILENT_ELECTIONS * settings.election_timeout_ticks * settings.tick_ns
         ):
-            self._leading[op_id, node] = 0
+            self._leading[job_id, node] = 0
 
-    def _on_counted(self, op_id: int, node: NodeId, answer: bytes | RaftCacheError) -> None:
-        if isinstance(answer, bytes) and len(answer) == _NUMBER.size:
-            self._leading[op_id, node] = _NUMBER.unpack(answer)[0]
+    def _on_counted(self, job_id: int, node: NodeId, response: bytes | RaftCacheError) -> None:
+        if isinstance(response, bytes) and len(response) == _NUMBER.size:
+            self._leading[job_id, node] = _NUMBER.unpack(response)[0]
 
     def on_leading_asked(self, payload: bytes) -> bytes:
         """See `KIND_LEADING`. Raises: `struct.error`."""
-        if _NUMBER.unpack(payload)[0] not in self._places.directory.ops:
+        if _NUMBER.unpack(payload)[0] not in self._registry.metadata.ops:
             # Until this node knows of its drain, it still accepts leaderships.
             return b""
-        return _NUMBER.pack(sum(replica.leads for replica in self._places.replicas.values()))
+        return _NUMBER.pack(sum(replica.is_leader for replica in self._registry.replicas.values()))

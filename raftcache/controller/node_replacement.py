@@ -1,7 +1,7 @@
 """A node is replaced by another one, its *successor*, which gets all its replicas.
 
     an operator names a successor ──┐
-                                    ├──► an op, `Replace` ──► one move per shard ──► the old node leaves the directory
+                                    ├──► an op, `ReplaceSpec` ──► one move per shard ──► the old node leaves the directory
     the catalog's leader finds one ─┘
 
 Rules of this file:
@@ -14,175 +14,177 @@ from dataclasses import replace
 from functools import partial
 from itertools import cycle
 
-from raftcache.catalog.changes.job_submit import find_op, unfit, with_cancel, with_op
-from raftcache.catalog.jobs import Op, OpState, Origin, Replace
-from raftcache.catalog.metadata import Directory, DirectoryNode, NodeState, spans, with_node
-from raftcache.catalog.node_identity import Identified, decode_identified
+from raftcache.catalog.changes.job_submit import cancel_job, find_job, receiver_refusal, submit_job
+from raftcache.catalog.jobs import Job, JobOrigin, JobState, ReplaceSpec
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState, format_shard_ranges, with_node
+from raftcache.catalog.node_identity import NodeIdentity, decode_node_identity
 from raftcache.errors import IdentityMismatch, InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.net.addresses import parse_address
-from raftcache.shard.env import OnReply, Surroundings
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.reconcile.replicated_document import SharedDocument, pack
+from raftcache.shard.env import Env, OnReply
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.reconcile.replicated_document import ReplicatedDocument, pack_document
 from raftcache.shard.rpc.answers import unwrap
 from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_JOIN
 from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS = 5
-ASK_TIMEOUT_NS = 2_000 * MS
+RPC_TIMEOUT_NS = 2_000 * MS
 
 # --- In the directory ---------------------------------------------------------------------------------------------
 
 
-def with_successors(
-    directory: Directory, *, old: list[NodeId], new: list[Identified], origin: Origin, now_ms: int
-) -> Directory:
-    """Replaces a host, all or nothing. All of `new` join, however many they are. Raises: as `with_successor`.
+def replace_host(
+    metadata: ClusterMetadata, *, old: list[NodeId], new: list[NodeIdentity], origin: JobOrigin, now_ms: int
+) -> ClusterMetadata:
+    """Replaces a host, all or nothing. All of `new` join, however many they are. Raises: as `replace_node`.
 
     Asked again, it changes nothing: by then some of `old` may have left, and their names may stand for their successors.
     """
     if not old:
         raise InvalidRequest("name at least one node", metadata={"field": "nodes"})
     settled = {found.entry.node for found in new}
-    for op, goal in replacements_by(directory, new):
-        keyed = bool(origin.key) and f"{op.origin.key}/".startswith(f"{origin.key}/")
-        if keyed or goal.node not in directory.nodes or find_op(directory, goal):
-            settled.add(goal.node)
-    leaving = {directory.short_name(node): node for node in old if node not in settled}
+    for job, spec in replacements_by(metadata, new):
+        keyed = bool(origin.key) and f"{job.origin.key}/".startswith(f"{origin.key}/")
+        if keyed or spec.node not in metadata.nodes or find_job(metadata, spec):
+            settled.add(spec.node)
+    leaving = {metadata.short_name(node): node for node in old if node not in settled}
     # A node can take a name only from its own predecessor, so namesakes go first.
     namesakes = [found for found in new if found.entry.name in leaving]
     pairs = [(leaving.pop(found.entry.name), found) for found in namesakes]
     pairs += zip(leaving.values(), cycle([found for found in new if found not in namesakes] + namesakes))
     for _, found in pairs:
-        _check_fresh(directory, found)
+        _check_fresh(metadata, found)
     for number, (node, found) in enumerate(pairs, 1):
         key = f"{origin.key}/{number}" if origin.key and number > 1 else origin.key
-        directory = with_successor(directory, old=node, new=found, origin=replace(origin, key=key), now_ms=now_ms)
-    if any(op.open for op, _ in replacements_by(directory, new)):
+        metadata = replace_node(metadata, old=node, new=found, origin=replace(origin, key=key), now_ms=now_ms)
+    if any(job.is_open for job, _ in replacements_by(metadata, new)):
         for found in new:
-            found.check_fits(directory)
-            directory = with_node(directory, found.entry)
-    return directory
+            found.check_can_join(metadata)
+            metadata = with_node(metadata, found.entry)
+    return metadata
 
 
-def _check_fresh(directory: Directory, found: Identified) -> None:
+def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
     """Checks that the node offered as a replacement holds no replicas, unless it takes part in an unfinished
     replacement.
 
     Raises: `PreconditionFailed` otherwise, because its address was probably given by mistake.
     """
     node = found.entry.node
-    held = [shard.shard for shard in directory.shards_on((node,))]
-    if held and not any(node in (goal.node, goal.successor) for _, goal in _replacements(directory)):
+    held = [shard.shard for shard in metadata.shards_on((node,))]
+    if held and not any(node in (spec.node, spec.successor) for _, spec in _open_replacements(metadata)):
         raise PreconditionFailed(
-            f"the node at {found.address} is {directory.short_name(node)}, a working member with replicas of shards {spans(held)}: "
+            f"the node at {found.address} is {metadata.short_name(node)}, a working member with replicas of shards {format_shard_ranges(held)}: "
             "name an empty node. `raftcache node decommission` moves a node's replicas to the other members"
         )
 
 
-def replacements_by(directory: Directory, new: list[Identified]) -> list[tuple[Op, Replace]]:
+def replacements_by(metadata: ClusterMetadata, new: list[NodeIdentity]) -> list[tuple[Job, ReplaceSpec]]:
     """Open or ended, the oldest first."""
     successors = {found.entry.node for found in new}
-    ops = [directory.ops[number] for number in sorted(directory.ops)]
-    return [(op, op.goal) for op in ops if isinstance(op.goal, Replace) and op.goal.successor in successors]
+    jobs = [metadata.ops[number] for number in sorted(metadata.ops)]
+    return [(job, job.goal) for job in jobs if isinstance(job.goal, ReplaceSpec) and job.goal.successor in successors]
 
 
-def with_successor(directory: Directory, *, old: NodeId, new: Identified, origin: Origin, now_ms: int) -> Directory:
+def replace_node(
+    metadata: ClusterMetadata, *, old: NodeId, new: NodeIdentity, origin: JobOrigin, now_ms: int
+) -> ClusterMetadata:
     """Files the replacement of `old`. Nodes that `old` was replacing get the same successor. Asked again, it changes nothing.
 
     Raises: `InvalidRequest` if `old` is no member; `PreconditionFailed` if `new` cannot take its place.
     """
-    entry, goal = new.entry, Replace(old, new.entry.node)
+    entry, spec = new.entry, ReplaceSpec(old, new.entry.node)
     if entry.node == old:
-        return directory
-    if find_op(directory, goal, origin.key):
-        return with_op(directory, goal, origin, now_ms)
-    listed = directory.nodes.get(old)
+        return metadata
+    if find_job(metadata, spec, origin.key):
+        return submit_job(metadata, spec, origin, now_ms)
+    listed = metadata.nodes.get(old)
     if listed is None:
         raise InvalidRequest(f"node {old} is not in the cluster; `raftcache node list` names its nodes")
-    new.check_fits(directory)
+    new.check_can_join(metadata)
     if listed.name == entry.name:
-        directory = with_node(directory, replace(listed, name=f"{listed.name}.{old}"))
+        metadata = with_node(metadata, replace(listed, name=f"{listed.name}.{old}"))
     if listed.peer_address == entry.peer_address:
-        entry = entry.labelled(listed.labels | entry.labels)
-    directory = with_node(directory, entry)
-    for op, other in _replacements(directory):
+        entry = entry.with_labels(listed.labels | entry.labels)
+    metadata = with_node(metadata, entry)
+    for job, other in _open_replacements(metadata):
         if other.node == old:
-            first = directory.short_name(other.successor)
+            first = metadata.short_name(other.successor)
             raise PreconditionFailed(
                 f"node {first} is replacing node {listed.name} already. If it is gone, too: `raftcache node replace {first} {new.address}`"
             )
-        if other == Replace(entry.node, old):
-            directory = with_cancel(directory, op.id, now_ms, f"node {entry.name} has returned")
-    _check_successor(directory, goal)
-    for op, other in _replacements(directory):
+        if other == ReplaceSpec(entry.node, old):
+            metadata = cancel_job(metadata, job.id, now_ms, f"node {entry.name} has returned")
+    _check_successor(metadata, spec)
+    for job, other in _open_replacements(metadata):
         if other.successor == old:
-            passed_on = Replace(other.node, entry.node)
-            directory = directory.with_op(replace(op, goal=passed_on, what=passed_on.describe(directory.short_name)))
-    return with_op(directory, goal, origin, now_ms)
+            passed_on = ReplaceSpec(other.node, entry.node)
+            metadata = metadata.with_job(replace(job, goal=passed_on, what=passed_on.describe(metadata.short_name)))
+    return submit_job(metadata, spec, origin, now_ms)
 
 
-def _check_successor(directory: Directory, goal: Replace) -> None:
-    successor = goal.successor
-    predecessors = [other.node for _, other in _replacements(directory) if other.successor == successor]
-    for shard in directory.shards_on(goal.nodes):
+def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
+    successor = spec.successor
+    predecessors = [other.node for _, other in _open_replacements(metadata) if other.successor == successor]
+    for shard in metadata.shards_on(spec.nodes):
         if (shard.change is None and shard.on_node(successor)) or any(map(shard.on_node, predecessors)):
             raise PreconditionFailed(
-                f"node {directory.name_of(successor)} has or gets a replica of shard {shard.shard} already: name an empty node"
+                f"node {metadata.display_name(successor)} has or gets a replica of shard {shard.shard} already: name an empty node"
             )
-        if why := unfit(directory, shard, receiver=successor, source=goal.node):
+        if why := receiver_refusal(metadata, shard, receiver=successor, source=spec.node):
             raise PreconditionFailed(why)
 
 
-def _replacements(directory: Directory) -> list[tuple[Op, Replace]]:
+def _open_replacements(metadata: ClusterMetadata) -> list[tuple[Job, ReplaceSpec]]:
     """Those that are wanted."""
     return [
-        (op, op.goal)
-        for op in directory.open_ops()
-        if isinstance(op.goal, Replace) and op.state is not OpState.CANCELLING
+        (job, job.goal)
+        for job in metadata.open_jobs()
+        if isinstance(job.goal, ReplaceSpec) and job.state is not JobState.CANCELLING
     ]
 
 
-def _is_expected(directory: Directory, successor: NodeId) -> bool:
+def _is_expected(metadata: ClusterMetadata, successor: NodeId) -> bool:
     """Whether the node is to join as a successor. If its predecessor held nothing, the op has not waited for it."""
-    if any(goal.successor == successor for _, goal in _replacements(directory)):
+    if any(spec.successor == successor for _, spec in _open_replacements(metadata)):
         return True
-    chosen = any(isinstance(op.goal, Replace) and op.goal.successor == successor for op in directory.ops.values())
-    return chosen and successor in directory.nodes and not directory.shards_on((successor,))
+    chosen = any(isinstance(job.goal, ReplaceSpec) and job.goal.successor == successor for job in metadata.ops.values())
+    return chosen and successor in metadata.nodes and not metadata.shards_on((successor,))
 
 
-def being_refilled(directory: Directory, node: NodeId) -> bool:
+def is_replacing_in_place(metadata: ClusterMetadata, node: NodeId) -> bool:
     """Whether the node is replacing one that had its address. That one cannot be running, so its shards lack a voter."""
     return any(
-        goal.successor == node
-        and goal.node in directory.nodes
-        and node in directory.nodes
-        and directory.nodes[goal.node].peer_address == directory.nodes[node].peer_address
-        for _, goal in _replacements(directory)
+        spec.successor == node
+        and spec.node in metadata.nodes
+        and node in metadata.nodes
+        and metadata.nodes[spec.node].peer_address == metadata.nodes[node].peer_address
+        for _, spec in _open_replacements(metadata)
     )
 
 
-def takes_the_place(directory: Directory, listed: DirectoryNode, found: Identified, realm: str) -> bool:
+def is_automatic_successor(metadata: ClusterMetadata, listed: NodeMetadata, found: NodeIdentity, realm: str) -> bool:
     """Whether the node that answered at a member's address succeeds that member without an operator's word."""
     entry = found.entry
     same_place = (entry.name, entry.peer_address, found.realm) == (listed.name, listed.peer_address, realm)
     # A node that is being replaced may return: its disk was not mounted for a while.
     return same_place and (
-        entry.node not in directory.nodes or find_op(directory, Replace(entry.node, listed.node)) is not None
+        entry.node not in metadata.nodes or find_job(metadata, ReplaceSpec(entry.node, listed.node)) is not None
     )
 
 
 # --- On the catalog's leader --------------------------------------------------------------------------------------
 
 
-class Successions:
+class NodeReplacement:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, directory: SharedDocument[Directory]) -> None:
-        self._surroundings = surroundings
-        self._network = surroundings.network
-        self._places = places
-        self._directory = directory
+    def __init__(self, env: Env, registry: ReplicaRegistry, metadata: ReplicatedDocument[ClusterMetadata]) -> None:
+        self._env = env
+        self._network = env.network
+        self._registry = registry
+        self._metadata = metadata
         self._ticks = 0
         self._reported: set[NodeId] = set()
         """The members at whose addresses another node answers, and for which that has been logged."""
@@ -190,57 +192,55 @@ class Successions:
     def tick(self) -> None:
         """Looks for successors."""
         self._ticks += 1
-        catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
-        if self._ticks % STEP_EVERY_TICKS or catalog is None or not catalog.leads:
+        catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
+        if self._ticks % STEP_EVERY_TICKS or catalog is None or not catalog.is_leader:
             return
         self._reported = {
-            node for node in self._reported if node in directory.nodes and self._network.stranger_at(node)
+            node for node in self._reported if node in metadata.nodes and self._network.is_address_taken(node)
         }
-        for node, listed in directory.nodes.items():
-            if listed.state is not NodeState.LEAVING and self._network.stranger_at(node):
+        for node, listed in metadata.nodes.items():
+            if listed.state is not NodeState.LEAVING and self._network.is_address_taken(node):
                 self._ask(listed, KIND_IDENTIFY, b"{}", partial(self._on_identified, listed))
 
-    def _on_identified(self, listed: DirectoryNode, answer: bytes | RaftCacheError) -> None:
-        if isinstance(answer, IdentityMismatch):
-            self._report_stranger(listed, answer.message)
-        if isinstance(answer, RaftCacheError):
+    def _on_identified(self, listed: NodeMetadata, response: bytes | RaftCacheError) -> None:
+        if isinstance(response, IdentityMismatch):
+            self._report_stranger(listed, response.message)
+        if isinstance(response, RaftCacheError):
             return
         try:
-            found = decode_identified(listed.peer_address, unwrap(answer))
+            found = decode_node_identity(listed.peer_address, unwrap(response))
         except (RaftCacheError, ValueError, KeyError, TypeError):
             return
-        succeeds = takes_the_place(self._places.directory, listed, found, self._surroundings.realm)
+        succeeds = is_automatic_successor(self._registry.metadata, listed, found, self._env.realm)
         if not succeeds and found.entry.node != listed.node:
             self._report_stranger(listed, f"it is node {found.entry.name} ({found.entry.node})")
 
-        def transform(directory: Directory) -> Directory:
-            unchanged = directory.nodes.get(listed.node) == listed
-            if unchanged and takes_the_place(directory, listed, found, self._surroundings.realm):
-                origin = Origin("cluster", "another node answers at its address, under its name")
-                now_ms = self._surroundings.clock.wall_ms()
-                return with_successor(directory, old=listed.node, new=found, origin=origin, now_ms=now_ms)
-            return directory
+        def transform(metadata: ClusterMetadata) -> ClusterMetadata:
+            unchanged = metadata.nodes.get(listed.node) == listed
+            if unchanged and is_automatic_successor(metadata, listed, found, self._env.realm):
+                origin = JobOrigin("cluster", "another node answers at its address, under its name")
+                now_ms = self._env.clock.wall_ms()
+                return replace_node(metadata, old=listed.node, new=found, origin=origin, now_ms=now_ms)
+            return metadata
 
-        self._directory.update(transform, partial(self._invite, found.entry))
+        self._metadata.update(transform, partial(self._invite, found.entry))
 
-    def _report_stranger(self, listed: DirectoryNode, reason: str) -> None:
+    def _report_stranger(self, listed: NodeMetadata, reason: str) -> None:
         """Logs an `address_taken` event because another node answers at the address of the member `listed`.
 
         It logs only once while that lasts, and not at all if the member's entry has changed since the address was
         probed.
         """
-        if listed.node not in self._reported and self._places.directory.nodes.get(listed.node) == listed:
+        if listed.node not in self._reported and self._registry.metadata.nodes.get(listed.node) == listed:
             self._reported.add(listed.node)
-            self._surroundings.observer.event(
-                "address_taken", member=listed.name, address=listed.peer_address, reason=reason
-            )
+            self._env.observer.event("address_taken", member=listed.name, address=listed.peer_address, reason=reason)
 
-    def _invite(self, entry: DirectoryNode, outcome: Directory | RaftCacheError) -> None:
+    def _invite(self, entry: NodeMetadata, outcome: ClusterMetadata | RaftCacheError) -> None:
         """A successor that misses this stays a stranger, so it is asked and invited again."""
-        if isinstance(outcome, Directory) and _is_expected(outcome, entry.node):
-            self._surroundings.observer.event("node_replacing", successor=outcome.name_of(entry.node))
-            self._ask(entry, KIND_JOIN, pack(outcome), lambda _: None)
+        if isinstance(outcome, ClusterMetadata) and _is_expected(outcome, entry.node):
+            self._env.observer.event("node_replacing", successor=outcome.display_name(entry.node))
+            self._ask(entry, KIND_JOIN, pack_document(outcome), lambda _: None)
 
-    def _ask(self, entry: DirectoryNode, kind: int, payload: bytes, on_reply: OnReply) -> None:
-        deadline_ns = self._surroundings.clock.monotonic_ns() + ASK_TIMEOUT_NS
+    def _ask(self, entry: NodeMetadata, kind: int, payload: bytes, on_reply: OnReply) -> None:
+        deadline_ns = self._env.clock.monotonic_ns() + RPC_TIMEOUT_NS
         self._network.request_address(parse_address(entry.peer_address), kind, payload, on_reply, deadline_ns)

@@ -17,103 +17,109 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftcache.controller.quota_shares import Claim, apportion, ideal_shares, next_shares
+from raftcache.controller.quota_shares import QuotaClaim, apportion, ideal_shares, next_shares
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
-from raftcache.shard.cache.namespace_usage import Holding, Report, newest_by_shard, read_reports, write_reports
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.request import OneReply, ReplySink, Request
+from raftcache.shard.cache.namespace_usage import (
+    ReplicaNamespaceUsage,
+    ReplicaUsageReport,
+    newest_by_shard,
+    read_reports,
+    write_reports,
+)
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.shard.rpc.answers import unwrap
 from raftcache.shard.rpc.kinds import KIND_NAMESPACES
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import SetNamespaces
-from raftcache.statemachine.tables.namespaces import UNLIMITED, Allotment, Eviction, Namespace, Share
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaAllocation, QuotaShare
 
 ROUND_TICKS: Final = 3
 """Borrowing takes two rounds: one to take away, one to give."""
 HOLDINGS_PER_TICK: Final = 64
 """Rounds are rarer where shards times namespaces are many, so that their part of the CPU time stays the same."""
-ASK_TIMEOUT_NS: Final = 1_000 * MS
+RPC_TIMEOUT_NS: Final = 1_000 * MS
 _LEADERS: Final = b'{"leaders": true}'
 
 
 @dataclass(slots=True, eq=False)
-class Survey:
+class UsageRound:
     """One round of questions."""
 
     awaited: set[NodeId]
-    reports: list[Report]
+    reports: list[ReplicaUsageReport]
 
 
-class Allotting:
+class QuotaAllocator:
     """See the module. One per node; everything runs on the loop."""
 
     def __init__(
-        self, surroundings: Surroundings, places: Places, submit: Callable[[Sequence[Request], ReplySink], None]
+        self, env: Env, registry: ReplicaRegistry, submit: Callable[[Sequence[Request], ReplySink], None]
     ) -> None:
-        self._surroundings = surroundings
-        self._places = places
+        self._env = env
+        self._registry = registry
         self._submit = submit
         self._term = 0
         """In which this node leads the catalog; 0: it does not."""
         self._sent: dict[ShardId, int] = {}
         """The highest count of a stamp that was sent in this term."""
         self._in_flight: set[ShardId] = set()
-        self._survey: Survey | None = None
+        self._round: UsageRound | None = None
         self._ticks_left = 0
         self._seen_epoch = 0
         """Of the directory at the last tick."""
-        self._resting = False
+        self._idle = False
         """Nothing is to do until the directory changes."""
 
     def tick(self) -> None:
         """Begins a round when one is due."""
-        catalog, directory = self._places.local(CATALOG_SHARD), self._places.directory
-        term = catalog.raft.term if catalog is not None and catalog.leads else 0
+        catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
+        term = catalog.raft.term if catalog is not None and catalog.is_leader else 0
         if term != self._term:
-            self._term, self._sent, self._survey, self._seen_epoch = term, {}, None, 0
-        if directory.epoch != self._seen_epoch:
-            self._seen_epoch, self._ticks_left, self._resting = directory.epoch, 0, not directory.namespaces.epoch
+            self._term, self._sent, self._round, self._seen_epoch = term, {}, None, 0
+        if metadata.epoch != self._seen_epoch:
+            self._seen_epoch, self._ticks_left, self._idle = metadata.epoch, 0, not metadata.namespaces.epoch
         self._ticks_left -= 1
-        if term and not self._resting and self._survey is None and self._ticks_left <= 0:
-            holdings = len(directory.shards) * len(directory.namespaces.by_name)
+        if term and not self._idle and self._round is None and self._ticks_left <= 0:
+            holdings = len(metadata.shards) * len(metadata.namespaces.by_name)
             self._ticks_left = ROUND_TICKS + holdings // HOLDINGS_PER_TICK
-            self._ask()
+            self._begin_round()
 
-    def _ask(self) -> None:
-        places, clock = self._places, self._surroundings.clock
-        others = sorted(node for node in places.directory.nodes if node != places.node)
-        survey = self._survey = Survey(set(others), read_reports(write_reports(places, clock, _LEADERS)))
-        deadline_ns = clock.monotonic_ns() + ASK_TIMEOUT_NS
+    def _begin_round(self) -> None:
+        registry, clock = self._registry, self._env.clock
+        others = sorted(node for node in registry.metadata.nodes if node != registry.node)
+        round_ = self._round = UsageRound(set(others), read_reports(write_reports(registry, clock, _LEADERS)))
+        deadline_ns = clock.monotonic_ns() + RPC_TIMEOUT_NS
         for node in others:
-            on_reply = partial(self._on_reply, survey, node)
-            self._surroundings.network.request(node, KIND_NAMESPACES, _LEADERS, on_reply, deadline_ns)
-        self._maybe_allot(survey)
+            on_reply = partial(self._on_reply, round_, node)
+            self._env.network.request(node, KIND_NAMESPACES, _LEADERS, on_reply, deadline_ns)
+        self._maybe_end_round(round_)
 
-    def _on_reply(self, survey: Survey, node: NodeId, payload: bytes | RaftCacheError) -> None:
-        survey.awaited.discard(node)
+    def _on_reply(self, round_: UsageRound, node: NodeId, payload: bytes | RaftCacheError) -> None:
+        round_.awaited.discard(node)
         if isinstance(payload, bytes) and payload:
             try:
-                survey.reports += read_reports(unwrap(payload))
+                round_.reports += read_reports(unwrap(payload))
             except (ValueError, KeyError, TypeError, struct.error, RaftCacheError) as error:
-                self._surroundings.observer.event("bad_request_from_node", from_node=node, error=repr(error))
-        self._maybe_allot(survey)
+                self._env.observer.event("bad_request_from_node", from_node=node, error=repr(error))
+        self._maybe_end_round(round_)
 
-    def _maybe_allot(self, survey: Survey) -> None:
+    def _maybe_end_round(self, round_: UsageRound) -> None:
         """Ends the round once all shards have reported, or all nodes have answered."""
-        if survey is not self._survey:
+        if round_ is not self._round:
             return
-        shards = self._places.directory.shards.values()
+        shards = self._registry.metadata.shards.values()
         slots = {shard.shard: sum([hi - lo for lo, hi in shard.ranges]) for shard in shards if shard.ranges}
-        reports = newest_by_shard([report for report in survey.reports if report.shard in slots])
-        if len(reports) == len(slots) or not survey.awaited:
-            self._survey = None
-            self._allot(slots, reports)
+        reports = newest_by_shard([report for report in round_.reports if report.shard in slots])
+        if len(reports) == len(slots) or not round_.awaited:
+            self._round = None
+            self._allocate(slots, reports)
 
-    def _allot(self, slots: dict[ShardId, int], reports: dict[ShardId, Report]) -> None:
-        listed = self._places.directory.namespaces
+    def _allocate(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport]) -> None:
+        listed = self._registry.metadata.namespaces
         confirmed = {
             shard
             for shard, report in reports.items()
@@ -121,53 +127,56 @@ class Allotting:
             and report.allotment.epoch == listed.epoch
         }
         settled = len(confirmed) == len(slots)
-        self._resting = settled and not any(namespace.is_limited() for namespace in listed.by_name.values())
-        division = _Division(slots, reports, settled=settled)
+        self._idle = settled and not any(namespace.is_limited() for namespace in listed.by_name.values())
+        division = _QuotaSplit(slots, reports, settled=settled)
         by_namespace = [division.shares_of(namespace) for namespace in listed.by_name.values()]
         for place, shard in enumerate(slots):
             if shard in reports and shard not in self._in_flight:
                 old, shares = reports[shard].allotment, tuple([each[place] for each in by_namespace])
                 if shard not in confirmed or shares != old.shares:
                     stamp = self._term, old.stamp[1] + 1
-                    self._send(shard, Allotment(stamp, listed.epoch, listed.next_number, shares))
+                    self._send(shard, QuotaAllocation(stamp, listed.epoch, listed.next_number, shares))
 
-    def _send(self, shard: ShardId, allotment: Allotment) -> None:
+    def _send(self, shard: ShardId, allotment: QuotaAllocation) -> None:
         """The next round shows what came of it."""
         self._sent[shard] = max(allotment.stamp[1], self._sent.get(shard, 0))
         self._in_flight.add(shard)
-        deadline_ns = self._surroundings.clock.monotonic_ns() + self._surroundings.settings.patience_ns
+        deadline_ns = self._env.clock.monotonic_ns() + self._env.settings.leader_timeout_ns
         request = Request(None, SetNamespaces(allotment), SHARD_WIDE, deadline_ns, shard=shard)
-        self._submit([request], OneReply(lambda _: self._in_flight.discard(shard)))
+        self._submit([request], CallbackSink(lambda _: self._in_flight.discard(shard)))
 
 
-class _Division:
+class _QuotaSplit:
     """The shares that follow from one round's reports. Its lists are in the order of `slots`."""
 
-    def __init__(self, slots: dict[ShardId, int], reports: dict[ShardId, Report], *, settled: bool) -> None:
+    def __init__(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport], *, settled: bool) -> None:
         self._slots = list(slots.values())
-        self._holdings = [reports[shard].holdings if shard in reports else {} for shard in slots]
+        self._holdings = [reports[shard].namespaces if shard in reports else {} for shard in slots]
         self._complete = len(reports) == len(slots)
         self._settled = settled
 
-    def shares_of(self, namespace: Namespace) -> list[Share]:
-        nothing = Holding(Share(Namespace()))
+    def shares_of(self, namespace: Namespace) -> list[QuotaShare]:
+        nothing = ReplicaNamespaceUsage(QuotaShare(Namespace()))
         held = [holdings.get(namespace.number, nothing) for holdings in self._holdings]
         pairs, evicts = list(zip(self._slots, held, strict=True)), namespace.eviction is not Eviction.NONE
         of_bytes = self._divide(
             namespace.bytes_max,
             [each.share.namespace.bytes_max for each in held],
-            [Claim(slots, of.share.bytes_max, of.used_bytes, of.wanted_bytes, of.exhausted > 0) for slots, of in pairs],
+            [
+                QuotaClaim(slots, of.share.bytes_max, of.used_bytes, of.wanted_bytes, of.exhausted > 0)
+                for slots, of in pairs
+            ],
             evicts=evicts,
         )
         of_keys = self._divide(
             namespace.keys_max,
             [each.share.namespace.keys_max for each in held],
-            [Claim(slots, of.share.keys_max, of.keys, of.wanted_keys, of.exhausted > 0) for slots, of in pairs],
+            [QuotaClaim(slots, of.share.keys_max, of.keys, of.wanted_keys, of.exhausted > 0) for slots, of in pairs],
             evicts=evicts,
         )
-        return [Share(namespace, size, count) for size, count in zip(of_bytes, of_keys, strict=True)]
+        return [QuotaShare(namespace, size, count) for size, count in zip(of_bytes, of_keys, strict=True)]
 
-    def _divide(self, limit: int, known: list[int], claims: list[Claim], *, evicts: bool) -> list[int]:
+    def _divide(self, limit: int, known: list[int], claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
         """`known`: the limit as each shard has it."""
         if limit == UNLIMITED:
             return [UNLIMITED] * len(claims)

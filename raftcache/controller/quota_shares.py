@@ -17,7 +17,7 @@ GAIN_PARTS: Final = 128
 
 
 @dataclass(slots=True)
-class Claim:
+class QuotaClaim:
     """One shard."""
 
     slots: int
@@ -29,7 +29,7 @@ class Claim:
     """It has nothing left to evict, so it cannot give back what it holds."""
 
 
-def next_shares(limit: int, claims: list[Claim], *, evicts: bool) -> list[int]:
+def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
     """One step towards `ideal_shares`; none while no shard is short."""
     ideal = ideal_shares(limit, claims, evicts=evicts)
     short = [_is_short(claim, share) for claim, share in zip(claims, ideal, strict=True)]
@@ -45,7 +45,7 @@ def next_shares(limit: int, claims: list[Claim], *, evicts: bool) -> list[int]:
     return shares
 
 
-def ideal_shares(limit: int, claims: list[Claim], *, evicts: bool) -> list[int]:
+def ideal_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
     """What each shard should have. They add up to the limit."""
     slots, used = [claim.slots for claim in claims], [claim.used for claim in claims]
     if evicts:
@@ -53,11 +53,11 @@ def ideal_shares(limit: int, claims: list[Claim], *, evicts: bool) -> list[int]:
         demands = zip([claim.used + claim.wanted for claim in claims], apportion(limit, slots), strict=True)
         needs = [size + (size + part // 2) // MARGIN_PARTS + min(1, size) for size, part in demands]
         if sum(needs) > limit:
-            return _fairly(limit, needs, slots)
+            return _max_min_shares(limit, needs, slots)
     elif sum(used) >= limit:
         return apportion(limit, used)
     else:
-        needs = _with_wanted(limit, claims)
+        needs = _needs_with_refused_writes(limit, claims)
     # Half of the rest goes by use, so a lone borrower gets there in a few steps however many shards there are.
     rest = limit - sum(needs)
     by_use = apportion(rest // 2, used) if any(used) else used
@@ -75,14 +75,14 @@ def apportion(total: int, weights: list[int]) -> list[int]:
     return parts
 
 
-def _is_short(claim: Claim, ideal: int) -> bool:
-    room, ideal_room = claim.share - claim.used, ideal - claim.used
-    if claim.wanted and room < claim.wanted <= ideal_room:
+def _is_short(claim: QuotaClaim, ideal: int) -> bool:
+    headroom, ideal_headroom = claim.share - claim.used, ideal - claim.used
+    if claim.wanted and headroom < claim.wanted <= ideal_headroom:
         return True
-    return 2 * room < ideal_room and ideal - claim.share > claim.share // GAIN_PARTS
+    return 2 * headroom < ideal_headroom and ideal - claim.share > claim.share // GAIN_PARTS
 
 
-def _with_wanted(limit: int, claims: list[Claim]) -> list[int]:
+def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int]:
     """What the shards hold, and room for their refused writes as far as it goes. Who lacks least comes first."""
     needs = [claim.used for claim in claims]
     free = limit - sum(needs)
@@ -94,7 +94,7 @@ def _with_wanted(limit: int, claims: list[Claim]) -> list[int]:
     return needs
 
 
-def _fairly(limit: int, needs: list[int], slots: list[int]) -> list[int]:
+def _max_min_shares(limit: int, needs: list[int], slots: list[int]) -> list[int]:
     """Max-min fairness: modest shards get what they need, the others divide the rest by their slots."""
     shares, slots_left = [0] * len(needs), sum(slots)
     for place in sorted(range(len(needs)), key=lambda place: needs[place] / slots[place]):

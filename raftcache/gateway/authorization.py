@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from raftcache.gateway.grpc.server.handlers import Peer
-from raftcache.statemachine.operations import Access
+from raftcache.statemachine.operations import KeyAccess
 
 
 class Authorizer(Protocol):
     """Decides. Called on the hot path, on the event loop: it neither blocks nor hashes passwords."""
 
-    def authorize(self, peer: Peer, method: str, accesses: Sequence[Access]) -> None:
+    def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
         """Returns if `peer` may call `method`, which reads and writes what `accesses` say: keys, and the range of a scan.
 
         `method` is a full name, as `/raftcache.v1.KvService/Put`. The operations of a batch or pipeline are asked for under
@@ -31,7 +31,7 @@ class AllowAll:
 
     __slots__ = ()
 
-    def authorize(self, peer: Peer, method: str, accesses: Sequence[Access]) -> None:
+    def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
         return
 
 

@@ -17,7 +17,7 @@ from raftcache.gateway.authorization import ALLOW_ALL, Authorizer
 from raftcache.gateway.grpc.kv.convert import Decoded
 from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Peer
 from raftcache.gateway.routes import Routes
-from raftcache.shard.request import Request, Submit
+from raftcache.shard.request import Request, Submitter
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import Operation
 from raftcache.time_budget import SharedBudget
@@ -42,7 +42,7 @@ class GatewaySettings:
     """Batches of one stream that are read and not answered; with one operation each, a window of 64 outstanding."""
     pipeline_operations_max: int = 4_000
     """... and their operations: four full batches, one on its way through each of network, log, apply and reply."""
-    unfinished_bytes_max: int = 256 << 20
+    in_flight_bytes_max: int = 256 << 20
     """`limits.in_flight_bytes_max`: values held in incomplete answers to batches and scans. Beyond it reads are refused as
     `Overloaded`."""
     pipeline_bytes_max: int = 16 << 20
@@ -50,7 +50,7 @@ class GatewaySettings:
 
 
 @dataclass(slots=True)
-class Unfinished:
+class InFlightBytes:
     """Counts the memory that the unanswered batches and scans of all callers hold."""
 
     bytes: int = 0
@@ -59,7 +59,7 @@ class Unfinished:
     """Bytes of the operations of batches that have no result yet, parsed or not."""
 
 
-def _never_spent() -> SharedBudget:
+def _unlimited_budget() -> SharedBudget:
     return SharedBudget(SystemClock(), lambda _: None, budget_ns=1 << 60)
 
 
@@ -67,19 +67,19 @@ def _never_spent() -> SharedBudget:
 class Gateway:
     """The node and everything that the services need besides."""
 
-    node: Submit
+    node: Submitter
     routes: Routes
     clock: Clock
     kv_limits: KvLimits
     settings: GatewaySettings
     authorizer: Authorizer = ALLOW_ALL
-    unfinished: Unfinished = field(default_factory=Unfinished)
+    in_flight: InFlightBytes = field(default_factory=InFlightBytes)
     tracing: bool = False
     """Whether this node makes spans. If not, nobody looks for a caller's trace context."""
-    budget: SharedBudget = field(default_factory=_never_spent)
+    budget: SharedBudget = field(default_factory=_unlimited_budget)
     """The time of one turn of the event loop for reading batches and beginning admin calls. The default needs no event loop."""
 
-    def deadline_of(self, deadline_ns: int, now_ns: int) -> int:
+    def effective_deadline(self, deadline_ns: int, now_ns: int) -> int:
         """The deadline that a caller's `deadline_ns` comes to. Raises: `DeadlineExpired`."""
         if deadline_ns == NO_DEADLINE:
             return now_ns + self.settings.deadline_default_ms * NS_PER_MS
@@ -87,17 +87,17 @@ class Gateway:
             raise DeadlineExpired("the deadline passed before the request was proposed; nothing was done")
         return min(deadline_ns, now_ns + self.settings.deadline_max_ms * NS_PER_MS)
 
-    def check_cluster(self, meant: str) -> None:
+    def check_cluster(self, cluster_id: str) -> None:
         """Refuses a request for another cluster: its address belongs to this one now. Raises: `IdentityMismatch`."""
         own = self.routes.cluster()
         # Nodes that belong to no cluster yet call theirs 0.
-        if own and meant not in ("", "0", own):
+        if own and cluster_id not in ("", "0", own):
             raise IdentityMismatch(
-                f"the request is meant for cluster {meant}, and this node belongs to cluster {own}; nothing was done",
+                f"the request is meant for cluster {cluster_id}, and this node belongs to cluster {own}; nothing was done",
                 metadata={"cluster": own},
             )
 
-    def request(self, peer: Peer, method: str, decoded: Decoded, deadline_ns: int) -> Request:
+    def build_request(self, peer: Peer, method: str, decoded: Decoded, deadline_ns: int) -> Request:
         """The request for one operation, which has passed all checks; its token is up to the caller.
 
         Raises: `InvalidRequest`, `Unauthenticated`, `PermissionDenied`.
@@ -120,17 +120,17 @@ class Gateway:
         if self.authorizer is not ALLOW_ALL:
             self.authorizer.authorize(peer, method, operation.accesses())
 
-    def check_bytes(self, method: str, message: bytes) -> None:
+    def check_request_size(self, method: str, message: bytes) -> None:
         """Holds one request to `limits.batch_bytes_max`. Raises: `InvalidRequest`."""
         if len(message) > self.settings.batch_bytes_max:
-            raise self.too_large(method, len(message))
+            raise self.too_large_error(method, len(message))
 
-    def too_large(self, method: str, size: int) -> InvalidRequest:
+    def too_large_error(self, method: str, size: int) -> InvalidRequest:
         """The error for a request of at least `size` bytes. It names the limit to keep: that of the value or key if the request
         has one, else that of a batch."""
         error: type[InvalidRequest] = BatchTooLarge
         setting, bytes_max, advice = "batch_bytes_max", self.settings.batch_bytes_max, "split it"
-        takes = _fields_of(method)
+        takes = _request_field_names(method)
         if "value" in takes:
             error = ValueTooLarge
             setting, bytes_max, advice = (
@@ -146,7 +146,7 @@ class Gateway:
             metadata={"setting": f"limits.{setting}", "limit": str(bytes_max), "actual": str(size)},
         )
 
-    def check_count(self, count: int) -> None:
+    def check_batch_size(self, count: int) -> None:
         """Holds one batch to `limits.batch_operations_max`. Raises: `BatchTooLarge`."""
         operations_max = self.settings.batch_operations_max
         if count > operations_max:
@@ -160,14 +160,14 @@ class Gateway:
             )
 
 
-def _fields_of(method: str) -> Collection[str]:
+def _request_field_names(method: str) -> Collection[str]:
     """Names of the fields in the requests of a method of `KvService`."""
     methods = kv_pb2.DESCRIPTOR.services_by_name["KvService"].methods_by_name
     found = methods.get(method.rpartition("/")[2])
     return () if found is None else found.input_type.fields_by_name.keys()
 
 
-def too_much_unfinished(what: str, bytes_max: int) -> Overloaded:
+def in_flight_limit_error(what: str, bytes_max: int) -> Overloaded:
     """Returns the error for a value or operation (`what`) that is refused because unfinished batches and scans hold
     `bytes_max` bytes.
     """

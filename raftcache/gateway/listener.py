@@ -21,18 +21,18 @@ from typing import Any, Final, Protocol
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
-from raftcache.gateway.grpc.server.handlers import Call
+from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.net.tls import ClientPortTls
 from raftcache.net.tls_server import OnRefused, TlsServer
 
-LOOK_SECONDS: Final = 0.25
-"""Between two calls of `ServedConnection.look_after`."""
+TIMEOUT_CHECK_SECONDS: Final = 0.25
+"""Between two calls of `ServedConnection.check_timeouts`."""
 BACKLOG: Final = 1_024
-REFUSED_AT_ONCE_MAX: Final = 32
+REFUSED_CONNECTIONS_MAX: Final = 32
 """Connections beyond a limit that are told so, for a second each. The rest is cut off."""
 SMALL_CALL_BYTES: Final = 16 << 10
 """A call of at most this size may use the last eighth of the request memory, which larger calls may not."""
-AGE_SPREAD: Final = 16
+AGE_JITTER_STEPS: Final = 16
 """Connections that began together end in as many groups, over a tenth of their age."""
 TLS_HANDSHAKES_MAX: Final = 48
 """In progress at once, at one port. Each takes 1 to 2 ms of CPU time, and a round trip: more of them would mostly wait for each
@@ -48,19 +48,19 @@ class ServedConnection(Protocol):
 
     address: str
     """The client's, as text."""
-    born_ns: int
-    held: int
-    """Bytes of requests that have arrived in part, and of answers that the client does not take; see `Clients.charge`."""
+    opened_ns: int
+    held_bytes: int
+    """Bytes of requests that have arrived in part, and of answers that the client does not take; see `ClientLimiter.charge`."""
 
     def refuse(self, error: RaftCacheError) -> None:
         """It is new, and one too many: answer with `error`, then end."""
         ...
 
-    def look_after(self, now_ns: int) -> None:
-        """End what takes too long: requests, silence, the last answers. Called every `LOOK_SECONDS`."""
+    def check_timeouts(self, now_ns: int) -> None:
+        """End what takes too long: requests, silence, the last answers. Called every `TIMEOUT_CHECK_SECONDS`."""
         ...
 
-    def leave(self, now_ns: int) -> None:
+    def close_gracefully(self, now_ns: int) -> None:
         """Take nothing new, finish what is in flight, then end. May be called again."""
         ...
 
@@ -73,8 +73,8 @@ class ServedConnection(Protocol):
         ...
 
 
-class OnEnded(Protocol):
-    """See `Clients`. `count`: so many calls that were alike."""
+class OnCallEnded(Protocol):
+    """See `ClientLimiter`. `count`: so many calls that were alike."""
 
     def __call__(self, method: str, code: str, took_ns: int, count: int = 1, /) -> None: ...
 
@@ -91,12 +91,12 @@ class ClientLimits:
     """A connection with this file descriptor or a higher one is refused as well. The kernel gives the lowest that is free, so
     there are always some left for the node's own files, however many those have become."""
     held_bytes_max: int = 256 << 20
-    """Of `ServedConnection.held`; `limits.in_flight_bytes_max`."""
+    """Of `ServedConnection.held_bytes`; `limits.in_flight_bytes_max`."""
     connection_age_max_ms: int = 0
     """A connection this old is asked to end, so that clients spread over nodes anew; 0: never. `front.connection_age_max_ms`."""
 
 
-class Clients:
+class ClientLimiter:
     """What every front is given: the limits and what is used of them, a clock, and whom to tell."""
 
     def __init__(
@@ -104,7 +104,7 @@ class Clients:
         limits: ClientLimits,
         clock: Clock,
         *,
-        on_ended: OnEnded,
+        on_ended: OnCallEnded,
         on_refused: OnRefused,
         on_bug: Callable[[Exception], None],
     ) -> None:
@@ -120,13 +120,13 @@ class Clients:
         """Calls and streams that are not answered; the fronts count them."""
         self.request_bytes = 0
         """Bytes of the messages of unary calls that the handlers have not answered, also where the caller has given up."""
-        self.ports: list[ClientPort] = []
+        self.listeners: list[ClientListener] = []
         """Those that are open."""
-        self.held = 0
-        """The sum of `ServedConnection.held`."""
+        self.held_bytes = 0
+        """The sum of `ServedConnection.held_bytes`."""
         self._evicting = False
 
-    def overloaded(self) -> Overloaded:
+    def overloaded_error(self) -> Overloaded:
         """For a call or stream beyond `ClientLimits.in_flight_max`."""
         limit = self.limits.in_flight_max
         return Overloaded(
@@ -134,17 +134,17 @@ class Clients:
             metadata={"setting": "limits.in_flight_requests_max", "limit": str(limit)},
         )
 
-    def take(self, call: Call) -> Overloaded | None:
+    def admit_call(self, call: GrpcCall) -> Overloaded | None:
         """Admits a unary call: counts it in `in_flight` and its message in `request_bytes`, and returns None. Returns
         the error if a limit refuses the call.
 
         The last eighth of the bytes is kept for small calls, so that a client with large ones does not shut out all others.
         """
         if self.in_flight >= self.limits.in_flight_max:
-            return self.overloaded()
+            return self.overloaded_error()
         size, limit = len(call.message), self.limits.held_bytes_max
-        room = limit if size <= SMALL_CALL_BYTES else limit - limit // 8
-        if self.request_bytes + size > room and self.request_bytes > limit // 8:
+        allowed = limit if size <= SMALL_CALL_BYTES else limit - limit // 8
+        if self.request_bytes + size > allowed and self.request_bytes > limit // 8:
             return Overloaded(
                 f"this node has calls of {self.request_bytes} bytes in flight; limits.in_flight_bytes_max is {limit}: retry later",
                 metadata={"setting": "limits.in_flight_bytes_max", "limit": str(limit)},
@@ -154,7 +154,7 @@ class Clients:
         call.counted_bytes = size
         return None
 
-    def answered(self, call: Call) -> None:
+    def release_call(self, call: GrpcCall) -> None:
         """Subtracts the call's message from `request_bytes`, because the handlers no longer hold it. A second call does
         nothing.
         """
@@ -163,30 +163,32 @@ class Clients:
 
     def charge(self, difference: int) -> None:
         """A connection holds so many bytes more, or less."""
-        self.held += difference
-        if self.held > self.limits.held_bytes_max and not self._evicting:
+        self.held_bytes += difference
+        if self.held_bytes > self.limits.held_bytes_max and not self._evicting:
             self._evicting = True
             # Not now: the connection is in the middle of something.
             asyncio.get_running_loop().call_soon(self._evict)
 
-    def release(self, connection: ServedConnection) -> None:
+    def release_connection(self, connection: ServedConnection) -> None:
         """The connection holds nothing any more."""
-        self.charge(-connection.held)
-        connection.held = 0
+        self.charge(-connection.held_bytes)
+        connection.held_bytes = 0
 
     def _evict(self) -> None:
         self._evicting = False
-        while self.held > self.limits.held_bytes_max:
-            largest = max([each for port in self.ports for each in port.connections], key=lambda each: each.held)
-            assert largest.held, f"no connection holds the {self.held} bytes that are counted"
+        while self.held_bytes > self.limits.held_bytes_max:
+            largest = max(
+                [each for port in self.listeners for each in port.connections], key=lambda each: each.held_bytes
+            )
+            assert largest.held_bytes, f"no connection holds the {self.held_bytes} bytes that are counted"
             largest.evict()
-            self.release(largest)
+            self.release_connection(largest)
 
-    def admit(self, connection: ServedConnection, descriptor: int) -> bool:
+    def admit_connection(self, connection: ServedConnection, descriptor: int) -> bool:
         """Holds a new connection to the limits. False: there is no room even to tell it so."""
         limits = self.limits
         for count, limit, setting in (
-            (sum(len(port.connections) for port in self.ports), limits.connections_max, "limits.connections_max"),
+            (sum(len(port.connections) for port in self.listeners), limits.connections_max, "limits.connections_max"),
             (descriptor, limits.descriptors_max, "open files for clients; LimitNOFILE"),
         ):
             if count >= limit:
@@ -195,40 +197,44 @@ class Clients:
                     metadata={"setting": setting, "limit": str(limit)},
                 )
                 self.on_refused(connection.address, "", error.message)
-                if count >= limit + REFUSED_AT_ONCE_MAX:
+                if count >= limit + REFUSED_CONNECTIONS_MAX:
                     return False
                 connection.refuse(error)
         return True
 
 
-class ClientPort:
+class ClientListener:
     """One port, and its connections. Is the `Front` of every protocol that `connect` speaks."""
 
     def __init__(
-        self, clients: Clients, connect: Callable[["ClientPort"], asyncio.Protocol], *, protocols: tuple[str, ...] = ()
+        self,
+        clients: ClientLimiter,
+        connect: Callable[["ClientListener"], asyncio.Protocol],
+        *,
+        protocols: tuple[str, ...] = (),
     ) -> None:
         """`connect` makes the `ServedConnection` of each client that comes. `protocols` are the names of what it speaks, for ALPN."""
-        self.clients = clients
+        self.limiter = clients
         self.connections: dict[ServedConnection, int] = {}
         """In the order in which they came, with how many had come before."""
         self.stopping = False
         self._connect = connect
         self._protocols = protocols
         self._server: asyncio.Server | TlsServer | None = None
-        self._arrived = 0
-        self._look: asyncio.TimerHandle | None = None
-        self._gone = asyncio.Event()
+        self._accepted_count = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._all_closed = asyncio.Event()
         """Set while there are no connections and the port is stopping."""
 
     async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
         """Listens. Returns the address; port 0 has become a free one. Raises: `OSError`; `ConfigError` for certificates."""
         loop = asyncio.get_running_loop()
         self.stopping = False
-        self._gone.clear()
+        self._all_closed.clear()
         context = None if tls is None else tls.context(*self._protocols)
         # As compiled code holds it to its type: `sockets` is a tuple in asyncio, and a list in uvloop.
         server: Any = await loop.create_server(
-            self._make,
+            self._make_connection,
             host,
             port,
             backlog=BACKLOG,
@@ -238,11 +244,11 @@ class ClientPort:
         )
         bound: int = server.sockets[0].getsockname()[1]
         self._server = server if context is None else self._with_tls(server, context)
-        self.clients.ports.append(self)
-        self._look = loop.call_later(LOOK_SECONDS, self._on_look)
+        self.limiter.listeners.append(self)
+        self._timer = loop.call_later(TIMEOUT_CHECK_SECONDS, self._on_timer)
         return host, bound
 
-    def _make(self) -> asyncio.Protocol:
+    def _make_connection(self) -> asyncio.Protocol:
         return self._connect(self)
 
     def _with_tls(self, bound: Any, context: ssl.SSLContext) -> TlsServer:
@@ -253,11 +259,11 @@ class ClientPort:
             listening.listen(BACKLOG)
         return TlsServer(
             sockets,
-            self._make,
+            self._make_connection,
             context,
             handshakes_max=TLS_HANDSHAKES_MAX,
             handshake_seconds=TLS_HANDSHAKE_SECONDS,
-            on_refused=self.clients.on_refused,
+            on_refused=self.limiter.on_refused,
         )
 
     def reload_tls(self, tls: ClientPortTls) -> None:
@@ -272,44 +278,46 @@ class ClientPort:
             return
         server.close()
         self.stopping = True
-        now_ns = self.clients.clock.monotonic_ns()
+        now_ns = self.limiter.clock.monotonic_ns()
         for connection in list(self.connections):
-            connection.leave(now_ns)
+            connection.close_gracefully(now_ns)
         if self.connections:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(grace_s):
-                    await self._gone.wait()
+                    await self._all_closed.wait()
         for connection in list(self.connections):
             connection.abort()
         if self.connections:
             # An aborted transport reports its end in the loop's next round.
-            await self._gone.wait()
-        assert self._look is not None, "a port that has started looks after its connections"
-        self._look.cancel()
-        self.clients.ports.remove(self)
+            await self._all_closed.wait()
+        assert self._timer is not None, "a port that has started looks after its connections"
+        self._timer.cancel()
+        self.limiter.listeners.remove(self)
 
-    def _on_look(self) -> None:
-        self._look = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._on_look)
-        now_ns = self.clients.clock.monotonic_ns()
-        age_ns = self.clients.limits.connection_age_max_ms * NS_PER_MS
+    def _on_timer(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_SECONDS, self._on_timer)
+        now_ns = self.limiter.clock.monotonic_ns()
+        age_ns = self.limiter.limits.connection_age_max_ms * NS_PER_MS
         for connection, number in list(self.connections.items()):
-            connection.look_after(now_ns)
-            if age_ns and now_ns - connection.born_ns > age_ns * (1 + number % AGE_SPREAD / (AGE_SPREAD * 10)):
-                connection.leave(now_ns)
+            connection.check_timeouts(now_ns)
+            if age_ns and now_ns - connection.opened_ns > age_ns * (
+                1 + number % AGE_JITTER_STEPS / (AGE_JITTER_STEPS * 10)
+            ):
+                connection.close_gracefully(now_ns)
 
     # --- Called by connections ----------------------------------------------------------------------------------------
 
-    def welcome(self, connection: ServedConnection, descriptor: int) -> bool:
+    def register(self, connection: ServedConnection, descriptor: int) -> bool:
         """The connection has begun. False: it must end at once."""
-        if self.stopping or not self.clients.admit(connection, descriptor):
+        if self.stopping or not self.limiter.admit_connection(connection, descriptor):
             return False
-        self.connections[connection] = self._arrived
-        self._arrived += 1
+        self.connections[connection] = self._accepted_count
+        self._accepted_count += 1
         return True
 
-    def farewell(self, connection: ServedConnection) -> None:
+    def unregister(self, connection: ServedConnection) -> None:
         """The connection has ended."""
         self.connections.pop(connection, None)
-        self.clients.release(connection)
+        self.limiter.release_connection(connection)
         if self.stopping and not self.connections:
-            self._gone.set()
+            self._all_closed.set()

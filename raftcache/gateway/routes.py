@@ -8,13 +8,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import Unavailable
-from raftcache.ids import ClusterId, NodeId, ShardId, in_realm
+from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 
 
-class Hint(NamedTuple):
+class LeaderHint(NamedTuple):
     """Where a shard's leader is, if it is another node than this."""
 
     leader_address: str
@@ -23,7 +23,7 @@ class Hint(NamedTuple):
     """Of the directory that the address is from."""
 
 
-Hints = Callable[[ShardId], Hint | None]
+LeaderHints = Callable[[ShardId], LeaderHint | None]
 """Where else a shard is led; None where it is led from here, or by nobody known."""
 
 
@@ -80,7 +80,7 @@ class Routes(Protocol):
         """The owner of each of the 16384 slots; -1 where nobody owns it. As old as the directory that it is from. Cheap."""
         ...
 
-    def hint(self, shard: ShardId) -> Hint | None:
+    def leader_hint(self, shard: ShardId) -> LeaderHint | None:
         """For the header of each reply: None where this node leads `shard`, or no leader is known. Cheap."""
         ...
 
@@ -89,39 +89,43 @@ class Routes(Protocol):
         ...
 
 
-class DirectoryRoutes:
+class MetadataRoutes:
     """`Routes` from the node's copy of the directory and what it knows of leaders."""
 
     def __init__(
         self,
-        directory: Callable[[], Directory],
+        metadata: Callable[[], ClusterMetadata],
         slot_owners: Callable[[], Sequence[ShardId]],
         leader_node: Callable[[ShardId], NodeId | None],
         this_node: NodeId,
         realm: str = "",
     ) -> None:
         self._realm = realm
-        self._directory = directory
+        self._metadata = metadata
         self._slot_owners = slot_owners
         self._leader_node = leader_node
         self._this_node = this_node
-        self._table: tuple[Directory, list[NodeId | None], RoutingTable] | None = None
+        self._table: tuple[ClusterMetadata, list[NodeId | None], RoutingTable] | None = None
         """The last one, and what it was made of."""
 
     def cluster(self) -> str:
         """The cluster's id; `NO_CLUSTER` is 0."""
-        cluster = in_realm(self._directory().cluster, self._realm)
+        cluster = cluster_id_in_realm(self._metadata().cluster, self._realm)
         return str(cluster) if cluster else ""
 
     def table(self) -> RoutingTable:
         """The table as of now."""
-        directory = self._directory()
-        leaders = list(map(self._leader_node, directory.shards))
-        if self._table is None or self._table[0] is not directory or self._table[1] != leaders:
-            self._table = directory, leaders, self._made(directory, dict(zip(directory.shards, leaders, strict=True)))
+        metadata = self._metadata()
+        leaders = list(map(self._leader_node, metadata.shards))
+        if self._table is None or self._table[0] is not metadata or self._table[1] != leaders:
+            self._table = (
+                metadata,
+                leaders,
+                self._build_table(metadata, dict(zip(metadata.shards, leaders, strict=True))),
+            )
         return self._table[2]
 
-    def _made(self, directory: Directory, leaders: dict[ShardId, NodeId | None]) -> RoutingTable:
+    def _build_table(self, metadata: ClusterMetadata, leaders: dict[ShardId, NodeId | None]) -> RoutingTable:
         shards = tuple(
             ShardRoute(
                 shard.shard,
@@ -129,15 +133,15 @@ class DirectoryRoutes:
                 leaders[shard.shard] or NodeId(0),
                 tuple(replica.node for replica in shard.replicas if replica.membership != "joining"),
             )
-            for _, shard in sorted(directory.shards.items())
+            for _, shard in sorted(metadata.shards.items())
             if shard.ranges
         )
         nodes = tuple(
-            NodeRoute(node.node, node.name, node.client_address) for _, node in sorted(directory.nodes.items())
+            NodeRoute(node.node, node.name, node.client_address) for _, node in sorted(metadata.nodes.items())
         )
         return RoutingTable(
-            directory.epoch,
-            in_realm(directory.cluster, self._realm),
+            metadata.epoch,
+            cluster_id_in_realm(metadata.cluster, self._realm),
             self._this_node,
             shards,
             nodes,
@@ -145,27 +149,27 @@ class DirectoryRoutes:
 
     def owns_slots(self, shard: ShardId) -> bool:
         """By the directory, as this node has it."""
-        found = self._directory().shards.get(shard)
+        found = self._metadata().shards.get(shard)
         return found is not None and bool(found.ranges)
 
     def slot_owners(self) -> Sequence[ShardId]:
         """By the directory, as this node has it."""
         return self._slot_owners()
 
-    def hint(self, shard: ShardId) -> Hint | None:
+    def leader_hint(self, shard: ShardId) -> LeaderHint | None:
         """Where the leader is, if not here."""
         leader = self._leader_node(shard)
         if leader is None or leader == self._this_node:
             return None
-        directory = self._directory()
-        node = directory.nodes.get(leader)
-        return None if node is None else Hint(node.client_address, directory.epoch)
+        metadata = self._metadata()
+        node = metadata.nodes.get(leader)
+        return None if node is None else LeaderHint(node.client_address, metadata.epoch)
 
     def namespace(self, name: str) -> int:
         """By the directory, as this node has it. Raises: `NamespaceNotFound`; `Unavailable` without a directory."""
         if not name:
             return DEFAULT_NAMESPACE
-        directory = self._directory()
-        if not directory.epoch:
+        metadata = self._metadata()
+        if not metadata.epoch:
             raise Unavailable("this node knows no namespaces: the cluster is not initialised, or it has not joined yet")
-        return directory.namespaces.named(name).number
+        return metadata.namespaces.named(name).number

@@ -11,7 +11,7 @@ PORT_MAX = 65_535
 ATTEMPT_DELAY_SECONDS = 0.25
 """How long a connection to one address of a name may take before the next is tried as well (RFC 8305 §8)."""
 
-Resolved: TypeAlias = tuple[int, int, int, str, Any]
+AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
 """One address of a name, as `socket.getaddrinfo` returns it."""
 
 
@@ -44,7 +44,7 @@ def format_address(address: tuple[str, int]) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def by_turns(found: Sequence[Resolved]) -> list[Resolved]:
+def interleave_families(found: Sequence[AddressInfo]) -> list[AddressInfo]:
     """The two families by turns, the preferred one first (RFC 8305 §4): one of them may lead nowhere as a whole."""
     preferred = [each for each in found if each[0] == found[0][0]]
     others = [each for each in found if each[0] != found[0][0]]

@@ -10,18 +10,16 @@ import threading
 from collections import deque
 from collections.abc import Sequence
 
-from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, Resolved, by_turns
+from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, AddressInfo, interleave_families
 
 
-async def connected_socket(
-    loop: asyncio.AbstractEventLoop, host: str, port: int, *, failed_before: int = 0
-) -> socket.socket:
+async def dial(loop: asyncio.AbstractEventLoop, host: str, port: int, *, failed_before: int = 0) -> socket.socket:
     """A socket that is connected to whichever address of `host` answers first. Raises: `OSError`, of each address.
 
     `failed_before`: how many attempts in a row have come to nothing, perhaps after they were connected. A process that hangs, and a proxy
     with nobody behind it, take connections as well as anybody; so each attempt begins with another address.
     """
-    waiting = deque(by_turns(await _resolve(loop, host, port)))
+    waiting = deque(interleave_families(await _resolve(loop, host, port)))
     waiting.rotate(-failed_before)
     if len(waiting) == 1:
         return await _connect(loop, waiting[0])
@@ -33,8 +31,8 @@ async def connected_socket(
             if waiting:
                 # Not in a TaskGroup, which would wait for the slow ones. They are named, held here, and ended below.
                 running.add(loop.create_task(_connect(loop, waiting.popleft()), name=f"raftcache-connect {host}"))
-            patience = ATTEMPT_DELAY_SECONDS if waiting else None
-            done, running = await asyncio.wait(running, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
+            timeout = ATTEMPT_DELAY_SECONDS if waiting else None
+            done, running = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             connected += [task.result() for task in done if task.exception() is None]
             failures += [str(error) for task in done if (error := task.exception()) is not None]
     finally:
@@ -57,12 +55,12 @@ def require_open(writer: asyncio.StreamWriter) -> None:
         raise ConnectionResetError("the connection was lost")
 
 
-async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[Resolved]:
+async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[AddressInfo]:
     try:
         # What is an address already needs no thread to look it up.
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found: asyncio.Future[Sequence[Resolved]] = loop.create_future()
+        found: asyncio.Future[Sequence[AddressInfo]] = loop.create_future()
     # A resolver that hangs does so for half a minute. In the loop's few threads other names would wait behind this one, and the end
     # of the process behind all that were ever asked for.
     lookup = threading.Thread(target=_look_up, args=(loop, found, host, port), name="raftcache-resolve", daemon=True)
@@ -73,26 +71,28 @@ async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Seq
     return await found
 
 
-def _look_up(loop: asyncio.AbstractEventLoop, found: asyncio.Future[Sequence[Resolved]], host: str, port: int) -> None:
-    answer: Sequence[Resolved] | Exception
+def _look_up(
+    loop: asyncio.AbstractEventLoop, found: asyncio.Future[Sequence[AddressInfo]], host: str, port: int
+) -> None:
+    result: Sequence[AddressInfo] | Exception
     try:
-        answer = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        result = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
-        answer = error
+        result = error
     with contextlib.suppress(RuntimeError):  # the loop is closed
-        loop.call_soon_threadsafe(_tell, found, answer)
+        loop.call_soon_threadsafe(_set_result, found, result)
 
 
-def _tell(found: asyncio.Future[Sequence[Resolved]], answer: Sequence[Resolved] | Exception) -> None:
+def _set_result(found: asyncio.Future[Sequence[AddressInfo]], result: Sequence[AddressInfo] | Exception) -> None:
     if found.done():
         return  # nobody waits any more
-    if isinstance(answer, Exception):
-        found.set_exception(answer)
+    if isinstance(result, Exception):
+        found.set_exception(result)
     else:
-        found.set_result(answer)
+        found.set_result(result)
 
 
-async def _connect(loop: asyncio.AbstractEventLoop, resolved: Resolved) -> socket.socket:
+async def _connect(loop: asyncio.AbstractEventLoop, resolved: AddressInfo) -> socket.socket:
     family, kind, protocol, _, address = resolved
     found = socket.socket(family, kind, protocol)
     try:

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftcache.errors import ConfigError, Unauthenticated
-from raftcache.net.tls_alerts import TellingContext, why_not_connected
+from raftcache.net.tls_alerts import AlertKeepingContext, describe_dial_error
 from raftcache.net.tls_server import ServerContext, certificate_errors
 
 if TYPE_CHECKING:
@@ -91,25 +91,25 @@ class ClientPortTls:
             os.close(file)
 
 
-NOTICE_SHARE = 5
-NOTICE_MAX = timedelta(days=30)
+WARNING_LIFETIME_DIVISOR = 5
+WARNING_PERIOD_MAX = timedelta(days=30)
 """A certificate is talked about in the last fifth of its life, 30 days at most. Who renews by machine does so a third before its
 end (cert-manager, ACME clients), and never hears of it."""
 
 
 @dataclass(slots=True, frozen=True)
-class Expiry:
+class CertificateExpiry:
     """When a certificate ends."""
 
     path: Path
     subject: str
-    begins: datetime
-    ends: datetime
+    not_before: datetime
+    not_after: datetime
 
-    def notice(self, now: datetime) -> str:
+    def warning(self, now: datetime) -> str:
         """What to tell an operator; empty while there is time."""
-        left = self.ends - now
-        if left > min(NOTICE_MAX, (self.ends - self.begins) / NOTICE_SHARE):
+        left = self.not_after - now
+        if left > min(WARNING_PERIOD_MAX, (self.not_after - self.not_before) / WARNING_LIFETIME_DIVISOR):
             return ""
         state = (
             f"expires in {left.days} days"
@@ -119,28 +119,30 @@ class Expiry:
             else "has expired"
         )
         return (
-            f"the certificate of {self.subject} ({self.path}) {state}, at {self.ends:%Y-%m-%d %H:%M} UTC: replace the file, "
+            f"the certificate of {self.subject} ({self.path}) {state}, at {self.not_after:%Y-%m-%d %H:%M} UTC: replace the file, "
             "which the node then reads by itself"
         )
 
 
-def first_to_expire(files: TlsFiles) -> Expiry:
+def first_to_expire(files: TlsFiles) -> CertificateExpiry:
     """Of the node's own certificates and the last authority. Raises: `ConfigError`."""
-    found = [(files.certificate, each) for each in _certificates(files.certificate, "certificate chain")]
+    found = [(files.certificate, each) for each in _load_certificates(files.certificate, "certificate chain")]
     if files.authority is not None:
         # An authority that is being replaced stays in the file until it ends; what it signed ends before, and is looked at itself.
-        last = max(_certificates(files.authority, "authorities"), key=lambda each: each.not_valid_after_utc)
+        last = max(_load_certificates(files.authority, "authorities"), key=lambda each: each.not_valid_after_utc)
         # First, because of equals the first is found: with an authority end all that it signed.
         found.insert(0, (files.authority, last))
     path, first = min(found, key=lambda each: each[1].not_valid_after_utc)
-    return Expiry(path, first.subject.rfc4514_string(), first.not_valid_before_utc, first.not_valid_after_utc)
+    return CertificateExpiry(
+        path, first.subject.rfc4514_string(), first.not_valid_before_utc, first.not_valid_after_utc
+    )
 
 
-def peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
+def load_peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
     """Contexts for the peer port. Raises: `ConfigError` naming the file and what to do."""
     certificate = check_files(files, now=now)
     try:
-        good = _good_for_servers(certificate)
+        good = _allows_server_auth(certificate)
     except certificate_errors() as error:
         raise ConfigError(f"{files.certificate} is malformed ({error}); have a new one issued") from None
     if not good:
@@ -149,7 +151,7 @@ def peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
             "for servers and clients: `raftcache certs node`"
         )
     accept = ServerContext()
-    dial = TellingContext(ssl.PROTOCOL_TLS_CLIENT)
+    dial = AlertKeepingContext(ssl.PROTOCOL_TLS_CLIENT)
     dial.check_hostname = False  # addresses are hints: see above
     for context in (accept, dial):
         _configure(context, files)
@@ -158,16 +160,16 @@ def peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
     return PeerTls(accept, dial, certificate.not_valid_after_utc)
 
 
-def client_port_tls(files: TlsFiles, *, now: datetime | None = None) -> ClientPortTls:
+def load_client_port_tls(files: TlsFiles, *, now: datetime | None = None) -> ClientPortTls:
     """What the client port shows. Raises: `ConfigError` naming the file and what to do."""
     check_files(files, now=now)
     authorities = b"" if files.authority is None else files.authority.read_bytes()
     return ClientPortTls(files.certificate.read_bytes(), files.key.read_bytes(), authorities)
 
 
-def reason_of(error: BaseException) -> str:
+def describe_peer_error(error: BaseException) -> str:
     """Why another node could not be dialed, or was lost."""
-    return why_not_connected(error, us="this node", them="the other node") or type(error).__name__
+    return describe_dial_error(error, us="this node", them="the other node") or type(error).__name__
 
 
 def check_peer_certificate(certificate: bytes | None) -> None:
@@ -177,7 +179,7 @@ def check_peer_certificate(certificate: bytes | None) -> None:
     if not certificate:
         raise Unauthenticated("the peer showed no certificate")
     try:
-        good = _good_for_servers(x509.load_der_x509_certificate(certificate))
+        good = _allows_server_auth(x509.load_der_x509_certificate(certificate))
     except certificate_errors() as error:
         raise Unauthenticated(f"the peer showed a malformed certificate: {error}") from None
     if not good:
@@ -186,7 +188,7 @@ def check_peer_certificate(certificate: bytes | None) -> None:
         )
 
 
-def _good_for_servers(certificate: x509.Certificate) -> bool:
+def _allows_server_auth(certificate: x509.Certificate) -> bool:
     from cryptography import x509
 
     try:
@@ -207,7 +209,7 @@ def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certifi
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
     now = now or datetime.now(UTC)
-    chain = _certificates(files.certificate, "certificate chain")
+    chain = _load_certificates(files.certificate, "certificate chain")
     certificate = chain[0]
     key_pem = _read(files.key, "private key")
     try:
@@ -226,7 +228,7 @@ def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certifi
         raise ConfigError(f"{files.key} is not the key of {files.certificate}; set the pair that was issued together")
     _check_validity(certificate, files.certificate, now)
     if files.authority is not None:
-        authorities = _certificates(files.authority, "authorities")
+        authorities = _load_certificates(files.authority, "authorities")
         # One that is good will do: the old one, or the next, stands beside it while certificates are moved from one to the other.
         if not any(each.not_valid_before_utc <= now < each.not_valid_after_utc for each in authorities):
             _check_validity(authorities[0], files.authority, now)
@@ -247,7 +249,7 @@ def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) ->
         )
 
 
-def _certificates(path: Path, what: str) -> list[x509.Certificate]:
+def _load_certificates(path: Path, what: str) -> list[x509.Certificate]:
     from cryptography import x509
 
     try:

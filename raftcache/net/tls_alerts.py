@@ -13,7 +13,7 @@ NOT_TLS = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST")
 """OpenSSL's reasons for bytes of another protocol."""
 
 
-class Handshake(ssl.SSLObject):
+class AlertKeepingSslObject(ssl.SSLObject):
     """The TLS side of one connection."""
 
     outgoing: ssl.MemoryBIO
@@ -29,10 +29,10 @@ class Handshake(ssl.SSLObject):
             raise
 
 
-class TellingContext(ssl.SSLContext):
+class AlertKeepingContext(ssl.SSLContext):
     """A context whose handshakes keep their alert."""
 
-    sslobject_class = Handshake
+    sslobject_class = AlertKeepingSslObject
 
     def wrap_bio(
         self,
@@ -44,7 +44,7 @@ class TellingContext(ssl.SSLContext):
     ) -> ssl.SSLObject:
         """Called by the event loop for each connection."""
         made = super().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
-        assert isinstance(made, Handshake), made
+        assert isinstance(made, AlertKeepingSslObject), made
         made.outgoing = outgoing
         return made
 
@@ -56,19 +56,19 @@ def alert_of(error: ssl.SSLError) -> bytes:
 
 
 @contextlib.contextmanager
-def telling_why(connected: socket.socket) -> Iterator[None]:
+def sending_alert(connected: socket.socket) -> Iterator[None]:
     """Around the handshake of a socket that was connected: the other side learns why it fails, if it does."""
     # A second descriptor: the event loop closes its own before anybody could use it.
-    with connected.dup() as door:
+    with connected.dup() as duplicate:
         try:
             yield
         except ssl.SSLError as error:
             with contextlib.suppress(OSError):
-                door.send(alert_of(error))
+                duplicate.send(alert_of(error))
             raise
 
 
-def why_not_connected(error: BaseException, *, us: str, them: str) -> str:
+def describe_dial_error(error: BaseException, *, us: str, them: str) -> str:
     """Why a connection that was dialed could not be had, in words for an operator; of certificates, whose it was. Empty where the error has none."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{us} does not trust {them}'s certificate: {error.verify_message}"

@@ -22,20 +22,20 @@ from dataclasses import dataclass
 from typing import Self
 
 from raftcache.net.addresses import format_address
-from raftcache.net.tls_alerts import NOT_TLS, Handshake, TellingContext, alert_of
+from raftcache.net.tls_alerts import NOT_TLS, AlertKeepingContext, AlertKeepingSslObject, alert_of
 
-SILENT_SECONDS = 10
+DEFER_ACCEPT_SECONDS = 10
 """Who connects and says nothing stays in the kernel for about so long, beside the queue of those who speak."""
-CROWDED_SECONDS = 1.0
+CONTENDED_HANDSHAKE_SECONDS = 1.0
 """For a handshake while others wait for its place. It takes one round trip (RFC 8446 §2), and a few ms of CPU time on each side."""
 WAITING_MAX = 16
 """The maximum number of accepted connections whose handshake has not begun. Each holds one file descriptor."""
 ACCEPTS_PER_TURN = 16
 """The maximum number of connections accepted in one event loop iteration. Each may begin a handshake, which takes about
 a millisecond of CPU time."""
-LOOK_SECONDS = 0.1
+TIMEOUT_CHECK_SECONDS = 0.1
 """The interval between two checks for slow handshakes and connections, while connections are waiting."""
-FAREWELL_SECONDS = 1.0
+ALERT_LINGER_SECONDS = 1.0
 """For the other side to read why it was refused, and to hang up."""
 ACCEPT_RETRY_SECONDS = 1.0
 """Until the next try when the kernel has no file or memory for another connection (asyncio's own server waits as long)."""
@@ -51,7 +51,7 @@ _RECORD_BYTES_MAX = 1 << 14
 """RFC 8446 §5.1: a record's header has its type (1 byte), a version (2) and its length (2)."""
 
 
-class _Handshake(Handshake):
+class _ServerSslObject(AlertKeepingSslObject):
     """The accepting side, which remembers whom it refuses."""
 
     certificate = b""
@@ -66,10 +66,10 @@ class _Handshake(Handshake):
         self.context = _ESTABLISHED
 
 
-class ServerContext(TellingContext):
+class ServerContext(AlertKeepingContext):
     """A server's context, whose handshakes keep the other side's certificate if they fail."""
 
-    sslobject_class = _Handshake
+    sslobject_class = _ServerSslObject
 
     def __new__(cls) -> Self:
         made = super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
@@ -78,7 +78,7 @@ class ServerContext(TellingContext):
         return made
 
 
-def _on_message(made: _Handshake, direction: str, version: int, content: int, kind: int, data: bytes) -> None:
+def _on_message(made: _ServerSslObject, direction: str, version: int, content: int, kind: int, data: bytes) -> None:
     del version, content
     if direction == "read" and kind == _CERTIFICATE:
         # RFC 8446 §4.4.2: type and length (4 bytes), a context with its length, the list's length (3), the first one's (3).
@@ -92,7 +92,7 @@ _ESTABLISHED.verify_mode = ssl.CERT_REQUIRED
 
 
 @dataclass(slots=True, eq=False)
-class _Arrival:
+class _PendingConnection:
     """An accepted connection, until its handshake has ended."""
 
     connection: socket.socket
@@ -133,14 +133,14 @@ class TlsServer:
         self._on_refused = on_refused
         self._sheds = sheds
         self._loop = asyncio.get_running_loop()
-        self._waiting: list[_Arrival] = []
+        self._waiting: list[_PendingConnection] = []
         """The connections whose handshake has not begun, in the order of their arrival."""
-        self._handshakes: dict[asyncio.Task[None], _Arrival] = {}
-        self._looking = self._listening = self._closed = False
+        self._handshakes: dict[asyncio.Task[None], _PendingConnection] = {}
+        self._check_scheduled = self._listening = self._closed = False
         for listening in sockets:
             listening.setblocking(False)
             if hasattr(socket, "TCP_DEFER_ACCEPT"):  # Linux; a TLS client always speaks first
-                listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, SILENT_SECONDS)
+                listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_SECONDS)
         self._listen()
 
     def close(self) -> None:
@@ -149,8 +149,8 @@ class TlsServer:
         self._pause()
         for listening in self._sockets:
             listening.close()
-        for arrival in list(self._waiting):
-            self._drop(arrival)
+        for pending in list(self._waiting):
+            self._drop(pending)
         for task in self._handshakes:
             task.cancel()
 
@@ -181,45 +181,45 @@ class TlsServer:
                 self._loop.call_later(ACCEPT_RETRY_SECONDS, self._listen)
                 return
             arrived.setblocking(False)
-            self._waiting.append(_Arrival(arrived, address[:2], self._loop.time()))
+            self._waiting.append(_PendingConnection(arrived, address[:2], self._loop.time()))
             self._peek(self._waiting[-1])
 
-    def _peek(self, arrival: _Arrival) -> None:
+    def _peek(self, pending: _PendingConnection) -> None:
         """Peeks at a new connection's bytes, and marks it ready for its handshake once the first TLS record is
         complete. It drops the connection if the peer has hung up.
         """
-        connection = arrival.connection
+        connection = pending.connection
         try:
             data = connection.recv(_RECORD_HEADER_BYTES + _RECORD_BYTES_MAX, socket.MSG_PEEK)
         except OSError:  # Nothing has arrived, or the connection was reset. The latter shows at the next look.
             data = b""
-        if len(data) < arrival.awaited_bytes:
+        if len(data) < pending.awaited_bytes:
             # The kernel reports a socket with less than its low-water mark only if the other side has hung up.
-            self._drop(arrival)
+            self._drop(pending)
             return
         needed = _first_record_bytes(data)
-        arrival.awaited_bytes = needed if len(data) < needed else 0
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, max(1, arrival.awaited_bytes))
-        if arrival.awaited_bytes:
-            self._loop.add_reader(connection.fileno(), self._peek, arrival)
+        pending.awaited_bytes = needed if len(data) < needed else 0
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, max(1, pending.awaited_bytes))
+        if pending.awaited_bytes:
+            self._loop.add_reader(connection.fileno(), self._peek, pending)
         else:
             self._loop.remove_reader(connection.fileno())
         self._begin_handshakes()
 
     def _drop_one(self) -> bool:
         """Closes a waiting connection of the host that has the most. Returns False if none may be closed."""
-        silent = [arrival for arrival in self._waiting if arrival.awaited_bytes]
+        silent = [pending for pending in self._waiting if pending.awaited_bytes]
         # A few are normal, because a first record may take two packets.
         candidates = silent if len(silent) >= WAITING_MAX // 2 else self._waiting if self._sheds else []
         if candidates:
-            counts = Counter(arrival.address[0] for arrival in candidates)
-            self._drop(max(candidates, key=lambda arrival: counts[arrival.address[0]]))
+            counts = Counter(pending.address[0] for pending in candidates)
+            self._drop(max(candidates, key=lambda pending: counts[pending.address[0]]))
         return bool(candidates)
 
-    def _drop(self, arrival: _Arrival) -> None:
-        self._waiting.remove(arrival)
-        self._loop.remove_reader(arrival.connection.fileno())
-        arrival.connection.close()
+    def _drop(self, pending: _PendingConnection) -> None:
+        self._waiting.remove(pending)
+        self._loop.remove_reader(pending.connection.fileno())
+        pending.connection.close()
         self._listen()
 
     def _begin_handshakes(self) -> None:
@@ -228,60 +228,60 @@ class TlsServer:
 
         If ready connections are left waiting, it cancels the handshakes that have failed or are slow.
         """
-        ready = [arrival for arrival in self._waiting if not arrival.awaited_bytes]
+        ready = [pending for pending in self._waiting if not pending.awaited_bytes]
         while ready and len(self._handshakes) < self._handshakes_max:
-            counts = Counter(arrival.address[0] for arrival in self._handshakes.values())
-            arrival = min(ready, key=lambda arrival: counts[arrival.address[0]])
-            ready.remove(arrival)
-            self._waiting.remove(arrival)
-            arrival.since = self._loop.time()
+            counts = Counter(pending.address[0] for pending in self._handshakes.values())
+            pending = min(ready, key=lambda pending: counts[pending.address[0]])
+            ready.remove(pending)
+            self._waiting.remove(pending)
+            pending.since = self._loop.time()
             # No TaskGroup: a server has nobody who would wait for it. The tasks are named, held here, and end with `close`.
-            task = self._loop.create_task(self._shake_hands(arrival), name="tls-handshake")
-            self._handshakes[task] = arrival
+            task = self._loop.create_task(self._handshake(pending), name="tls-handshake")
+            self._handshakes[task] = pending
             task.add_done_callback(self._on_done)
             self._listen()
-        for task, arrival in self._handshakes.items() if ready else ():
-            if arrival.refused or self._loop.time() - arrival.since >= CROWDED_SECONDS:
+        for task, pending in self._handshakes.items() if ready else ():
+            if pending.refused or self._loop.time() - pending.since >= CONTENDED_HANDSHAKE_SECONDS:
                 task.cancel()
-        if self._waiting and not self._looking:
-            self._looking = True
-            self._loop.call_later(LOOK_SECONDS, self._look)
+        if self._waiting and not self._check_scheduled:
+            self._check_scheduled = True
+            self._loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
 
-    def _look(self) -> None:
-        self._looking = False
-        for arrival in list(self._waiting):
-            if arrival.awaited_bytes and self._loop.time() - arrival.since >= self._handshake_seconds:
-                self._drop(arrival)
+    def _check_timeouts(self) -> None:
+        self._check_scheduled = False
+        for pending in list(self._waiting):
+            if pending.awaited_bytes and self._loop.time() - pending.since >= self._handshake_seconds:
+                self._drop(pending)
         self._begin_handshakes()
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         del self._handshakes[task]
         self._begin_handshakes()
 
-    async def _shake_hands(self, arrival: _Arrival) -> None:
+    async def _handshake(self, pending: _PendingConnection) -> None:
         # A second descriptor: the loop closes its own when the handshake fails, before the other side was told why.
-        with arrival.connection.dup() as door:
+        with pending.connection.dup() as duplicate:
             try:
                 await self._loop.connect_accepted_socket(
-                    self._make, arrival.connection, ssl=self.context, ssl_handshake_timeout=self._handshake_seconds
+                    self._make, pending.connection, ssl=self.context, ssl_handshake_timeout=self._handshake_seconds
                 )
             except ssl.SSLEOFError:
                 return
             except ssl.SSLError as error:
-                arrival.refused = True
-                certificate = described(getattr(error, "certificate", b""))
-                self._on_refused(format_address(arrival.address), certificate, reason_of(error))
-                await self._say_why(door, alert_of(error))
+                pending.refused = True
+                certificate = describe_certificate(getattr(error, "certificate", b""))
+                self._on_refused(format_address(pending.address), certificate, describe_handshake_error(error))
+                await self._send_alert(duplicate, alert_of(error))
             except OSError:
                 return  # it hung up, or took too long
 
-    async def _say_why(self, door: socket.socket, alert: bytes) -> None:
+    async def _send_alert(self, duplicate: socket.socket, alert: bytes) -> None:
         try:
-            async with asyncio.timeout(FAREWELL_SECONDS):
-                await self._loop.sock_sendall(door, alert)
-                door.shutdown(socket.SHUT_WR)
+            async with asyncio.timeout(ALERT_LINGER_SECONDS):
+                await self._loop.sock_sendall(duplicate, alert)
+                duplicate.shutdown(socket.SHUT_WR)
                 # What it has sent is read and dropped: with bytes left unread, closing discards our alert on its way (RFC 1122 §4.2.2.13).
-                while await self._loop.sock_recv(door, 64 << 10):
+                while await self._loop.sock_recv(duplicate, 64 << 10):
                     pass
         except OSError:  # TimeoutError is one
             return
@@ -296,7 +296,7 @@ def _first_record_bytes(data: bytes) -> int:
     return _RECORD_HEADER_BYTES + size if is_handshake else _RECORD_HEADER_BYTES
 
 
-def reason_of(error: ssl.SSLError) -> str:
+def describe_handshake_error(error: ssl.SSLError) -> str:
     """Why a handshake failed, as seen from here: in OpenSSL's words where they say it."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
@@ -307,7 +307,7 @@ def reason_of(error: ssl.SSLError) -> str:
     return f"it refuses this node's certificate or TLS: {theirs}" if is_alert else reason
 
 
-def described(certificate: bytes) -> str:
+def describe_certificate(certificate: bytes) -> str:
     """Whose certificate it is, and until when, for a line of the log."""
     from cryptography import x509
 

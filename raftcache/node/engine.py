@@ -24,12 +24,12 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from raftcache.catalog.metadata import Directory, DirectoryNode
-from raftcache.controller.balancer.balancer import Planning
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
+from raftcache.controller.balancer.balancer import Balancer
 from raftcache.controller.balancer.load_reports import LoadReporter
-from raftcache.controller.job_runner import OpQueue
-from raftcache.controller.node_replacement import Successions
-from raftcache.controller.quota_allocator import Allotting
+from raftcache.controller.job_runner import JobRunner
+from raftcache.controller.node_replacement import NodeReplacement
+from raftcache.controller.quota_allocator import QuotaAllocator
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import (
@@ -42,33 +42,33 @@ from raftcache.raft.messages import (
     Role,
     data_bytes_of,
 )
-from raftcache.shard.cache.clock_sync import Timekeeping
-from raftcache.shard.cache.eviction import Evictions
-from raftcache.shard.cache.expiry import Expiry
-from raftcache.shard.cache.namespace_gc import Purging
+from raftcache.shard.cache.clock_sync import ClockSync
+from raftcache.shard.cache.eviction import Evictor
+from raftcache.shard.cache.expiry import KeyExpirer
+from raftcache.shard.cache.namespace_gc import NamespaceGc
 from raftcache.shard.cache.namespace_usage import write_reports
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.election_events import report_role
-from raftcache.shard.raft_groups.leader_transfer import Leaderships
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.log_reserve import Taken
-from raftcache.shard.raft_groups.log_writer import NodeLog
-from raftcache.shard.raft_groups.quiesce import Sleep
-from raftcache.shard.raft_groups.ready_queue import Agenda
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.raft_groups.space_guard import DiskRoom
-from raftcache.shard.reconcile.metadata_cache import DIRECTORY, DirectoryCopy
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.election_events import report_role_change
+from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.log_reserve import ReplicaReady
+from raftcache.shard.raft_groups.log_writer import LogWriter
+from raftcache.shard.raft_groups.quiesce import Quiescer
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import SpaceGuard
+from raftcache.shard.reconcile.metadata_cache import DIRECTORY, MetadataCache
 from raftcache.shard.reconcile.reconciler import Reconciler
-from raftcache.shard.reconcile.replicated_document import SharedDocument
-from raftcache.shard.repair.consistency_check import Comparison
-from raftcache.shard.repair.log_refill import Limbo
+from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
+from raftcache.shard.repair.consistency_check import ConsistencyCheck
+from raftcache.shard.repair.log_refill import LogRefill
 from raftcache.shard.repair.log_repair import LogRepair
-from raftcache.shard.repair.scrub import Scrub
-from raftcache.shard.replica.pending_requests import Requests
+from raftcache.shard.repair.scrub import Scrubber
+from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import ReplySink, Request
-from raftcache.shard.routing.internal_proposals import OwnProposals
+from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
 from raftcache.shard.rpc.answers import OnRequest, as_document, at_once
 from raftcache.shard.rpc.kinds import (
@@ -77,13 +77,13 @@ from raftcache.shard.rpc.kinds import (
     KIND_DIFFERS,
     KIND_ENTRIES,
     KIND_FORWARD,
+    KIND_HEARTBEAT,
     KIND_HISTORY,
     KIND_HOLDINGS,
     KIND_LEADER,
     KIND_LEADING,
     KIND_LOAD,
     KIND_NAMESPACES,
-    KIND_PULSE,
     KIND_RANKING,
     KIND_READ_COPY,
     KIND_READS,
@@ -93,12 +93,12 @@ from raftcache.shard.rpc.kinds import (
     KIND_WATCHED,
     KIND_WILLING,
 )
-from raftcache.shard.state.backups import Backups
-from raftcache.shard.state.checkpoints import Checkpointing
-from raftcache.shard.state.flusher import StateUpkeep
-from raftcache.shard.state.snapshots import Snapshots
-from raftcache.shard.watch.hub import Watches
-from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.shard.state.backups import BackupCopies
+from raftcache.shard.state.checkpoints import Checkpointer
+from raftcache.shard.state.flusher import Flusher
+from raftcache.shard.state.snapshots import SnapshotTransfers
+from raftcache.shard.watch.hub import WatchHub
+from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.wal.wal import Wal
 from raftcache.time_budget import WorkBudget
 
@@ -116,64 +116,66 @@ class Engine:
 
     def __init__(
         self,
-        surroundings: Surroundings,
+        env: Env,
         wal: Wal,
         *,
-        entry: DirectoryNode,
-        directory: Directory,
-        save_directory: Callable[[Directory], bool],
-        files: KeptFiles,
+        entry: NodeMetadata,
+        metadata: ClusterMetadata,
+        save_metadata: Callable[[ClusterMetadata], bool],
+        files: SmallFiles,
     ) -> None:
-        """`entry`: this node as the directory should have it. `save_directory`: see `DirectoryCopy`."""
-        self.settings = surroundings.settings
-        self.network, self.wal = surroundings.network, wal
-        self._surroundings = surroundings
-        self._clock, self._observer, self._fatal = surroundings.clock, surroundings.observer, surroundings.fatal
-        self.places = Places(entry, directory, surroundings)
-        self.replicas = self.places.replicas
-        self.agenda = Agenda(surroundings.scheduler, self.turn)
-        self.requests = Requests(surroundings, self.agenda.wake)
-        self.log = NodeLog(surroundings, wal, self.agenda, self.requests, persisted=self._persisted)
-        self.room = DiskRoom(surroundings, self.log)
-        self.router = Router(surroundings, self.places, self.agenda, self.room, self.requests)
-        self.own_proposals = OwnProposals(surroundings, self.places, self.agenda, self.requests)
-        self.timekeeping = Timekeeping(surroundings, self.places, self.agenda)
-        self.expiry = Expiry(surroundings, self.places, self.agenda, self.room, self.requests, self.own_proposals)
-        self.leaderships = Leaderships(surroundings, self.places, self.agenda, self.log, self.room)
-        self.lifecycle = Lifecycle(surroundings, self.places, self.agenda, self.log, self.requests)
-        self.log_repair = LogRepair(surroundings, self.places, self.log, self.lifecycle)
-        self.limbo = Limbo(surroundings, self.places, self.agenda, self.log, self.lifecycle)
-        self.upkeep = StateUpkeep(surroundings, self.places, self.lifecycle)
-        self.backups = Backups(surroundings, self.places, self.upkeep)
-        self.evictions = Evictions(
-            surroundings, self.places, self.agenda, self.room, self.lifecycle, self.own_proposals
+        """`entry`: this node as the directory should have it. `save_metadata`: see `MetadataCache`."""
+        self.settings = env.settings
+        self.network, self.wal = env.network, wal
+        self._env = env
+        self._clock, self._observer, self._fatal = env.clock, env.observer, env.fatal
+        self.registry = ReplicaRegistry(entry, metadata, env)
+        self.replicas = self.registry.replicas
+        self.ready_queue = ReadyQueue(env.scheduler, self.turn)
+        self.pending = PendingRequests(env, self.ready_queue.schedule_turn)
+        self.log = LogWriter(env, wal, self.ready_queue, self.pending, persisted=self._on_persisted)
+        self.space_guard = SpaceGuard(env, self.log)
+        self.router = Router(env, self.registry, self.ready_queue, self.space_guard, self.pending)
+        self.internal_proposals = InternalProposals(env, self.registry, self.ready_queue, self.pending)
+        self.clock_sync = ClockSync(env, self.registry, self.ready_queue)
+        self.expiry = KeyExpirer(
+            env, self.registry, self.ready_queue, self.space_guard, self.pending, self.internal_proposals
         )
-        self.snapshots = Snapshots(surroundings, self.places, self.agenda, on_messages=self.on_messages)
-        self.checkpointing = Checkpointing(
-            surroundings, self.places, self.log, self.lifecycle, self.leaderships, self.snapshots, self.upkeep
+        self.leader_transfers = LeaderTransfers(env, self.registry, self.ready_queue, self.log, self.space_guard)
+        self.lifecycle = ReplicaLifecycle(env, self.registry, self.ready_queue, self.log, self.pending)
+        self.log_repair = LogRepair(env, self.registry, self.log, self.lifecycle)
+        self.log_refill = LogRefill(env, self.registry, self.ready_queue, self.log, self.lifecycle)
+        self.flusher = Flusher(env, self.registry, self.lifecycle)
+        self.backups = BackupCopies(env, self.registry, self.flusher)
+        self.evictions = Evictor(
+            env, self.registry, self.ready_queue, self.space_guard, self.lifecycle, self.internal_proposals
         )
-        self.comparison = Comparison(surroundings, self.places, self.lifecycle, self.checkpointing)
-        self.scrub = Scrub(surroundings, self.places, self.log, self.lifecycle, self.log_repair, files)
-        self.directory_copy = DirectoryCopy(surroundings, self.places, self.lifecycle, save_directory)
-        self.shared_directory = SharedDocument(
-            DIRECTORY, self.directory_copy, surroundings, self.places, self.router.submit
+        self.snapshots = SnapshotTransfers(env, self.registry, self.ready_queue, on_messages=self.on_messages)
+        self.checkpointer = Checkpointer(
+            env, self.registry, self.log, self.lifecycle, self.leader_transfers, self.snapshots, self.flusher
         )
-        self.allotting = Allotting(surroundings, self.places, self.router.submit)
+        self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, self.checkpointer)
+        self.scrub = Scrubber(env, self.registry, self.log, self.lifecycle, self.log_repair, files)
+        self.metadata_cache = MetadataCache(env, self.registry, self.lifecycle, save_metadata)
+        self.replicated_metadata = ReplicatedDocument(
+            DIRECTORY, self.metadata_cache, env, self.registry, self.router.submit
+        )
+        self.quota_allocator = QuotaAllocator(env, self.registry, self.router.submit)
         self.load_reporter = LoadReporter(
-            surroundings, self.places, self.lifecycle, self.leaderships, self.log.delay, self.room
+            env, self.registry, self.lifecycle, self.leader_transfers, self.log.latency, self.space_guard
         )
-        self.planning = Planning(surroundings, self.places, self.load_reporter, self.shared_directory)
-        self.purging = Purging(self.places, self.lifecycle, self.room, self.own_proposals)
+        self.balancer = Balancer(env, self.registry, self.load_reporter, self.replicated_metadata)
+        self.namespace_gc = NamespaceGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.reconciler = Reconciler(
-            surroundings, self.places, self.agenda, self.lifecycle, self.leaderships, self.shared_directory
+            env, self.registry, self.ready_queue, self.lifecycle, self.leader_transfers, self.replicated_metadata
         )
-        self.op_queue = OpQueue(surroundings, self.places, self.leaderships, self.planning, self.shared_directory)
-        self.successions = Successions(surroundings, self.places, self.shared_directory)
-        self.watches = Watches(surroundings, self.places, self.agenda, self.router.submit)
-        self.sleep = Sleep(surroundings, self.places, self.reconciler)
+        self.job_runner = JobRunner(env, self.registry, self.leader_transfers, self.balancer, self.replicated_metadata)
+        self.node_replacement = NodeReplacement(env, self.registry, self.replicated_metadata)
+        self.watches = WatchHub(env, self.registry, self.ready_queue, self.router.submit)
+        self.quiescer = Quiescer(env, self.registry, self.reconciler)
         self.answers = self._answers()
         """Which part answers which kind of request between nodes."""
-        self.strangers = 0
+        self.misaddressed_messages = 0
         """Messages dropped because they name a replica that is not here, or come from the wrong node."""
         self._apply_budget = WorkBudget(self._clock, self.settings.apply_bytes_per_turn)
         self._read_budget = WorkBudget(self._clock, READ_BYTES_PER_TURN)
@@ -185,27 +187,27 @@ class Engine:
     def _answers(self) -> dict[int, OnRequest]:
         return {
             KIND_FORWARD: self.router.on_forwarded,
-            DIRECTORY.asked: at_once(self.shared_directory.on_asked),
-            DIRECTORY.pushed: at_once(self.shared_directory.on_pushed),
-            KIND_NAMESPACES: as_document(partial(write_reports, self.places, self._clock)),
-            KIND_LEADER: at_once(self.places.on_asked),
-            KIND_LEADING: at_once(self.op_queue.on_leading_asked),
-            KIND_WILLING: at_once(self.leaderships.on_standing_asked),
+            DIRECTORY.asked: at_once(self.replicated_metadata.on_asked),
+            DIRECTORY.pushed: at_once(self.replicated_metadata.on_pushed),
+            KIND_NAMESPACES: as_document(partial(write_reports, self.registry, self._clock)),
+            KIND_LEADER: at_once(self.registry.on_find_leader),
+            KIND_LEADING: at_once(self.job_runner.on_leading_asked),
+            KIND_WILLING: at_once(self.leader_transfers.on_health_request),
             KIND_COPY: as_document(self.backups.on_copy),
             KIND_READ_COPY: at_once(self.backups.on_read),
             KIND_RELEASE_COPY: as_document(self.backups.on_release),
             KIND_LOAD: as_document(self.load_reporter.report),
-            KIND_PULSE: self.sleep.on_pulse,
-            KIND_TIME: at_once(self.timekeeping.on_asked),
-            KIND_READS: at_once(self.evictions.reads.on_told),
-            KIND_HOLDINGS: as_document(self.limbo.on_holdings_asked),
-            KIND_ENTRIES: at_once(self.limbo.on_entries_asked),
-            KIND_RANKING: self.evictions.rankings.on_asked,
-            KIND_COMPARE: self.comparison.on_asked,
-            KIND_SLOT_HASHES: at_once(self.comparison.slots.on_asked),
-            KIND_HISTORY: self.watches.exchange.on_asked,
-            KIND_WATCHED: at_once(self.watches.exchange.on_watched),
-            KIND_DIFFERS: self.comparison.on_differs,
+            KIND_HEARTBEAT: self.quiescer.on_heartbeat,
+            KIND_TIME: at_once(self.clock_sync.on_asked),
+            KIND_READS: at_once(self.evictions.read_gossip.on_told),
+            KIND_HOLDINGS: as_document(self.log_refill.on_holdings_asked),
+            KIND_ENTRIES: at_once(self.log_refill.on_entries_asked),
+            KIND_RANKING: self.evictions.warmup.on_asked,
+            KIND_COMPARE: self.consistency_check.on_asked,
+            KIND_SLOT_HASHES: at_once(self.consistency_check.slot_diff.on_asked),
+            KIND_HISTORY: self.watches.fetcher.on_asked,
+            KIND_WATCHED: at_once(self.watches.fetcher.on_watched),
+            KIND_DIFFERS: self.consistency_check.on_differs,
         }
 
     # --- Life ---------------------------------------------------------------------------------------------------------
@@ -217,21 +219,21 @@ class Engine:
         catalog = self.local(CATALOG_SHARD)
         if catalog is not None and catalog.machine is not None:
             # Its directory may be newer than the saved copy.
-            self.shared_directory.on_applied(catalog)
-        self.lifecycle.match_soon()
+            self.replicated_metadata.on_applied(catalog)
+        self.lifecycle.match_metadata_soon()
 
     def close(self) -> None:
         """Answers everything, writes the clean-shutdown markers and closes. What is called afterwards does nothing."""
         self._closed = True
         # A sync may be in flight in its thread, and nothing may touch the log beside it.
-        self._surroundings.scheduler.wait()
+        self._env.scheduler.wait()
         self.log.close()
-        self.requests.close()
-        self.upkeep.close()
+        self.pending.close()
+        self.flusher.close()
         self.backups.close()
         self.scrub.close()
-        self.planning.close()
-        self.evictions.rankings.close()
+        self.balancer.close()
+        self.evictions.warmup.close()
         for replica in self.replicas.values():
             if replica.machine is not None and not replica.stopped and not replica.machine.mid_entry:
                 # A state without its marker is rebuilt at the next start. An error here must not cost the others theirs.
@@ -242,70 +244,70 @@ class Engine:
         self.wal.close()
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """See `shard.request.Submit`."""
+        """See `shard.request.Submitter`."""
         self.router.submit(requests, sink)
         if self._closed:
-            self.requests.flush()
+            self.pending.flush()
 
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
     @property
-    def directory(self) -> Directory:
+    def metadata(self) -> ClusterMetadata:
         """The newest directory that this node has seen."""
-        return self.places.directory
+        return self.registry.metadata
 
     @property
     def feature_level(self) -> int:
         """What every node of the cluster understands. Compare it before anything new is proposed, sent or stored."""
-        return self.places.directory.feature_level
+        return self.registry.metadata.feature_level
 
     def local(self, shard: ShardId) -> Replica | None:
         """This node's replica of the shard."""
-        return self.places.local(shard)
+        return self.registry.local(shard)
 
     def owner(self, slot: int) -> ShardId:
         """The shard that owns the slot; -1 where nobody does."""
-        return self.places.owner(slot)
+        return self.registry.owner(slot)
 
     # --- Turns --------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
         """See the module."""
-        agenda = self.agenda
-        agenda.turn_begins()
+        ready_queue = self.ready_queue
+        ready_queue.on_turn_started()
         if self._closed:
             return
-        self.router.try_due()
-        if agenda.after_sync and not self.log.syncing:
-            agenda.now = agenda.after_sync | agenda.now
-            agenda.after_sync = {}
+        self.router.retry_due()
+        if ready_queue.after_sync and not self.log.syncing:
+            ready_queue.now = ready_queue.after_sync | ready_queue.now
+            ready_queue.after_sync = {}
         self._apply_budget.restart()
         self._read_budget.restart()
         served: dict[ReplicaId, Replica] = {}
         for _ in range(ROUNDS_PER_TURN_MAX):
-            if not agenda.now:
+            if not ready_queue.now:
                 break
-            touched, agenda.now = agenda.now, {}
+            touched, ready_queue.now = ready_queue.now, {}
             now_ns = self._clock.monotonic_ns()
-            self._unapplied_bytes = sum([each.unapplied_bytes for each in (touched | agenda.next_turn).values()])
+            self._unapplied_bytes = sum([each.unapplied_bytes for each in (touched | ready_queue.next_turn).values()])
             readies = [self._step_replica(replica, now_ns) for replica in touched.values()]
             self.log.persist()
             # Apply last: disks and followers work on the new entries meanwhile.
             for replica, ready in zip(touched.values(), readies, strict=True):
-                if ready is not None or replica.unapplied or replica.reads.may_serve():
-                    if self._take(replica, ready, now_ns, READ_BYTES_PER_TURN // len(touched)):
+                if ready is not None or replica.unapplied or replica.reads.can_serve():
+                    if self._apply_and_read(replica, ready, now_ns, READ_BYTES_PER_TURN // len(touched)):
                         served[replica.replica_id] = replica
         self.log.finish_turn()
-        self.requests.flush()
+        self.pending.flush()
         self.watches.turn()
         self.network.flush()
-        if agenda.next_turn:
+        if ready_queue.next_turn:
             # The next turn follows at once, after the event loop has done I/O.
-            passed_over = {key: replica for key, replica in agenda.next_turn.items() if key not in served}
-            agenda.now = passed_over | agenda.now | agenda.next_turn
-            agenda.next_turn = {}
-        if agenda.now:
-            agenda.wake()
+            passed_over = {key: replica for key, replica in ready_queue.next_turn.items() if key not in served}
+            ready_queue.now = passed_over | ready_queue.now | ready_queue.next_turn
+            ready_queue.next_turn = {}
+        if ready_queue.now:
+            ready_queue.schedule_turn()
 
     def _step_replica(self, replica: Replica, now_ns: int) -> Ready | None:
         """Proposes, takes the next `Ready`, sends its messages, and hands its entries to the log."""
@@ -313,23 +315,23 @@ class Engine:
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
             return None
         try:
-            if replica.asleep:
-                replica.wake()
-            replica.freshness.wake(now_ns)
-            if self.router.lock_waits.unseen and replica.machine is not None:
-                self.router.lock_waits.look(replica.machine)
-            leads = replica.leads
+            if replica.is_quiesced:
+                replica.unquiesce()
+            replica.staleness.detect_pause(now_ns)
+            if self.router.lock_waits.unchecked and replica.machine is not None:
+                self.router.lock_waits.check(replica.machine)
+            leads = replica.is_leader
             if leads:
                 self.evictions.propose(replica)
                 if not self.log.syncing:
                     replica.propose(now_ns)
-                elif replica.writes.queued:
-                    self.agenda.after_sync[replica.replica_id] = replica
-                if not replica.knows_time:
-                    self.timekeeping.begin(replica)
-                replica.reads.ask(now_ns, by_lease=self.places.directory.settings.read_leases)
-            if not leads or replica.unplaced:
-                self.router.take_back(replica)
+                elif replica.writes.has_queued:
+                    self.ready_queue.after_sync[replica.replica_id] = replica
+                if not replica.is_clock_synced:
+                    self.clock_sync.begin(replica)
+                replica.reads.start_round(now_ns, by_lease=self.registry.metadata.settings.read_leases)
+            if not leads or replica.needs_reroute:
+                self.router.reroute_queued(replica)
             if replica.raft.has_ready():
                 takes_entries = not replica.unapplied and self._unapplied_bytes < UNAPPLIED_BYTES_MAX
                 ready = replica.raft.ready(apply=takes_entries)
@@ -339,12 +341,12 @@ class Engine:
                 if ready.snapshot is not None:
                     self.snapshots.install(replica, ready)
                     if replica.shard == CATALOG_SHARD:
-                        self.shared_directory.on_applied(replica)
-                if ready.entries and ready.entries[-1].term != replica.time.settled_term:
-                    replica.time.appended(ready.entries, replica.raft.term, now_ns)
+                        self.replicated_metadata.on_applied(replica)
+                if ready.entries and ready.entries[-1].term != replica.clock.synced_term:
+                    replica.clock.on_appended(ready.entries, replica.raft.term, now_ns)
                 self.log.add(replica, ready)
             if replica.raft.role is not replica.known_role:
-                report_role(replica, self.places, self._observer)
+                report_role_change(replica, self.registry, self._observer)
                 replica.known_role = replica.raft.role
                 replica.elections += replica.known_role is Role.CANDIDATE
                 replica.led_since_ns = now_ns
@@ -362,7 +364,7 @@ class Engine:
         if replica.raft.leader != NO_REPLICA:
             self.router.unpark(replica.shard)
 
-    def _take(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
+    def _apply_and_read(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
         """Queues the committed entries of `ready`, applies entries and serves reads of one replica, within this event
         loop iteration's budgets.
 
@@ -374,23 +376,28 @@ class Engine:
         served = True
         try:
             if ready is not None:
-                replica.take(ready, now_ns)
+                replica.on_ready(ready, now_ns)
             if ready is not None or replica.unapplied:
-                self.watches.histories.follow(replica)
+                self.watches.histories.track(replica)
             if replica.unapplied and not self._apply_budget.spent():
                 self._apply(replica, now_ns)
             elif replica.unapplied or replica.raft.log.can_apply():
                 served = False
-            if replica.reads.may_serve():
+            if replica.reads.can_serve():
                 served = served and not self._read_budget.spent()
                 replica.serve_reads(now_ns, self._read_budget, read_bytes_max)
             self.expiry.release_reads(replica)
-            self.evictions.served(replica)
-            if replica.leads and not replica.knows_time:
-                self.timekeeping.begin(replica)
-            if replica.unapplied or replica.raft.log.can_apply() or replica.reads.may_serve() or replica.busy():
+            self.evictions.on_reads_served(replica)
+            if replica.is_leader and not replica.is_clock_synced:
+                self.clock_sync.begin(replica)
+            if (
+                replica.unapplied
+                or replica.raft.log.can_apply()
+                or replica.reads.can_serve()
+                or replica.can_make_progress()
+            ):
                 # Requeue the replica: nothing else would wake the requests that the last round or batch was blocking.
-                self.agenda.next_turn[replica.replica_id] = replica
+                self.ready_queue.next_turn[replica.replica_id] = replica
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self.lifecycle.on_error(replica, error)
         return served
@@ -405,26 +412,26 @@ class Engine:
         unstored_bytes = replica.machine.unstored_bytes if replica.machine is not None else 0
         replica.apply(now_ns, self._apply_budget)
         self._observer.applied(self._clock.monotonic_ns() - started_ns, replica.commands_applied - commands)
-        self.upkeep.applied(replica, unstored_bytes)
-        self.router.lock_waits.applied(replica)
+        self.flusher.on_applied(replica, unstored_bytes)
+        self.router.lock_waits.on_applied(replica)
         if replica.shard == CATALOG_SHARD:
-            self.shared_directory.on_applied(replica)
+            self.replicated_metadata.on_applied(replica)
 
     def _send(self, replica: Replica, message: Message) -> None:
         if isinstance(message, InstallSnapshot):
             self.snapshots.send(replica, message)
             return
-        if replica.freshness.doubts:
+        if replica.staleness.unsure_after_pause:
             # The process was paused. This leader may be deposed and its commit index old, so it sends none.
             if isinstance(message, Heartbeat):
-                message.level = False
+                message.caught_up = False
             elif isinstance(message, Append):
                 message.commit = Index(0)
-        node = self.places.node_of(message.to)
+        node = self.registry.node_of(message.to)
         if node is not None:
             self.network.send(node, replica.shard, message)
 
-    def _persisted(self, group: list[Taken]) -> None:
+    def _on_persisted(self, group: list[ReplicaReady]) -> None:
         """The group is durable: sends the promises that depend on it."""
         if self._closed:
             return
@@ -435,8 +442,8 @@ class Engine:
                 replica.raft.persisted(ready)
                 for message in ready.messages_after_persist:
                     self._send(replica, message)
-                if replica.raft.has_ready() or replica.busy():
-                    self.agenda.now[replica.replica_id] = replica
+                if replica.raft.has_ready() or replica.can_make_progress():
+                    self.ready_queue.now[replica.replica_id] = replica
             except Corruption as damage:
                 self._fatal(f"the log of shard {replica.shard}: {damage}")
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
@@ -451,41 +458,41 @@ class Engine:
         now_ns = self._clock.monotonic_ns()
         for shard, message in messages:
             replica = self.replicas.get(message.to)
-            if replica is None or replica.shard != shard or not self.places.comes_from(message.from_, from_node):
-                self.strangers += 1
+            if replica is None or replica.shard != shard or not self.registry.check_sender(message.from_, from_node):
+                self.misaddressed_messages += 1
                 continue
             if replica.stopped or (message.to in self.log.backlogged and isinstance(message, Append)):
                 continue
-            if replica.asleep:
+            if replica.is_quiesced:
                 if isinstance(message, HeartbeatReply) and message.term == replica.raft.term:
                     continue  # to its last heartbeat
-                replica.wake()
+                replica.unquiesce()
             try:
                 replica.raft.step(message, now_ns)
                 if (isinstance(message, Append) and message.commit) or (
-                    isinstance(message, Heartbeat) and message.level
+                    isinstance(message, Heartbeat) and message.caught_up
                 ):
                     if replica.raft.leader == message.from_:
-                        replica.heard(message.commit, message.term, now_ns)
+                        replica.on_leader_commit(message.commit, message.term, now_ns)
             except Corruption as damage:
                 self._fatal(f"the log of shard {shard}: {damage}")
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self.lifecycle.on_error(replica, error)
                 continue
-            self.agenda.now[replica.replica_id] = replica
-        self.agenda.wake()
+            self.ready_queue.now[replica.replica_id] = replica
+        self.ready_queue.schedule_turn()
 
     def on_disconnected(self, node: NodeId) -> None:
         """Tells every leader here that its peers on that node may have missed messages."""
         if self._closed:
             return
         for replica in self.replicas.values():
-            if replica.leads:
+            if replica.is_leader:
                 for peer in replica.raft.progress:
-                    if self.places.node_of(peer) == node:
-                        if replica.raft.progress[peer].answers:
+                    if self.registry.node_of(peer) == node:
+                        if replica.raft.progress[peer].responsive:
                             # Only a leader that is awake ends the probing that begins here (CockroachDB #103828).
-                            replica.wake()
+                            replica.unquiesce()
                         replica.raft.report_unreachable(peer)
 
     # --- Time ---------------------------------------------------------------------------------------------------------
@@ -496,66 +503,66 @@ class Engine:
             return
         self._ticks += 1
         now_ns = self._clock.monotonic_ns()
-        log_hangs = self.log.delay.hangs()
-        late = self.requests.expire(now_ns)
-        self.sleep.tick(now_ns, log_hangs=log_hangs)
-        self.places.ticks = self._ticks
-        for replica in list(self.places.awake.values()):
+        log_hangs = self.log.latency.is_hanging()
+        late = self.pending.expire(now_ns)
+        self.quiescer.tick(now_ns, log_hangs=log_hangs)
+        self.registry.ticks = self._ticks
+        for replica in list(self.registry.active.values()):
             if replica.stopped:
                 continue
             try:
-                replica.raft.log.hangs = log_hangs
-                if log_hangs and not replica.leads:
+                replica.raft.log.write_stalled = log_hangs
+                if log_hangs and not replica.is_leader:
                     # Its entries may be committed elsewhere, but are applied here only when the disk answers. Answer the
                     # clients now, so that they ask the next leader.
-                    replica.writes.give_up(replica.raft.last_index, "the disk of its leader hung")
+                    replica.writes.fail_proposals(replica.raft.last_index, "the disk of its leader hung")
                 replica.raft.tick(now_ns)
-                replica.freshness.tick(now_ns)
+                replica.staleness.tick(now_ns)
                 if late:
-                    replica.drop_answered()
-                if replica.raft.has_ready() or replica.busy():
-                    self.agenda.now[replica.replica_id] = replica
+                    replica.drop_replied()
+                if replica.raft.has_ready() or replica.can_make_progress():
+                    self.ready_queue.now[replica.replica_id] = replica
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self.lifecycle.on_error(replica, error)
-        self.upkeep.tick()
-        self.timekeeping.tick()
+        self.flusher.tick()
+        self.clock_sync.tick()
         self.expiry.tick()
         self.evictions.tick()
         self.router.tick(now_ns)
-        self.room.check_memory()
+        self.space_guard.check_memory()
         self.log.tick()
         # From the first tick on: an old copy of a data directory should hear of it before it has voted.
         if self._ticks % HOUSEKEEPING_TICKS == 1:
-            self.network.greet(node for node in self.directory.nodes if node != self.places.node)
+            self.network.connect_to(node for node in self.metadata.nodes if node != self.registry.node)
         if self._ticks % HOUSEKEEPING_TICKS == 0:
-            self.room.check()
-            self._check_logs()
-            self.log.keep_house()
-            self.watches.histories.keep_house()
-            self.directory_copy.keep_house()
+            self.space_guard.check_disk()
+            self._report_log_regressions()
+            self.log.housekeep()
+            self.watches.histories.drop_stale()
+            self.metadata_cache.retry_save()
         self.log_repair.tick()
-        self.limbo.tick()
+        self.log_refill.tick()
         self.lifecycle.tick()
-        self.checkpointing.tick()
-        self.comparison.tick()
+        self.checkpointer.tick()
+        self.consistency_check.tick()
         self.scrub.tick()
-        self.leaderships.tick()
+        self.leader_transfers.tick()
         self.watches.tick()
         self.reconciler.tick()
-        self.op_queue.tick()
-        self.successions.tick()
-        self.allotting.tick()
+        self.job_runner.tick()
+        self.node_replacement.tick()
+        self.quota_allocator.tick()
         self.load_reporter.tick()
-        self.planning.tick()
-        self.purging.tick()
+        self.balancer.tick()
+        self.namespace_gc.tick()
         self.backups.tick()
-        self.shared_directory.tick()
-        self.agenda.wake()
+        self.replicated_metadata.tick()
+        self.ready_queue.schedule_turn()
 
-    def _check_logs(self) -> None:
+    def _report_log_regressions(self) -> None:
         """Reports followers that lost acknowledged entries: by a disk that lies, or an old copy. The next loss may cost a write."""
         for replica in self.replicas.values():
             found = replica.raft.log_regressions
             if found > replica.known_regressions:
-                self._observer.event("log_went_back", shard=replica.shard, leads=replica.leads, times=found)
+                self._observer.event("log_went_back", shard=replica.shard, leads=replica.is_leader, times=found)
             replica.known_regressions = found

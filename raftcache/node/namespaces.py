@@ -4,27 +4,27 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceList
-from raftcache.controller.quota_allocator import ASK_TIMEOUT_NS
+from raftcache.controller.quota_allocator import RPC_TIMEOUT_NS
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD
-from raftcache.node.node import Host
-from raftcache.node.relay import Done
+from raftcache.node.node import Node
+from raftcache.node.relay import RelayCallback
 
-_HURRY: Final = b"namespaces.hurry"
+_ALLOCATE_NOW: Final = b"namespaces.hurry"
 
 
-class NamespaceCatalog:
+class NamespaceUpdater:
     """See the module. One per node. Its methods raise `Unavailable` outside a cluster."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
-        host.relay.handlers[_HURRY] = self._on_hurry
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        node.relay.handlers[_ALLOCATE_NOW] = self._on_allocate_now
 
-    def known(self) -> NamespaceList:
+    def cached(self) -> NamespaceList:
         """This node's copy, which may be old."""
-        return self._host.running().directory.namespaces
+        return self._node.require_engine().metadata.namespaces
 
     def update(
         self, change: Callable[[NamespaceList], NamespaceList], done: Callable[[RaftCacheError | None], None]
@@ -34,27 +34,29 @@ class NamespaceCatalog:
         This node's copy of the list is refreshed too; the shards learn of the change later. Raises: `Unavailable`
         outside a cluster.
         """
-        host = self._host
+        node = self._node
 
-        def transform(directory: Directory) -> Directory:
-            changed = change(directory.namespaces)
-            return directory if changed is directory.namespaces else replace(directory, namespaces=changed)
+        def transform(metadata: ClusterMetadata) -> ClusterMetadata:
+            changed = change(metadata.namespaces)
+            return metadata if changed is metadata.namespaces else replace(metadata, namespaces=changed)
 
-        def updated(outcome: Directory | RaftCacheError) -> None:
+        def updated(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, RaftCacheError):
                 done(outcome)
                 return
             # The directory that was just read may no longer list this node.
-            if not host.outside():
-                host.relay.ask_leader(CATALOG_SHARD, _HURRY, b"", _ignore, host.clock.monotonic_ns() + ASK_TIMEOUT_NS)
+            if not node.not_member_reason():
+                node.relay.send_to_leader(
+                    CATALOG_SHARD, _ALLOCATE_NOW, b"", _ignore, node.clock.monotonic_ns() + RPC_TIMEOUT_NS
+                )
             done(None)
 
-        host.running().shared_directory.update(transform, updated)
+        node.require_engine().replicated_metadata.update(transform, updated)
 
-    def _on_hurry(self, message: bytes, done: Done) -> None:
+    def _on_allocate_now(self, message: bytes, done: RelayCallback) -> None:
         """An early tick: the shards would otherwise get a new list only at the next one."""
-        if self._host.engine is not None:
-            self._host.engine.allotting.tick()
+        if self._node.engine is not None:
+            self._node.engine.quota_allocator.tick()
         done(b"")
 
 

@@ -20,7 +20,7 @@ import struct
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any, Protocol
 
-from raftcache.catalog.metadata import Directory, DirectoryNode
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.errors import (
     Corruption,
     InvalidRequest,
@@ -35,12 +35,12 @@ from raftcache.ids import ClusterId, NodeId
 from raftcache.node.engine import Engine
 from raftcache.node.relay import Relay
 from raftcache.node.status import local_status
-from raftcache.shard.env import Surroundings
+from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.bootstrap import create_first_replicas
 from raftcache.shard.raft_groups.space_guard import usable_bytes
-from raftcache.shard.reconcile.replicated_document import unpack
+from raftcache.shard.reconcile.replicated_document import unpack_document
 from raftcache.shard.request import Reply, ReplySink, Request
-from raftcache.shard.routing.forwarding import refuse_requests
+from raftcache.shard.routing.forwarding import encode_refusals
 from raftcache.shard.rpc.answers import INIT_UNDER_WAY, OnRequest, Respond, as_document, wrap, wrap_error
 from raftcache.shard.rpc.kinds import (
     KIND_FORWARD,
@@ -53,12 +53,12 @@ from raftcache.shard.rpc.kinds import (
     KIND_TRANSFER,
     KINDS_WITHOUT_CLUSTER,
 )
-from raftcache.storage.boot_ids import Lives
-from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.storage.boot_ids import BootHistory
+from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.wal.wal import Wal
 
 
-class Home(Protocol):
+class NodeFiles(Protocol):
     """The data directory, as a host uses it."""
 
     @property
@@ -67,18 +67,18 @@ class Home(Protocol):
         ...
 
     @property
-    def lives(self) -> Lives: ...
+    def boot_ids(self) -> BootHistory: ...
 
     @property
-    def files(self) -> KeptFiles: ...
+    def files(self) -> SmallFiles: ...
 
-    def load_directory(self) -> Directory | None: ...
-    def save_directory(self, directory: Directory) -> bool:
+    def load_metadata(self) -> ClusterMetadata | None: ...
+    def save_metadata(self, metadata: ClusterMetadata) -> bool:
         """False if the disk has no room. It is a copy, and may be saved later."""
         ...
 
-    def load_plan(self) -> Directory | None: ...
-    def save_plan(self, plan: Directory) -> bool: ...
+    def load_plan(self) -> ClusterMetadata | None: ...
+    def save_plan(self, plan: ClusterMetadata) -> bool: ...
     def join_cluster(self, cluster: ClusterId) -> None:
         """This node is a member from here on; durable on return."""
         ...
@@ -92,42 +92,42 @@ class Home(Protocol):
         ...
 
 
-class Host:
+class Node:
     """See the module. One per process; everything runs on the loop."""
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        home: Home,
+        env: Env,
+        files: NodeFiles,
         *,
-        entry: DirectoryNode,
+        entry: NodeMetadata,
         version: str,
         build: str,
         notices: Callable[[], dict[str, Any]] = dict,
         siblings: Sequence[str] = (),
     ) -> None:
         """`entry`: this node as the directory should have it. `notices`: sentences for operators, under `notices` and
-        `health`, with their `codes` and `since` when; see `health`. `siblings`: see `Identified`."""
+        `health`, with their `codes` and `since` when; see `health`. `siblings`: see `NodeIdentity`."""
         self.node = entry.node
-        self.cluster = home.cluster
-        self.surroundings = surroundings
-        self.network = surroundings.network
-        self.clock = surroundings.clock
+        self.cluster = files.cluster
+        self.env = env
+        self.network = env.network
+        self.clock = env.clock
         self.engine: Engine | None = None
-        self.making: ClusterId | None = None
+        self.initializing_cluster: ClusterId | None = None
         """The cluster that this node is making for an `init`. Meanwhile it joins no other."""
-        self._initialising = False
-        self.moved = False
+        self._init_running = False
+        self.address_changed = False
         """This process has another address than the directory lists for the node."""
         self.entry = entry
         self.siblings = tuple(siblings)
         self._version = version
         self._build = build
         self._started_ms = self.clock.wall_ms()
-        self._home = home
+        self._files = files
         self._notices = notices
-        self.relay = Relay(self.node, surroundings, self.running)
-        self._answers: dict[int, OnRequest] = {
+        self.relay = Relay(self.node, env, self.require_engine)
+        self._handlers: dict[int, OnRequest] = {
             KIND_RELAY: self.relay.on_request,
             KIND_FORWARD: self._refuse_forwarded,
             KIND_STATUS: as_document(self._status),
@@ -146,33 +146,33 @@ class Host:
         if self.cluster is None:
             return
         try:
-            directory = self._home.load_directory()
-            lost = "it is not there" if directory is None else ""
+            metadata = self._files.load_metadata()
+            lost = "it is not there" if metadata is None else ""
         except Corruption as damage:
-            directory, lost = None, damage.message
-        if directory is None:
+            metadata, lost = None, damage.message
+        if metadata is None:
             # It is only a copy: a catalog replica here, or another node, has the directory, and the log lists the replicas here.
-            self.surroundings.observer.event("directory_lost", reason=lost)
-            directory = Directory(self.cluster, 0)
-        for _ in self._start(directory, self._home.open_wal(self.cluster, fresh=False)):
+            self.env.observer.event("directory_lost", reason=lost)
+            metadata = ClusterMetadata(self.cluster, 0)
+        for _ in self._start(metadata, self._files.open_wal(self.cluster, fresh=False)):
             continue
 
-    def _start(self, directory: Directory, wal: Wal) -> Iterator[None]:
+    def _start(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
         """Builds the engine; opens one replica in each step."""
-        listed = directory.nodes.get(self.node)
-        self.moved = listed is not None and listed.peer_address != self.entry.peer_address
-        self.network.begin_life(
-            self._home.lives,
+        listed = metadata.nodes.get(self.node)
+        self.address_changed = listed is not None and listed.peer_address != self.entry.peer_address
+        self.network.enable_membership(
+            self._files.boot_ids,
             wal.durable,
-            lambda: directory.feature_level if self.engine is None else self.engine.feature_level,
+            lambda: metadata.feature_level if self.engine is None else self.engine.feature_level,
         )
         engine = Engine(
-            self.surroundings,
+            self.env,
             wal,
             entry=self.entry,
-            directory=directory,
-            save_directory=self._home.save_directory,
-            files=self._home.files,
+            metadata=metadata,
+            save_metadata=self._files.save_metadata,
+            files=self._files.files,
         )
         yield from engine.start()
         self.engine = engine
@@ -184,59 +184,59 @@ class Host:
         try:
             self.engine.tick()
         except Exception as error:  # noqa: BLE001 - the supervisor of the process, as in `server.loop`
-            self.surroundings.fatal(f"{type(error).__name__}: {error}")
+            self.env.fatal(f"{type(error).__name__}: {error}")
 
-    def outside(self) -> str:
+    def not_member_reason(self) -> str:
         """Why this node serves nobody: it belongs to no cluster. Empty for a member."""
         if self.engine is None:
             return (
                 "this node does not belong to a cluster yet: run `raftcache init` on one of the first nodes, "
                 "or `raftcache node join` or `raftcache node replace` against a running cluster"
             )
-        if self.engine.places.removed:
+        if self.engine.registry.removed:
             return (
                 f"this node was removed from cluster {self.cluster}: stop it, or take it in again with `raftcache node join` "
                 "against one of the cluster's nodes"
             )
         return ""
 
-    def running(self) -> Engine:
+    def require_engine(self) -> Engine:
         """The engine. Raises: `Unavailable` while this node belongs to no cluster."""
-        if self.engine is None or self.engine.places.removed:
-            raise Unavailable(self.outside())
+        if self.engine is None or self.engine.registry.removed:
+            raise Unavailable(self.not_member_reason())
         return self.engine
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """See `shard.request.Submit`."""
+        """See `shard.request.Submitter`."""
         try:
-            engine = self.running()
+            engine = self.require_engine()
         except Unavailable as error:
             sink.deliver([Reply(request.token, error) for request in requests])
             return
         engine.submit(requests, sink)
 
-    def load_plan(self) -> Directory | None:
+    def load_plan(self) -> ClusterMetadata | None:
         """The plan of the cluster of which this node is a first member; None if there is none, or it cannot be read."""
         try:
-            return self._home.load_plan()
+            return self._files.load_plan()
         except (Corruption, UnsupportedVersion):
             # All first members have a copy.
             return None
 
-    def save_plan(self, plan: Directory) -> None:
+    def save_plan(self, plan: ClusterMetadata) -> None:
         """Durable on return. Raises: `StorageFull`."""
-        if not self._home.save_plan(plan):
+        if not self._files.save_plan(plan):
             raise StorageFull("there is no room on the disk for the plan of the new cluster; free some and ask again")
 
     # --- What other nodes ask -----------------------------------------------------------------------------------------
 
-    def answer(self, kind: int, on_request: OnRequest) -> None:
+    def serve(self, kind: int, on_request: OnRequest) -> None:
         """Leaves a kind of request to a part of the process outside the engine."""
-        self._answers[kind] = on_request
+        self._handlers[kind] = on_request
 
     def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
         """Answers a request of a node, this one included; see `answers`. A malformed request is reported and gets an empty answer."""
-        answer = self._answers.get(kind)
+        answer = self._handlers.get(kind)
         if self.engine is not None:
             answer = self.engine.answers.get(kind, answer)
         try:
@@ -247,34 +247,34 @@ class Host:
             else:
                 respond(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {kind}")))
         except (ValueError, KeyError, TypeError, AttributeError, struct.error, RaftCacheError) as error:
-            observer = self.surroundings.observer
+            observer = self.env.observer
             observer.event("bad_request_from_node", from_node=from_node, error=str(error) or repr(error))
             respond(b"")
 
     def _refuse_forwarded(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        respond(refuse_requests(payload, Unavailable(f"node {self.node} is starting")))
+        respond(encode_refusals(payload, Unavailable(f"node {self.node} is starting")))
 
     def _status(self, payload: bytes) -> dict[str, Any]:
         status = local_status(
-            self.running(), version=self._version, build=self._build, shards=json.loads(payload).get("shards")
+            self.require_engine(), version=self._version, build=self._build, shards=json.loads(payload).get("shards")
         )
         status["started_ms"] = self._started_ms
         status |= self._notices()
-        engine = self.running()
+        engine = self.require_engine()
         coded = dict.fromkeys(engine.scrub.notices(), "damage_found")
-        coded |= dict.fromkeys(engine.planning.notices(), "not_healing")
+        coded |= dict.fromkeys(engine.balancer.notices(), "not_healing")
         status["codes"] = status.get("codes", {}) | coded
         return status | {"notices": [*status.get("notices", ()), *engine.backups.notices(), *coded]}
 
     def _transfer(self, payload: bytes) -> dict[str, Any]:
-        return self.running().leaderships.on_transfer_asked(json.loads(payload))
+        return self.require_engine().leader_transfers.on_transfer_request(json.loads(payload))
 
     def _require_level(self, payload: bytes) -> dict[str, Any]:
         level = json.loads(payload)["level"]
         if level > NEWEST:
             # This node was restarted with this release after it was asked which one it runs.
             raise UnsupportedVersion(f"its release knows feature levels up to {NEWEST}, not {level}: upgrade it")
-        self._home.require_level(level)
+        self._files.require_level(level)
         return {}
 
     def _identify(self, payload: bytes) -> dict[str, Any]:
@@ -292,9 +292,9 @@ class Host:
             "admin_address": entry.admin_address,
             "feature_level": NEWEST,
             "labels": entry.labels,
-            "cores": self.surroundings.cores,
-            "free_bytes": usable_bytes(self.surroundings),
-            "realm": self.surroundings.realm,
+            "cores": self.env.cores,
+            "free_bytes": usable_bytes(self.env),
+            "realm": self.env.realm,
         }
 
     # --- Into a cluster -----------------------------------------------------------------------------------------------
@@ -303,7 +303,7 @@ class Host:
         """Becomes a first member."""
         del from_node
         try:
-            plan = Directory.decode(payload, 1)
+            plan = ClusterMetadata.decode(payload, 1)
         except (RaftCacheError, ValueError, KeyError, TypeError, AttributeError) as error:
             respond(wrap_error(error if isinstance(error, RaftCacheError) else InvalidRequest(f"no plan: {error!r}")))
         else:
@@ -320,11 +320,11 @@ class Host:
             except RaftCacheError as error:
                 respond(wrap_error(error))
             else:
-                self.surroundings.scheduler.call_soon(step)
+                self.env.scheduler.call_soon(step)
 
         step()
 
-    def init_steps(self, plan: Directory) -> Generator[None, None, None]:
+    def init_steps(self, plan: ClusterMetadata) -> Generator[None, None, None]:
         """Makes this node a first member of the plan's cluster. The first steps create one replica each and commit to nothing:
         until the next one, the caller may give up by throwing an error into it.
 
@@ -336,51 +336,51 @@ class Host:
             raise PreconditionFailed(f"node {self.node} belongs to cluster {self.cluster} already")
         if self.node not in plan.nodes:
             raise InvalidRequest(f"node {self.node} is not in the plan of cluster {plan.cluster}")
-        if self._initialising or self.making not in (None, plan.cluster):
-            under_way = INIT_UNDER_WAY if self._initialising else None
+        if self._init_running or self.initializing_cluster not in (None, plan.cluster):
+            under_way = INIT_UNDER_WAY if self._init_running else None
             raise Unavailable(
                 f"an init of node {self.node} is in progress; ask again when it is done", metadata=under_way
             )
-        self._initialising = True
+        self._init_running = True
         try:
             known = self.load_plan()
             if known is None or known.cluster != plan.cluster:
                 self.save_plan(plan)
-            wal = self._home.open_wal(plan.cluster, fresh=True)
+            wal = self._files.open_wal(plan.cluster, fresh=True)
             try:
-                yield from create_first_replicas(plan, self.node, wal, self.surroundings)
-                yield from self._enter(plan, wal)
+                yield from create_first_replicas(plan, self.node, wal, self.env)
+                yield from self._enter_cluster(plan, wal)
             except Exception:
                 if self.engine is None:
                     wal.close()
                 raise
         finally:
-            self._initialising = False
+            self._init_running = False
 
     def _on_join(self, payload: bytes) -> dict[str, Any]:
-        directory = Directory.decode(*unpack(payload))
+        metadata = ClusterMetadata.decode(*unpack_document(payload))
         if self.cluster is not None:
-            if self.cluster == directory.cluster and self.engine is not None:
+            if self.cluster == metadata.cluster and self.engine is not None:
                 # It may have been out of the cluster while the level was raised.
-                self._home.require_level(directory.feature_level)
-                self.engine.directory_copy.adopt(directory)
+                self._files.require_level(metadata.feature_level)
+                self.engine.metadata_cache.adopt(metadata)
                 return {}
             raise PreconditionFailed(f"node {self.node} belongs to cluster {self.cluster} already")
-        if self.node not in directory.nodes:
-            raise InvalidRequest(f"node {self.node} is not in the directory of cluster {directory.cluster}")
-        if self._initialising or self.making is not None:
+        if self.node not in metadata.nodes:
+            raise InvalidRequest(f"node {self.node} is not in the directory of cluster {metadata.cluster}")
+        if self._init_running or self.initializing_cluster is not None:
             raise Unavailable(f"an init of node {self.node} is in progress; ask again when it is done")
-        for _ in self._enter(directory, self._home.open_wal(directory.cluster, fresh=True)):
+        for _ in self._enter_cluster(metadata, self._files.open_wal(metadata.cluster, fresh=True)):
             continue
         return {}
 
-    def _enter(self, directory: Directory, wal: Wal) -> Iterator[None]:
+    def _enter_cluster(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
         """The last steps into a cluster. Raises: `StorageFull`, with nothing done."""
-        if not self._home.save_directory(directory):
+        if not self._files.save_metadata(metadata):
             raise StorageFull("there is no room on the disk for the directory; free some and ask again")
-        self._home.require_level(directory.feature_level)
-        self._home.join_cluster(directory.cluster)
-        self.cluster = directory.cluster
-        self.network.set_cluster(directory.cluster)
-        self.surroundings.observer.event("joined_cluster", cluster=directory.cluster, epoch=directory.epoch)
-        yield from self._start(directory, wal)
+        self._files.require_level(metadata.feature_level)
+        self._files.join_cluster(metadata.cluster)
+        self.cluster = metadata.cluster
+        self.network.set_cluster(metadata.cluster)
+        self.env.observer.event("joined_cluster", cluster=metadata.cluster, epoch=metadata.epoch)
+        yield from self._start(metadata, wal)

@@ -11,46 +11,46 @@ from typing import Final
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.engine import Engine
-from raftcache.shard.env import Surroundings
+from raftcache.shard.env import Env
 from raftcache.shard.rpc.answers import Respond
 from raftcache.shard.rpc.kinds import KIND_RELAY
 from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
 
-Done = Callable[[bytes | RaftCacheError], None]
+RelayCallback = Callable[[bytes | RaftCacheError], None]
 
-_ANSWER: Final = b"+"
+_RESPONSE: Final = b"+"
 _ERROR: Final = b"-"
 
 
 class Relay:
     """See the module. One per node."""
 
-    def __init__(self, node: NodeId, surroundings: Surroundings, running: Callable[[], Engine]) -> None:
-        self.handlers: dict[bytes, Callable[[bytes, Done], None]] = {}
+    def __init__(self, node: NodeId, env: Env, running: Callable[[], Engine]) -> None:
+        self.handlers: dict[bytes, Callable[[bytes, RelayCallback], None]] = {}
         """By topic, a word. Fronts add theirs."""
         self.node = node
-        self._network = surroundings.network
-        self._clock = surroundings.clock
-        self.running = running
+        self._network = env.network
+        self._clock = env.clock
+        self.require_engine = running
         """Raises `Unavailable` outside a cluster."""
 
     def require_cluster(self) -> None:
         """Raises `Unavailable` unless this node belongs to a cluster."""
-        self.running()
+        self.require_engine()
 
     def leads(self, shard: ShardId) -> bool:
         """Whether this node does. Raises: `Unavailable` outside a cluster."""
-        replica = self.running().local(shard)
-        return replica is not None and replica.leads
+        replica = self.require_engine().local(shard)
+        return replica is not None and replica.is_leader
 
     def leader_of(self, shard: ShardId) -> NodeId | None:
         """Returns the node that is believed to lead the shard, which may be this one. Raises: `Unavailable` outside a cluster."""
-        return self.running().places.known_leader(shard)
+        return self.require_engine().registry.known_leader(shard)
 
-    def doubt_leader(self, shard: ShardId) -> None:
+    def invalidate_leader(self, shard: ShardId) -> None:
         """Reports that the believed leader of the shard does not serve it. A node without a replica then asks who leads."""
-        engine = self.running()
-        engine.places.learned_leader(shard, None, engine.router.retry)
+        engine = self.require_engine()
+        engine.registry.update_leader_hint(shard, None, engine.router.retry_soon)
 
     def time_of_day_ms(self, shard: ShardId) -> int:
         """The time of day by the wall clocks of a majority of the shard's voters, in milliseconds since 1970.
@@ -59,44 +59,46 @@ class Relay:
 
         Raises: `Unavailable` unless this node leads the shard and has asked the voters in its term.
         """
-        replica = self.running().local(shard)
-        if replica is None or not replica.leads or replica.time.settled_term != replica.raft.term:
+        replica = self.require_engine().local(shard)
+        if replica is None or not replica.is_leader or replica.clock.synced_term != replica.raft.term:
             raise Unavailable(f"node {self.node} does not lead shard {shard}, or has only just been elected")
-        return replica.time.time_of_day(self._clock.monotonic_ns())[0]
+        return replica.clock.time_of_day(self._clock.monotonic_ns())[0]
 
-    def reaches(self, node: NodeId) -> bool:
+    def is_connected(self, node: NodeId) -> bool:
         """Whether the connection to another node is up."""
         return self._network.connected(node)
 
-    def ask(self, node: NodeId, topic: bytes, message: bytes, done: Done, deadline_ns: int) -> None:
+    def send(self, node: NodeId, topic: bytes, message: bytes, done: RelayCallback, deadline_ns: int) -> None:
         """Sends a message to a node. If that is this one, `done` may be called at once."""
         if node == self.node:
             self._handle(topic, message, done)
         else:
             payload = topic + b" " + message
-            self._network.request(node, KIND_RELAY, payload, lambda answer: done(_unwrap(answer)), deadline_ns)
+            self._network.request(node, KIND_RELAY, payload, lambda response: done(_unwrap(response)), deadline_ns)
 
-    def ask_leader(self, shard: ShardId, topic: bytes, message: bytes, done: Done, deadline_ns: int) -> None:
+    def send_to_leader(
+        self, shard: ShardId, topic: bytes, message: bytes, done: RelayCallback, deadline_ns: int
+    ) -> None:
         """Sends a message to the node that is believed to lead the shard. Raises: `Unavailable` outside a cluster."""
-        engine = self.running()
+        engine = self.require_engine()
 
         def answered(outcome: bytes | RaftCacheError) -> None:
             if isinstance(outcome, (NotLeader, Unavailable, OutcomeUnknown)):
-                engine.places.learned_leader(shard, None, engine.router.retry)
+                engine.registry.update_leader_hint(shard, None, engine.router.retry_soon)
             done(outcome)
 
         leader = self.leader_of(shard)
         if leader is None:
             answered(Unavailable(f"shard {shard} has no reachable leader"))
         else:
-            self.ask(leader, topic, message, answered, deadline_ns)
+            self.send(leader, topic, message, answered, deadline_ns)
 
     def on_request(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """Answers `KIND_RELAY`."""
         topic, _, message = payload.partition(b" ")
         self._handle(topic, message, lambda outcome: respond(_wrap(outcome)))
 
-    def _handle(self, topic: bytes, message: bytes, done: Done) -> None:
+    def _handle(self, topic: bytes, message: bytes, done: RelayCallback) -> None:
         handler = self.handlers.get(topic)
         if handler is None:
             done(Unavailable(f"node {self.node} does not serve {topic!r} yet"))
@@ -105,16 +107,16 @@ class Relay:
 
 
 def _wrap(outcome: bytes | RaftCacheError) -> bytes:
-    return _ANSWER + outcome if isinstance(outcome, bytes) else _ERROR + encode_outcome(outcome)
+    return _RESPONSE + outcome if isinstance(outcome, bytes) else _ERROR + encode_outcome(outcome)
 
 
-def _unwrap(answer: bytes | RaftCacheError) -> bytes | RaftCacheError:
-    if isinstance(answer, RaftCacheError):
-        return answer
-    if answer.startswith(_ANSWER):
-        return answer[1:]
+def _unwrap(response: bytes | RaftCacheError) -> bytes | RaftCacheError:
+    if isinstance(response, RaftCacheError):
+        return response
+    if response.startswith(_RESPONSE):
+        return response[1:]
     try:
-        error = decode_outcome(answer[1:]) if answer.startswith(_ERROR) else None
+        error = decode_outcome(response[1:]) if response.startswith(_ERROR) else None
     except (ValueError, UnsupportedVersion):
         error = None
     return error if isinstance(error, RaftCacheError) else OutcomeUnknown("the other node's answer could not be read")

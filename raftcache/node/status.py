@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from raftcache.catalog.changes.membership import failure_tolerance
-from raftcache.catalog.metadata import Directory, DirectoryShard
+from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata
 from raftcache.catalog.settings import settings_as_text
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.feature_level import NEWEST
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId, Term
-from raftcache.node.admin.health import find
+from raftcache.node.admin.health import find_problems
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
 from raftcache.node.engine import Engine
 from raftcache.raft.messages import Role
@@ -35,7 +35,9 @@ STEP_SHARDS = 100
 
 def local_status(engine: Engine, *, version: str, build: str, shards: list[int] | None = None) -> dict[str, Any]:
     """This node's answer to `KIND_STATUS`, with all replicas, or with those of the given `shards`."""
-    replicas = [_report(engine, each) for each in engine.replicas.values() if shards is None or each.shard in shards]
+    replicas = [
+        _replica_status(engine, each) for each in engine.replicas.values() if shards is None or each.shard in shards
+    ]
     absent = [
         {"replica": replica_id, "shard": absent.shard, "reason": absent.reason}
         for replica_id, absent in engine.lifecycle.absent.items()
@@ -46,23 +48,25 @@ def local_status(engine: Engine, *, version: str, build: str, shards: list[int] 
         "build": build,
         "election_timeout_ms": election_timeout_ms,
         "feature_level": NEWEST,
-        "epoch": engine.directory.epoch,
-        "refusing": engine.room.refusing,
-        "free_bytes": engine.room.free_bytes(),
+        "epoch": engine.metadata.epoch,
+        "refusing": engine.space_guard.write_refusal,
+        "free_bytes": engine.space_guard.free_bytes(),
         **({"repairing": engine.log_repair.problem} if engine.log_repair.problem else {}),
-        **({"stalled_ops": stalled} if (stalled := engine.op_queue.stalled()) else {}),
+        **({"stalled_ops": stalled} if (stalled := engine.job_runner.stalled_jobs()) else {}),
         "refused": {str(node): why for node, why in engine.network.refusals().items()},
         "displaced": [
-            node for node in engine.directory.nodes if node != engine.places.node and engine.network.stranger_at(node)
+            node
+            for node in engine.metadata.nodes
+            if node != engine.registry.node and engine.network.is_address_taken(node)
         ],
-        "log_delay_ms": [engine.log.delay.now_ns() // MS, engine.log.delay.told().now_ns // MS],
-        **({"outpaced_ms": engine.log.delay.steady_ns() // MS} if engine.log.delay.outpaced else {}),
+        "log_delay_ms": [engine.log.latency.current_ns() // MS, engine.log.latency.report().current_ns // MS],
+        **({"outpaced_ms": engine.log.latency.steady_ns() // MS} if engine.log.latency.outpaced else {}),
         "replicas": replicas,
         "absent": absent,
     }
 
 
-def _report(engine: Engine, replica: Replica) -> dict[str, Any]:
+def _replica_status(engine: Engine, replica: Replica) -> dict[str, Any]:
     raft, configuration = replica.raft, replica.raft.configuration
     report: dict[str, Any] = {
         "replica": replica.replica_id,
@@ -82,9 +86,9 @@ def _report(engine: Engine, replica: Replica) -> dict[str, Any]:
         "learners": configuration.learners,
         "voters_outgoing": configuration.voters_outgoing,
     }
-    if limbo := engine.limbo.problem(replica):
+    if limbo := engine.log_refill.problem(replica):
         report["limbo"] = limbo
-    elif replica.replaying and raft.promotable():
+    elif replica.is_replaying and raft.promotable():
         report["replaying"] = "it is applying its log"
     # Every release reads these only in a leader's report.
     if report["role"] == "leader":
@@ -92,35 +96,37 @@ def _report(engine: Engine, replica: Replica) -> dict[str, Any]:
         report["match"] = {str(peer): (each.match, each.recent_active) for peer, each in raft.progress.items()}
         report["behind"] = [voter for voter in configuration.voters if raft.needs_snapshot(voter)]
         report["waiting_for"] = engine.reconciler.waiting_for.get(replica.shard, "")
-        report["undecided"] = engine.comparison.undecided.get(replica.shard, [])
+        report["undecided"] = engine.consistency_check.undecided.get(replica.shard, [])
         report["disagreement"] = engine.reconciler.disagreements.get(replica.shard, "")
     return report
 
 
-def cluster_info(directory: Directory, answers: dict[NodeId, dict[str, Any]]) -> ClusterInfo:
+def cluster_info(metadata: ClusterMetadata, responses: dict[NodeId, dict[str, Any]]) -> ClusterInfo:
     """The cluster, from the directory and the nodes' answers. Nodes without an answer are down."""
-    info = ClusterInfo(directory.cluster, directory.epoch)
-    for _ in fill_in_steps(info, directory, answers):
+    info = ClusterInfo(metadata.cluster, metadata.epoch)
+    for _ in fill_in_steps(info, metadata, responses):
         continue
     return info
 
 
-def fill_in_steps(info: ClusterInfo, directory: Directory, answers: dict[NodeId, dict[str, Any]]) -> Iterator[None]:
+def fill_in_steps(
+    info: ClusterInfo, metadata: ClusterMetadata, responses: dict[NodeId, dict[str, Any]]
+) -> Iterator[None]:
     """`cluster_info` for a caller on the event loop, which lets it run between the steps."""
     reports: dict[ReplicaId, dict[str, Any]] = {
-        report["replica"]: report for answer in answers.values() for report in answer["replicas"]
+        report["replica"]: report for response in responses.values() for report in response["replicas"]
     }
-    info.feature_level = directory.feature_level
-    info.settings = settings_as_text(directory.settings)
-    info.ops = directory.open_ops()
-    for listed in directory.shards.values():
+    info.feature_level = metadata.feature_level
+    info.settings = settings_as_text(metadata.settings)
+    info.jobs = metadata.open_jobs()
+    for listed in metadata.shards.values():
         info.shards.append(_shard_info(listed, reports))
         if len(info.shards) % STEP_SHARDS == 0:
             yield
     leaders = Counter([shard.leader_node for shard in info.shards])
     replicas = Counter([replica.node for shard in info.shards for replica in shard.replicas])
-    for node in directory.nodes.values():
-        answer = answers.get(node.node)
+    for node in metadata.nodes.values():
+        response = responses.get(node.node)
         info.nodes.append(
             NodeInfo(
                 node=node.node,
@@ -130,28 +136,28 @@ def fill_in_steps(info: ClusterInfo, directory: Directory, answers: dict[NodeId,
                 admin_address=node.admin_address,
                 labels=node.labels,
                 state=node.state.value,
-                started_ms=answer.get("started_ms", 0) if answer is not None else 0,
-                free_bytes=answer.get("free_bytes", -1) if answer is not None else -1,
-                alive=answer is not None,
-                version=answer["version"] if answer is not None else "",
-                build=answer["build"] if answer is not None else "",
+                started_ms=response.get("started_ms", 0) if response is not None else 0,
+                free_bytes=response.get("free_bytes", -1) if response is not None else -1,
+                alive=response is not None,
+                version=response["version"] if response is not None else "",
+                build=response["build"] if response is not None else "",
                 replicas=replicas[node.node],
                 leaders=leaders[node.node],
-                catalog_voter=any(r.node == node.node for r in directory.shards[ShardId(0)].voters()),
-                feature_level=answer["feature_level"] if answer is not None else 0,
-                election_timeout_ms=answer["election_timeout_ms"] if answer is not None else 0,
+                catalog_voter=any(r.node == node.node for r in metadata.shards[ShardId(0)].voters()),
+                feature_level=response["feature_level"] if response is not None else 0,
+                election_timeout_ms=response["election_timeout_ms"] if response is not None else 0,
             )
         )
     # Nothing depends on a shard without slots: it is new, and has one voter at first.
     needed = [shard for shard in info.shards if shard.ranges or shard.shard == CATALOG_SHARD]
     info.failure_tolerance = min((shard.failure_tolerance for shard in needed), default=0)
-    info.findings = find(directory, info, answers, reports)
+    info.findings = find_problems(metadata, info, responses, reports)
     info.problems = [finding.text for finding in info.findings if finding.severity == "problem"]
     info.notices = [finding.text for finding in info.findings if finding.severity == "notice"]
     info.healthy = not info.problems
 
 
-def level_refusals(info: ClusterInfo, level: int) -> list[str]:
+def feature_level_blockers(info: ClusterInfo, level: int) -> list[str]:
     """Which nodes keep the cluster below a feature level, and what to do about each."""
     refusals = []
     for node in info.nodes:
@@ -162,7 +168,7 @@ def level_refusals(info: ClusterInfo, level: int) -> list[str]:
     return refusals
 
 
-def _shard_info(shard: DirectoryShard, reports: dict[ReplicaId, dict[str, Any]]) -> ShardInfo:
+def _shard_info(shard: ShardMetadata, reports: dict[ReplicaId, dict[str, Any]]) -> ShardInfo:
     own = [reports[placed.replica] for placed in shard.replicas if placed.replica in reports]
     leading = max((r for r in own if r["role"] == "leader"), key=lambda r: r["term"], default=None)
     best = leading or max(own, key=lambda r: (r["term"], r["commit"]), default=None)
@@ -215,7 +221,7 @@ def _shard_info(shard: DirectoryShard, reports: dict[ReplicaId, dict[str, Any]])
     return info
 
 
-def _membership(replica: ReplicaId, listed: str, best: dict[str, Any] | None, shard: DirectoryShard) -> str:
+def _membership(replica: ReplicaId, listed: str, best: dict[str, Any] | None, shard: ShardMetadata) -> str:
     if isinstance(shard.change, ReplicaChange) and replica == shard.change.leaving:
         return "leaving"
     if best is None:

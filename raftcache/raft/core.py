@@ -58,12 +58,12 @@ from raftcache.raft.messages import (
     Append,
     AppendReply,
     Configuration,
-    Entry,
     EntryKind,
     HardState,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LogEntry,
     Message,
     ReadIndexReply,
     ReadIndexRequest,
@@ -82,7 +82,7 @@ from raftcache.raft.reads import ForwardedReads, ReadQueue
 
 CLOCK_DRIFT_PERCENT_MAX = 10
 """By how much the clocks of two replicas may differ in speed. Real ones do by 0.1 % at most (NTP corrects by up to 500 ppm)."""
-PROMISE_NS_MIN = 500_000_000
+VOTE_EMBARGO_NS_MIN = 500_000_000
 """What every voter promises, and all that a lease relies on: a leader cannot know the settings with which a voter restarts."""
 
 
@@ -92,7 +92,7 @@ class RaftConfig:
 
     replica: ReplicaId
     election_timeout_ticks: int = 10
-    """T: a follower campaigns after T to 2T-1 silent ticks (later, where `promise_ns` is longer than T), a leader without a quorum
+    """T: a follower campaigns after T to 2T-1 silent ticks (later, where `vote_embargo_ns` is longer than T), a leader without a quorum
     steps down after T."""
     heartbeat_ticks: int = 1
     tick_ns: int = 100_000_000
@@ -116,16 +116,20 @@ class RaftConfig:
     """Reads that wait for an answer, at the leader or here."""
 
     @property
-    def promise_ns(self) -> int:
+    def vote_embargo_ns(self) -> int:
         """For so long a voter that has heard a leader votes for nobody else."""
-        return max(self.election_timeout_ticks * self.tick_ns, PROMISE_NS_MIN)
+        return max(self.election_timeout_ticks * self.tick_ns, VOTE_EMBARGO_NS_MIN)
 
     @property
     def lease_ns(self) -> int:
         """The duration of a leader's lease in nanoseconds: the shorter of its election timeout and the voters' minimum
         promise not to vote, minus the allowed clock drift.
         """
-        return min(self.election_timeout_ticks * self.tick_ns, PROMISE_NS_MIN) * (100 - CLOCK_DRIFT_PERCENT_MAX) // 100
+        return (
+            min(self.election_timeout_ticks * self.tick_ns, VOTE_EMBARGO_NS_MIN)
+            * (100 - CLOCK_DRIFT_PERCENT_MAX)
+            // 100
+        )
 
     def __post_init__(self) -> None:
         assert self.replica > 0, self.replica
@@ -179,7 +183,7 @@ class RaftStatus:
 
 
 @dataclass(slots=True)
-class _Owed:
+class _PendingOutput:
     """What the next `Ready` owes the shell, but for what the log knows itself."""
 
     messages: list[Message]
@@ -225,7 +229,7 @@ class Raft:
 
         # Hard state. Invariant: term never goes back; vote changes only with the term or from nobody.
         self.term, self.vote = hard_state.term, hard_state.vote
-        self._hard_state_given = (hard_state.term, hard_state.vote)
+        self._last_hard_state = (hard_state.term, hard_state.vote)
         """What the last `Ready` with a hard state carried."""
 
         self.role = Role.FOLLOWER
@@ -254,7 +258,7 @@ class Raft:
         # The clock.
         self._now_ns = now_ns
         """As of the last `tick` or `step`."""
-        self._heard_ns = now_ns
+        self._leader_contact_ns = now_ns
         """When a leader was heard last, of whatever term. At first the start: the life before may have heard one until then."""
 
         # Timers, in ticks.
@@ -281,7 +285,7 @@ class Raft:
         self._uncommitted_bytes = 0
         self.lead_transferee: ReplicaId = NO_REPLICA
         """Whom leadership is being handed to; proposals are refused meanwhile."""
-        self._successor_called = False
+        self._timeout_now_sent = False
         """A `TimeoutNow` has left in this term. It may arrive at any time, and the campaign that it asks for passes every promise."""
 
         # Reads.
@@ -300,7 +304,7 @@ class Raft:
         wiped disk. Never on a healthy node."""
 
         self._ready_number = 0
-        self._owed = _Owed([], [], [], [])
+        self._output = _PendingOutput([], [], [], [])
 
     # --- what the shell reads ---------------------------------------------------------------------------------------
 
@@ -325,13 +329,13 @@ class Raft:
         return self.log.state_lost
 
     @property
-    def in_limbo(self) -> bool:
+    def log_incomplete(self) -> bool:
         """Whether the log lacks entries that it may have acknowledged."""
         return self.vote_floor is not None and (self.log.last_term, self.log.last_index) < self.vote_floor
 
-    def may_mend(self) -> bool:
-        """Whether `mend` takes entries: no leader is there to send them."""
-        return self.role is not Role.LEADER and not self._hears_a_leader() and not self.log.restoring
+    def may_repair_log(self) -> bool:
+        """Whether `repair_log` takes entries: no leader is there to send them."""
+        return self.role is not Role.LEADER and not self._in_vote_embargo() and not self.log.restoring
 
     def committed_in_own_term(self) -> bool:
         """Leader: whether an entry of its own term is committed, so that `commit` is truly the group's (thesis §6.4)."""
@@ -339,7 +343,7 @@ class Raft:
 
     def promotable(self) -> bool:
         """Whether this replica may campaign: a voter with its state and its log intact, and a disk that answers."""
-        if self.log.state_lost or self.log.restoring or self.in_limbo or self.log.hangs:
+        if self.log.state_lost or self.log.restoring or self.log_incomplete or self.log.write_stalled:
             return False
         if is_voter(self.configuration, self.id):
             return True
@@ -354,27 +358,27 @@ class Raft:
     def lease_ends_ns(self) -> int:
         """Leader: until when certainly nobody else is elected; 0 without a lease.
 
-        Thesis §6.4.1: a majority answered a round of heartbeats, and none of them votes within its `promise_ns` of it.
+        Thesis §6.4.1: a majority answered a round of heartbeats, and none of them votes within its `vote_embargo_ns` of it.
         """
         # As for any read, `commit` must be the group's. And who does not check quorums promises nothing.
-        if self._successor_called or not self.config.check_quorum or not self.committed_in_own_term():
+        if self._timeout_now_sent or not self.config.check_quorum or not self.committed_in_own_term():
             return 0
-        round_ns = self.led_at_ns()
+        round_ns = self.leadership_confirmed_ns()
         return round_ns + self.config.lease_ns if round_ns else 0
 
-    def led_at_ns(self) -> int:
+    def leadership_confirmed_ns(self) -> int:
         """Leader: the latest time at which certainly no successor was elected; 0 = none yet.
 
         Thesis §6.4: a majority answered a round of heartbeats that left then.
         """
-        return self._answered_position()
+        return self._quorum_position()
 
-    def needed_after(self) -> Index:
+    def log_needed_after(self) -> Index:
         """The index after which a member that answers still needs the log: it is level there, or a snapshot on its way is.
         The last index where nobody lacks anything."""
         needed = self.log.last_index
         for progress in self.progress.values():
-            if progress.answers:
+            if progress.responsive:
                 needed = min(needed, max(progress.match, progress.pending_snapshot))
         return needed
 
@@ -419,7 +423,7 @@ class Raft:
         self._now_ns = now_ns
         self._ticks += 1
         if self.vote_floor is not None:
-            self._maybe_leave_limbo()
+            self._maybe_clear_vote_floor()
         if self.role is Role.LEADER:
             self._tick_leader()
         else:
@@ -432,7 +436,7 @@ class Raft:
         """
         self._now_ns = now_ns
         assert message.to == self.id, f"a message to {message.to} reached {self.id}"
-        if message.term != self.term and not self._admit(message):
+        if message.term != self.term and not self._check_term(message):
             return
         match message:  # hottest first
             case Append():
@@ -530,7 +534,7 @@ class Raft:
             self._forwarded.add(context)
         elif lease_at_ns and lease_at_ns < self.lease_ends_ns():
             # Thesis §6.4.1: what a round would tell is known. The index stays good however late it is used, as after a round.
-            self._owed.read_states.append(ReadState(context, self.log.commit))
+            self._output.read_states.append(ReadState(context, self.log.commit))
         else:
             self._reads.add(NO_REPLICA, context)
 
@@ -538,7 +542,7 @@ class Raft:
         """Campaigns without waiting for the randomized timeout; no effect for a leader, or where it may not. `now_ns`: see `step`."""
         self._now_ns = now_ns
         # A campaign begins with the own vote, which is promised like any other.
-        if self.role is Role.LEADER or not self.promotable() or self._hears_a_leader():
+        if self.role is Role.LEADER or not self.promotable() or self._in_vote_embargo():
             return
         self._election_elapsed = 0
         if self.config.pre_vote:
@@ -583,12 +587,12 @@ class Raft:
         progress = self.progress.get(peer)
         return progress is not None and (progress.state_lost or progress.state is ProgressState.SNAPSHOT)
 
-    def may_take_over(self, peer: ReplicaId) -> bool:
+    def is_transfer_candidate(self, peer: ReplicaId) -> bool:
         """Leader: whether the voter `peer` could lead soon, as far as is known: it answers, and needs no snapshot."""
         return (
             peer != self.id
             and peer in self.configuration.voters
-            and self.progress[peer].answers
+            and self.progress[peer].responsive
             and not self.needs_snapshot(peer)
         )
 
@@ -633,28 +637,28 @@ class Raft:
         if progress is not None and (end[1] < progress.match or self.log.term(end[1]) != end[0]):
             self.report_unreachable(peer)
 
-    def lower_floor(self, end: LogEnd) -> None:
+    def lower_vote_floor(self, end: LogEnd) -> None:
         """The log of a leader ends so, as it said *after* this replica was opened."""
         # Raft §5.3, Leader Append-Only: nothing that was acknowledged up to that leader's term lies beyond.
         if self.vote_floor is not None and end[0] >= self.vote_floor[0]:
             self.vote_floor = min(self.vote_floor, end)
 
-    def mend(self, previous_term: Term, entries: list[Entry]) -> None:
+    def repair_log(self, previous_term: Term, entries: list[LogEntry]) -> None:
         """Takes entries from any replica, if they follow an entry of this log that has `previous_term`; see `log_repair`."""
         log, previous = self.log, Index(entries[0].index - 1)
-        if not self.may_mend() or previous < log.commit or log.term(previous) != previous_term:
+        if not self.may_repair_log() or previous < log.commit or log.term(previous) != previous_term:
             return
         # Only a floor can stand for entries that give way.
-        if previous < log.last_index and not self.in_limbo:
+        if previous < log.last_index and not self.log_incomplete:
             return
         # Raft §5.1: the current term is never below the log's. And a campaign speaks of the log as it was.
         self._become_follower(max(self.term, entries[-1].term), NO_REPLICA)
-        if unknown := self._drop_known(entries):
+        if unknown := self._skip_known_entries(entries):
             self._append_received(unknown)
 
     # --- sleep: the shell withholds ticks, and stands in for heartbeats -----------------------------------------------
 
-    def is_level_at(self, term: Term, index: Index) -> bool:
+    def is_caught_up_at(self, term: Term, index: Index) -> bool:
         """Whether the log ends so in the present term, undamaged and committed, and the state is there."""
         log = self.log
         intact = self.vote_floor is None and not log.state_lost and not log.restoring
@@ -664,53 +668,53 @@ class Raft:
         """Whether only heartbeats need ticks."""
         return (
             self.leader != NO_REPLICA
-            and self.is_level_at(self.term, self.log.applied)
+            and self.is_caught_up_at(self.term, self.log.applied)
             and self.lead_transferee == NO_REPLICA
-            and not (self._reads or self._forwarded or self.log.hangs or self.log.writes_in_flight)
+            and not (self._reads or self._forwarded or self.log.write_stalled or self.log.writes_in_flight)
         )
 
-    def may_sleep(self, since_ns: int) -> bool:
+    def may_quiesce(self, since_ns: int) -> bool:
         """Idle leader: whether each follower is silent, or has everything and has answered since then, as a majority has."""
         for peer, progress in self.progress.items():
-            if peer != self.id and progress.answers:
-                level = progress.state is ProgressState.REPLICATE and progress.match == self.log.last_index
-                if not level or progress.state_lost or progress.read_position < since_ns:
+            if peer != self.id and progress.responsive:
+                caught_up = progress.state is ProgressState.REPLICATE and progress.match == self.log.last_index
+                if not caught_up or progress.state_lost or progress.read_position < since_ns:
                     return False
-        return self._answered_position() >= since_ns and not self.has_ready()
+        return self._quorum_position() >= since_ns and not self.has_ready()
 
-    def sleep(self) -> None:
-        """Leader: the followers that answer count as active until `wake_leader`."""
+    def quiesce(self) -> None:
+        """Leader: the followers that answer count as active until `unquiesce_leader`."""
         for progress in self.progress.values():
-            progress.recent_active = progress.answers
+            progress.recent_active = progress.responsive
 
-    def wake_leader(self, now_ns: int) -> None:
+    def unquiesce_leader(self, now_ns: int) -> None:
         """The next tick sends heartbeats, and a majority has one election timeout to answer."""
         self._now_ns = now_ns
         self._heartbeat_elapsed, self._election_elapsed = self.config.heartbeat_ticks, 0
         for progress in self.progress.values():
-            progress.silent, progress.recent_active = not progress.answers, False
+            progress.silent, progress.recent_active = not progress.responsive, False
 
-    def heard_leader(self, at_ns: int, *, ticks_ago: int) -> None:
+    def note_leader_contact(self, at_ns: int, *, ticks_ago: int) -> None:
         """Follower: the shell has heard from the leader of this term, as by a heartbeat."""
-        self._heard_ns = max(self._heard_ns, at_ns)
+        self._leader_contact_ns = max(self._leader_contact_ns, at_ns)
         self._election_elapsed = ticks_ago
 
     # --- output -----------------------------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
         """Whether `ready` would return anything of use."""
-        owed = self._owed
+        output = self._output
         return bool(
             self.log.has_unwritten()
-            or owed.messages
-            or owed.messages_after_persist
+            or output.messages
+            or output.messages_after_persist
             or self.log.can_apply()
             or self._replicate_due
-            or owed.read_states
-            or owed.reads_dropped
+            or output.read_states
+            or output.reads_dropped
             or self._forwarded.waiting
             or (self._reads.waiting and self.committed_in_own_term())
-            or (self.term, self.vote) != self._hard_state_given
+            or (self.term, self.vote) != self._last_hard_state
         )
 
     def ready(self, *, apply: bool = True) -> Ready:
@@ -728,13 +732,13 @@ class Raft:
         number = self._ready_number
 
         hard_state: HardState | None = None
-        if (self.term, self.vote) != self._hard_state_given:
-            self._hard_state_given = (self.term, self.vote)
+        if (self.term, self.vote) != self._last_hard_state:
+            self._last_hard_state = (self.term, self.vote)
             hard_state = HardState(self.term, self.vote)
             if self.role is Role.CANDIDATE:
                 self._campaign_write = number
-        entries, snapshot, keeps_log = self.log.take_unwritten(number, also=hard_state is not None)
-        owed, self._owed = self._owed, _Owed([], [], [], [])
+        entries, snapshot, keeps_log = self.log.take_unwritten(number, has_hard_state=hard_state is not None)
+        output, self._output = self._output, _PendingOutput([], [], [], [])
         return Ready(
             number=number,
             hard_state=hard_state,
@@ -742,10 +746,10 @@ class Raft:
             snapshot=snapshot,
             snapshot_keeps_log=keeps_log,
             committed=self.log.take_committed(self.config.committed_bytes_max_per_ready) if apply else [],
-            messages=owed.messages,
-            messages_after_persist=owed.messages_after_persist,
-            read_states=owed.read_states,
-            reads_dropped=owed.reads_dropped,
+            messages=output.messages,
+            messages_after_persist=output.messages_after_persist,
+            read_states=output.read_states,
+            reads_dropped=output.reads_dropped,
             must_sync=hard_state is not None or bool(entries) or snapshot is not None,
         )
 
@@ -766,7 +770,7 @@ class Raft:
             if self._campaign_write == ready.number:
                 self._record_vote(self.id, granted=True)
         elif self.vote_floor is not None:
-            self._maybe_leave_limbo()
+            self._maybe_clear_vote_floor()
 
     def applied_to(self, index: Index) -> None:
         """The state machine has applied everything through `index`."""
@@ -774,19 +778,19 @@ class Raft:
 
     # --- terms ------------------------------------------------------------------------------------------------------
 
-    def _admit(self, message: Message) -> bool:
+    def _check_term(self, message: Message) -> bool:
         """Raft §5.1, for a message of another term: whether to go on with it. May change the term."""
         if message.term > self.term:
-            return self._admit_higher(message)
-        self._answer_lower(message)
+            return self._on_higher_term(message)
+        self._reject_lower_term(message)
         return False
 
-    def _admit_higher(self, message: Message) -> bool:
+    def _on_higher_term(self, message: Message) -> bool:
         match message:
             case RequestVote():
                 # Thesis §4.2.3: who hears a leader disregards candidates, so that a replica that was removed, or cannot
                 # hear, disrupts nobody. The leader itself asked for a `transfer` campaign.
-                if not message.transfer and self._hears_a_leader():
+                if not message.transfer and self._in_vote_embargo():
                     return False
                 if message.pre:
                     return True  # Thesis §9.6: a question about a future term changes nothing.
@@ -800,16 +804,16 @@ class Raft:
                 self._become_follower(message.term, NO_REPLICA)
         return True
 
-    def _hears_a_leader(self) -> bool:
-        """Whether this replica must not vote: it leads, or may have heard a leader within `promise_ns`.
+    def _in_vote_embargo(self) -> bool:
+        """Whether this replica must not vote: it leads, or may have heard a leader within `vote_embargo_ns`.
 
         Leaders rely on it (`lease_ends_ns`), so a new term does not end it.
         """
         return self.config.check_quorum and (
-            self.role is Role.LEADER or self._now_ns - self._heard_ns < self.config.promise_ns
+            self.role is Role.LEADER or self._now_ns - self._leader_contact_ns < self.config.vote_embargo_ns
         )
 
-    def _answer_lower(self, message: Message) -> None:
+    def _reject_lower_term(self, message: Message) -> None:
         """Raft §5.1: a request with a stale term is refused; the answer's term tells its sender to step down.
 
         That a *leader* learns of our higher term also frees a replica that campaigned in vain and can neither win nor
@@ -818,11 +822,11 @@ class Raft:
         to, nothing = message.from_, Index(0)
         match message:
             case Append() | InstallSnapshot():
-                self._owed.messages_after_persist.append(AppendReply(to, self.id, self.term, nothing, rejected=True))
+                self._output.messages_after_persist.append(AppendReply(to, self.id, self.term, nothing, rejected=True))
             case Heartbeat():
-                self._owed.messages_after_persist.append(HeartbeatReply(to, self.id, self.term))
+                self._output.messages_after_persist.append(HeartbeatReply(to, self.id, self.term))
             case RequestVote():
-                self._owed.messages_after_persist.append(
+                self._output.messages_after_persist.append(
                     VoteReply(to, self.id, self.term, granted=False, pre=message.pre)
                 )
             case _:
@@ -847,7 +851,7 @@ class Raft:
         self._uncommitted = []
         self._uncommitted_bytes = 0
         self.lead_transferee = NO_REPLICA
-        self._successor_called = False
+        self._timeout_now_sent = False
         self.checkpoint_wanted = Index(0)
         self._drop_reads()
 
@@ -855,7 +859,7 @@ class Raft:
         # Raft §5.2: randomised, so that split votes are rare and resolved soon. Counted from the end of the voters' promise:
         # all timeouts that ran out before it would begin their campaigns together.
         config = self.config
-        earliest = -(-config.promise_ns // config.tick_ns)
+        earliest = -(-config.vote_embargo_ns // config.tick_ns)
         self.randomized_timeout_ticks = self._random.randint(earliest, earliest + config.election_timeout_ticks - 1)
 
     def _become_follower(self, term: Term, leader: ReplicaId) -> None:
@@ -899,18 +903,22 @@ class Raft:
         if self._forwarded:
             # The request or its answer may be lost: give it up after an election timeout; who asked, asks again.
             sent_before = self._ticks - self.config.election_timeout_ticks
-            self._owed.reads_dropped.extend(self._forwarded.expire(sent_before=sent_before))
+            self._output.reads_dropped.extend(self._forwarded.expire(sent_before=sent_before))
         if self.log.state_lost:
             self._maybe_request_snapshot()
         if self._election_elapsed >= self.randomized_timeout_ticks and self.promotable():
             self.campaign(self._now_ns)
-        elif self.in_limbo and self.leader != NO_REPLICA and self._election_elapsed >= self.randomized_timeout_ticks:
+        elif (
+            self.log_incomplete
+            and self.leader != NO_REPLICA
+            and self._election_elapsed >= self.randomized_timeout_ticks
+        ):
             # No campaign makes it forget a silent leader, and alarms must see a shard that is stuck.
             self._become_follower(self.term, NO_REPLICA)
 
     def _request_votes(self, *, term: Term, pre: bool, transfer: bool) -> None:
         # A question promises nothing. A campaign does: that this replica has this log, and voted for itself in this term.
-        queue = self._owed.messages if pre else self._owed.messages_after_persist
+        queue = self._output.messages if pre else self._output.messages_after_persist
         last_index, last_term = self.log.last_index, self.log.last_term
         for voter in voters_of(self.configuration):
             if voter != self.id:
@@ -929,8 +937,8 @@ class Raft:
         # of a promotion that has not reached us (etcd's campaign_learner_must_vote).
         granted = free and self.log.is_up_to_date(last_term=message.last_term, last_index=message.last_index)
         if granted and not message.transfer:
-            # As in `_admit_higher`: something else may have brought us to the candidate's term already.
-            granted = not self._hears_a_leader()
+            # As in `_on_higher_term`: something else may have brought us to the candidate's term already.
+            granted = not self._in_vote_embargo()
         if granted and self.vote_floor is not None:
             # Limbo: what the lost tail held may have been acknowledged. Only a log that reaches it is complete.
             granted = (message.last_term, message.last_index) >= self.vote_floor
@@ -938,7 +946,9 @@ class Raft:
             self._election_elapsed = 0
             self.vote = candidate
         term = message.term if message.pre and granted else self.term
-        self._owed.messages_after_persist.append(VoteReply(candidate, self.id, term, granted=granted, pre=message.pre))
+        self._output.messages_after_persist.append(
+            VoteReply(candidate, self.id, term, granted=granted, pre=message.pre)
+        )
 
     def _on_vote_reply(self, message: VoteReply) -> None:
         if self.role is Role.PRE_CANDIDATE:
@@ -975,7 +985,7 @@ class Raft:
         if self._election_elapsed >= self.config.election_timeout_ticks:
             self._election_elapsed = 0
             for progress in self.progress.values():
-                progress.age_request()
+                progress.age_snapshot_request()
             if self.config.check_quorum and not self._quorum_is_active():
                 # Thesis §6.2: a leader that cannot reach a majority steps down, so that clients look for another.
                 self._become_follower(self.term, NO_REPLICA)
@@ -1001,8 +1011,8 @@ class Raft:
             # Never beyond what the follower is known to have: it could not tell what it has from what it should have.
             commit = min(progress.match, self.log.commit)
             # A leader that has not committed in its term does not know what is committed (Raft §5.4.2): nobody is level.
-            level = commit == self.log.commit and self.committed_in_own_term()
-            self._owed.messages.append(Heartbeat(peer, self.id, self.term, commit, position, level))
+            caught_up = commit == self.log.commit and self.committed_in_own_term()
+            self._output.messages.append(Heartbeat(peer, self.id, self.term, commit, position, caught_up))
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
         self._follow(message.from_)
@@ -1015,7 +1025,7 @@ class Raft:
             commit = self.log.last_index
         self._commit_to(commit)
         # Says nothing about entries, so a slow disk does not hold it back.
-        self._owed.messages.append(HeartbeatReply(message.from_, self.id, self.term, message.read_position))
+        self._output.messages.append(HeartbeatReply(message.from_, self.id, self.term, message.read_position))
 
     def _may_commit_by_heartbeat(self, commit: Index) -> bool:
         """A heartbeat relies on what this replica acknowledged. After damage other entries may stand there: truncated ones that
@@ -1060,7 +1070,7 @@ class Raft:
     ) -> tuple[Term, Index]:
         """Raft §5.3: the leader appends to its own log first; `ready` then hands the entry to disk and followers alike."""
         index = Index(self.log.last_index + 1)
-        self.log.append([Entry(self.term, index, kind, data)])
+        self.log.append([LogEntry(self.term, index, kind, data)])
         if data:
             self._uncommitted.append((index, len(data)))
             self._uncommitted_bytes += len(data)
@@ -1122,7 +1132,7 @@ class Raft:
         if previous_term is None:
             self._send_snapshot(peer, progress)
             return False
-        entries: list[Entry] = []
+        entries: list[LogEntry] = []
         size = 0
         if with_entries:
             hi = Index(self.log.last_index + 1)
@@ -1133,7 +1143,7 @@ class Raft:
                 return False
             size = data_bytes_of(entries)
         commit = self.log.commit
-        self._owed.messages.append(Append(peer, self.id, self.term, previous, previous_term, commit, entries))
+        self._output.messages.append(Append(peer, self.id, self.term, previous, previous_term, commit, entries))
         progress.sent(len(entries), size, commit)
         return True
 
@@ -1220,7 +1230,7 @@ class Raft:
             self._become_follower(self.term, leader)
         self.leader = leader
         self._election_elapsed = 0
-        self._heard_ns = self._now_ns
+        self._leader_contact_ns = self._now_ns
 
     def _on_append(self, message: Append) -> None:
         self._follow(message.from_)
@@ -1233,7 +1243,7 @@ class Raft:
         if log.term(previous) != message.previous_term:
             # Raft §5.3, the consistency check. The hint skips whatever cannot match, term by term.
             hint = log.find_conflict_by_term(min(previous, log.last_index), message.previous_term)
-            self._owed.messages_after_persist.append(
+            self._output.messages_after_persist.append(
                 AppendReply(message.from_, self.id, self.term, previous, True, hint[0], hint[1])
             )
             return
@@ -1242,7 +1252,7 @@ class Raft:
             assert entries[0].index == previous + 1, f"entries from {entries[0].index} after {previous}"
             assert entries[-1].index == matched, f"{len(entries)} entries after {previous} end at {entries[-1].index}"
             if previous != log.last_index:
-                entries = self._drop_known(entries)
+                entries = self._skip_known_entries(entries)
             if entries:
                 self._append_received(entries)
         self._commit_to(min(message.commit, matched))
@@ -1250,7 +1260,7 @@ class Raft:
         # way to the disk). This reply leaves after the next Ready is persisted, hence after all earlier ones.
         self._acknowledge(matched)
 
-    def _drop_known(self, entries: list[Entry]) -> list[Entry]:
+    def _skip_known_entries(self, entries: list[LogEntry]) -> list[LogEntry]:
         """Raft §5.3: skips entries that the log has; truncates at the first that conflicts, and *only* there: a delayed
         shorter Append must not erase what a later one brought."""
         last, term = self.log.last_index, self.log.term
@@ -1267,7 +1277,7 @@ class Raft:
                 return entries[at:]
         return []
 
-    def _append_received(self, entries: list[Entry]) -> None:
+    def _append_received(self, entries: list[LogEntry]) -> None:
         self.log.append(entries)
         adopt = False
         for entry in entries:
@@ -1280,7 +1290,7 @@ class Raft:
     def _acknowledge(self, index: Index) -> None:
         """Acknowledges everything through `index`, once the next Ready is persisted. Acknowledgements are cumulative, so
         one per Ready is enough."""
-        queue = self._owed.messages_after_persist
+        queue = self._output.messages_after_persist
         if queue:
             newest = queue[-1]
             if (
@@ -1299,9 +1309,9 @@ class Raft:
         self.log.commit_to(index)
         self._forget_old_configurations()
         if self.vote_floor is not None:
-            self._maybe_leave_limbo()
+            self._maybe_clear_vote_floor()
 
-    def _maybe_leave_limbo(self) -> None:
+    def _maybe_clear_vote_floor(self) -> None:
         """The lost tail is made good once the log holds, durably, an entry that the *current* leader committed in its own
         term and that reaches the floor: that leader was elected without our unrestricted vote, so it has whatever of
         the tail was committed, and now we do too."""
@@ -1317,7 +1327,7 @@ class Raft:
         """All reads of the turn share one round of heartbeats, or one request to the leader."""
         if self._forwarded.waiting and self.leader != NO_REPLICA:
             position = self._forwarded.open_batch(tick=self._ticks)
-            self._owed.messages.append(ReadIndexRequest(self.leader, self.id, self.term, position))
+            self._output.messages.append(ReadIndexRequest(self.leader, self.id, self.term, position))
         # Thesis §6.4: a new leader does not know what is committed until an entry of its own term is; reads wait.
         if self._reads.waiting and self.committed_in_own_term():
             self._reads.open_round(index=self.log.commit, now_ns=self._now_ns)
@@ -1328,11 +1338,11 @@ class Raft:
     def _confirm_reads(self) -> None:
         """Thesis §6.4: a round whose position a quorum has echoed proves that we were still leader after it opened."""
         if self._reads.pending:
-            for read_round in self._reads.confirm(self._answered_position()):
+            for read_round in self._reads.confirm(self._quorum_position()):
                 for read in read_round.reads:
-                    self._answer_read(read.origin, read.context, read_round.index)
+                    self._release_read(read.origin, read.context, read_round.index)
 
-    def _answered_position(self) -> int:
+    def _quorum_position(self) -> int:
         """The newest round of heartbeats that a majority has answered; 0 = none in this term."""
         newest = self._reads.position
         incoming = [newest if v == self.id else self.progress[v].read_position for v in self.configuration.voters]
@@ -1341,11 +1351,11 @@ class Raft:
         ]
         return joint_index(incoming, outgoing)
 
-    def _answer_read(self, origin: ReplicaId, context: int, index: Index) -> None:
+    def _release_read(self, origin: ReplicaId, context: int, index: Index) -> None:
         if origin == NO_REPLICA:
-            self._owed.read_states.append(ReadState(context, index))
+            self._output.read_states.append(ReadState(context, index))
         else:
-            self._owed.messages.append(ReadIndexReply(origin, self.id, self.term, context, index))
+            self._output.messages.append(ReadIndexReply(origin, self.id, self.term, context, index))
 
     def _on_read_index_request(self, message: ReadIndexRequest) -> None:
         # Else the follower gives it up in time.
@@ -1353,15 +1363,15 @@ class Raft:
             self._reads.add(message.from_, message.context)
 
     def _on_read_index_reply(self, message: ReadIndexReply) -> None:
-        for context in self._forwarded.answer(message.context):
-            self._owed.read_states.append(ReadState(context, message.index))
+        for context in self._forwarded.on_reply(message.context):
+            self._output.read_states.append(ReadState(context, message.index))
 
     def _drop_reads(self) -> None:
         """A new term or role: nobody will confirm these any more."""
         if self._reads:
-            self._owed.reads_dropped.extend(self._reads.drop())
+            self._output.reads_dropped.extend(self._reads.drop())
         if self._forwarded:
-            self._owed.reads_dropped.extend(self._forwarded.drop())
+            self._output.reads_dropped.extend(self._forwarded.drop())
 
     # --- membership -------------------------------------------------------------------------------------------------
 
@@ -1390,8 +1400,8 @@ class Raft:
         """Thesis §3.10: as soon as the target's log is complete, it campaigns without waiting."""
         progress = self.progress.get(self.lead_transferee)
         if progress is not None and progress.match == self.log.last_index:
-            self._successor_called = True
-            self._owed.messages.append(TimeoutNow(self.lead_transferee, self.id, self.term))
+            self._timeout_now_sent = True
+            self._output.messages.append(TimeoutNow(self.lead_transferee, self.id, self.term))
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
         self._follow(message.from_)
@@ -1414,10 +1424,10 @@ class Raft:
             self.checkpoint_wanted = max(self.checkpoint_wanted, Index(self.log.first_index() - 1))
             return
         progress.become_snapshot(meta.index)
-        self._checkpoint_is_there(meta.index)
-        self._owed.messages.append(InstallSnapshot(peer, self.id, self.term, meta))
+        self._clear_checkpoint_wanted(meta.index)
+        self._output.messages.append(InstallSnapshot(peer, self.id, self.term, meta))
 
-    def _checkpoint_is_there(self, index: Index) -> None:
+    def _clear_checkpoint_wanted(self, index: Index) -> None:
         if index >= self.checkpoint_wanted:
             self.checkpoint_wanted = Index(0)
 
@@ -1428,7 +1438,7 @@ class Raft:
             return
         progress.recent_active = True
         progress.state_lost = True
-        progress.timeouts_unasked = 0
+        progress.timeouts_without_request = 0
         if message.from_ == self.lead_transferee:
             self._abort_transfer()
         if progress.snapshot_requested or progress.state is ProgressState.SNAPSHOT:
@@ -1438,8 +1448,8 @@ class Raft:
             self.checkpoint_wanted = max(self.checkpoint_wanted, message.min_index)
             return  # it asks again
         progress.snapshot_requested = True
-        self._checkpoint_is_there(meta.index)
-        self._owed.messages.append(InstallSnapshot(message.from_, self.id, self.term, meta))
+        self._clear_checkpoint_wanted(meta.index)
+        self._output.messages.append(InstallSnapshot(message.from_, self.id, self.term, meta))
 
     def _maybe_request_snapshot(self) -> None:
         """Asks at once, and again with every election timeout: the request may be lost, or the leader too poor."""
@@ -1449,7 +1459,7 @@ class Raft:
             self._snapshot_request_pause -= 1
             return
         self._snapshot_request_pause = self.config.election_timeout_ticks
-        self._owed.messages.append(SnapshotRequest(self.leader, self.id, self.term, self._snapshot_wanted))
+        self._output.messages.append(SnapshotRequest(self.leader, self.id, self.term, self._snapshot_wanted))
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:
         self._follow(message.from_)

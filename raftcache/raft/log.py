@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from raftcache.ids import Index, Term
-from raftcache.raft.messages import Entry, SnapshotMeta, data_bytes_of
+from raftcache.raft.messages import LogEntry, SnapshotMeta, data_bytes_of
 
 RECENT_BYTES_MAX = 16 << 20
 """Entries that are durable but not yet handed out for apply stay in memory up to twice the in-flight window of a leader
@@ -49,7 +49,7 @@ class LogReader(Protocol):
         """None: compacted (below `first_index - 1`), or not there."""
         ...
 
-    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[Entry]:
+    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
         """`[lo, hi)`: at least one entry, then up to `bytes_max` payload bytes."""
         ...
 
@@ -59,11 +59,11 @@ class LogReader(Protocol):
 
 
 @dataclass(slots=True)
-class _Write:
-    """One write in flight. `reach` is the last index that will be durable once it is done, given later truncations."""
+class _PendingWrite:
+    """One write in flight. `last_index` is the last index that will be durable once it is done, given later truncations."""
 
     number: int
-    reach: Index
+    last_index: Index
     snapshot: SnapshotMeta | None
     keeps_log: bool
 
@@ -82,13 +82,13 @@ class RaftLog:
         "applying",
         "commit",
         "durable",
-        "handed",
-        "hangs",
         "last_index",
         "last_term",
         "offset",
         "reader",
         "state_lost",
+        "write_stalled",
+        "writing",
     )
 
     def __init__(self, reader: LogReader, *, applied: Index, committed: Index = Index(0)) -> None:
@@ -101,9 +101,9 @@ class RaftLog:
         self.last_term: Term = last_term
         self.offset: Index = Index(last + 1)
         """Index of `_recent[0]`; below it, storage is the log."""
-        self._recent: list[Entry] = []
+        self._recent: list[LogEntry] = []
         self._recent_bytes = 0
-        self.handed: Index = last
+        self.writing: Index = last
         """The last entry handed out to be written."""
         self.durable: Index = last
         """The last entry that is durable here, with all before it."""
@@ -118,10 +118,10 @@ class RaftLog:
         if not self.state_lost:
             assert committed <= last, f"committed {committed} beyond the log's last index {last}"
             self.commit = max(self.commit, committed)
-        self.hangs = False
+        self.write_stalled = False
         """Set by the shell while a write does not return. A candidate's own vote would not either: such a replica does not
         campaign, and disturbs nobody with a term that it cannot promise."""
-        self._writes: deque[_Write] = deque()
+        self._writes: deque[_PendingWrite] = deque()
         self._restoring: SnapshotMeta | None = None
         """A received snapshot that is not installed yet."""
         self._restoring_keeps_log = False
@@ -155,7 +155,7 @@ class RaftLog:
             return restoring.term if index == restoring.index else None
         return self.reader.term(index)
 
-    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[Entry]:
+    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
         """`[lo, hi)`: at least one entry, then up to `bytes_max` payload bytes; may stop early where storage ends."""
         assert lo < hi <= self.last_index + 1, f"[{lo}, {hi}) of a log that ends at {self.last_index}"
         offset = self.offset
@@ -193,7 +193,7 @@ class RaftLog:
 
     # --- appending --------------------------------------------------------------------------------------------------
 
-    def append(self, entries: list[Entry]) -> None:
+    def append(self, entries: list[LogEntry]) -> None:
         """Adds entries right after the last one."""
         first, last = entries[0], entries[-1]
         assert first.index == self.last_index + 1, f"append at {first.index} to a log that ends at {self.last_index}"
@@ -222,10 +222,10 @@ class RaftLog:
         self._cut_durability(keep)
 
     def _cut_durability(self, keep: Index) -> None:
-        self.handed = min(self.handed, keep)
+        self.writing = min(self.writing, keep)
         self.durable = min(self.durable, keep)
         for write in self._writes:
-            write.reach = min(write.reach, keep)
+            write.last_index = min(write.last_index, keep)
 
     def commit_to(self, index: Index) -> None:
         """Everything through `index` is committed."""
@@ -240,7 +240,7 @@ class RaftLog:
         assert meta.index > self.commit, f"snapshot {meta.index} is not news: commit is {self.commit}"
         # What was committed is a prefix of the snapshot and stays durable until the snapshot itself is.
         self._cut_durability(min(self.commit, meta.index))
-        self.handed = meta.index
+        self.writing = meta.index
         self._recent = []
         self._recent_bytes = 0
         self.offset = Index(meta.index + 1)
@@ -262,28 +262,28 @@ class RaftLog:
 
     def has_unwritten(self) -> bool:
         """Whether entries or a snapshot wait to be handed out."""
-        return self.handed < self.last_index or (self._restoring is not None and not self._restoring_taken)
+        return self.writing < self.last_index or (self._restoring is not None and not self._restoring_taken)
 
-    def take_unwritten(self, number: int, *, also: bool) -> tuple[list[Entry], SnapshotMeta | None, bool]:
+    def take_unwritten(self, number: int, *, has_hard_state: bool) -> tuple[list[LogEntry], SnapshotMeta | None, bool]:
         """Hands out what storage does not have yet, as write `number`: entries, snapshot, whether it keeps the log.
 
-        `also` says that the write carries something else (the hard state), so that it is one even without entries.
+        `has_hard_state` says that the write carries something else (the hard state), so that it is one even without entries.
         """
-        entries: list[Entry] = []
-        if self.handed < self.last_index:
-            assert self.handed + 1 >= self.offset, f"unwritten from {self.handed + 1}, recent from {self.offset}"
-            entries = self._recent[self.handed + 1 - self.offset :]
-            self.handed = self.last_index
+        entries: list[LogEntry] = []
+        if self.writing < self.last_index:
+            assert self.writing + 1 >= self.offset, f"unwritten from {self.writing + 1}, recent from {self.offset}"
+            entries = self._recent[self.writing + 1 - self.offset :]
+            self.writing = self.last_index
         snapshot: SnapshotMeta | None = None
         if self._restoring is not None and not self._restoring_taken:
             snapshot = self._restoring
             self._restoring_taken = True
         keeps_log = snapshot is not None and self._restoring_keeps_log
-        if entries or snapshot is not None or also:
+        if entries or snapshot is not None or has_hard_state:
             reach = entries[-1].index if entries else self.durable
             if snapshot is not None and not keeps_log:
                 reach = max(reach, snapshot.index)
-            self._writes.append(_Write(number, reach, snapshot, keeps_log))
+            self._writes.append(_PendingWrite(number, reach, snapshot, keeps_log))
         return entries, snapshot, keeps_log
 
     @property
@@ -301,9 +301,9 @@ class RaftLog:
         assert write.number == number, f"write {number} is done before write {write.number}"
         if write.snapshot is not None:
             self._installed(write.snapshot)
-        if write.reach > self.durable:
-            self.durable = write.reach
-        assert self.durable <= self.handed, f"durable {self.durable} beyond what was handed out, {self.handed}"
+        if write.last_index > self.durable:
+            self.durable = write.last_index
+        assert self.durable <= self.writing, f"durable {self.durable} beyond what was handed out, {self.writing}"
         self._trim()
 
     def _installed(self, meta: SnapshotMeta) -> None:
@@ -324,7 +324,7 @@ class RaftLog:
             and self._restoring is None
         )
 
-    def take_committed(self, bytes_max: int) -> list[Entry]:
+    def take_committed(self, bytes_max: int) -> list[LogEntry]:
         """Hands out committed entries in order, never above what is durable here (etcd #14370), in bounded pages."""
         if not self.can_apply():
             return []

@@ -1,7 +1,7 @@
 """Mending a damaged log without a leader: which entries to take next, and from whom.
 
 Index and term name an entry *and all before it* (Raft §5.3, Log Matching). So the entries of a group form a tree, and each path
-from its root is a log that some leader had. Replicas tell each other which parts of the tree they hold, as `Span`s, and each
+from its root is a log that some leader had. Replicas tell each other which parts of the tree they hold, as `TermSpan`s, and each
 follows the path to the most up-to-date entry that all of them together can reach:
 
     A   1 2 . 4 5        A takes 3 from B, and 4 and 5 from its own remnants. B takes 4 from A.
@@ -30,7 +30,7 @@ OPEN_END: Final = Index(1 << 60)
 
 
 @dataclass(frozen=True, slots=True)
-class Span:
+class TermSpan:
     """The entries from `first` to `last`, all of one term."""
 
     term: Term
@@ -41,31 +41,33 @@ class Span:
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class RepairFetch:
     """Entries that continue the own log, and who has them."""
 
     holder: ReplicaId
-    span: Span
+    span: TermSpan
 
 
 @dataclass(slots=True)
-class _Reach:
+class _Reachable:
     """The entries of one term to which a path leads."""
 
     first: Index
     last: Index
-    fetch: Fetch | None
+    fetch: RepairFetch | None
     """The first step towards `last`; None if the own log has it."""
 
-    def towards(self, index: Index) -> Fetch | None:
+    def towards(self, index: Index) -> RepairFetch | None:
         """The first step towards `index`."""
         if self.fetch is None or self.fetch.span.first > index:
             return None
         span = self.fetch.span
-        return Fetch(self.fetch.holder, Span(span.term, span.first, min(span.last, index), span.previous_term))
+        return RepairFetch(
+            self.fetch.holder, TermSpan(span.term, span.first, min(span.last, index), span.previous_term)
+        )
 
 
-def spans_of(term_at: Callable[[Index], Term | None], *, after: Index, last: Index) -> list[Span]:
+def spans_of(term_at: Callable[[Index], Term | None], *, after: Index, last: Index) -> list[TermSpan]:
     """The entries `(after, last]` of a log, term by term."""
     spans = []
     while after < last:
@@ -80,38 +82,38 @@ def spans_of(term_at: Callable[[Index], Term | None], *, after: Index, last: Ind
                 after = middle
             else:
                 beyond = middle
-        spans.append(Span(term, first, after, previous_term))
+        spans.append(TermSpan(term, first, after, previous_term))
     return spans
 
 
 def next_fetch(
-    committed: LogEnd, own: list[Span], offers: dict[ReplicaId, list[Span]], floor: LogEnd | None
-) -> Fetch | None:
+    committed: LogEnd, own: list[TermSpan], offers: dict[ReplicaId, list[TermSpan]], floor: LogEnd | None
+) -> RepairFetch | None:
     """The next step for a log that has `own` after its `committed` entry; None if no offer leads further.
 
     A step replaces own entries only on the way up to the `floor`: they may be the last copy.
     """
-    reached = {committed[0]: _Reach(committed[1], committed[1], None)}
+    reached = {committed[0]: _Reachable(committed[1], committed[1], None)}
     for span in own:
-        reached.setdefault(span.term, _Reach(span.first, span.last, None)).last = span.last
-    end = _best(reached)
-    offered = [Fetch(holder, span) for holder, spans in offers.items() for span in spans]
+        reached.setdefault(span.term, _Reachable(span.first, span.last, None)).last = span.last
+    end = _most_up_to_date(reached)
+    offered = [RepairFetch(holder, span) for holder, spans in offers.items() for span in spans]
     for offer in sorted(offered, key=lambda each: (each.span.term, each.span.first)):
         span = offer.span
         same, parent = reached.get(span.term), reached.get(span.previous_term)
         if same is not None:
             if span.first <= same.last + 1 <= span.last:
-                rest = Span(span.term, Index(same.last + 1), span.last, span.term)
-                same.last, same.fetch = span.last, same.fetch or Fetch(offer.holder, rest)
+                rest = TermSpan(span.term, Index(same.last + 1), span.last, span.term)
+                same.last, same.fetch = span.last, same.fetch or RepairFetch(offer.holder, rest)
         elif parent is not None and parent.first <= span.first - 1 <= parent.last:
-            reached[span.term] = _Reach(span.first, span.last, parent.towards(Index(span.first - 1)) or offer)
-    best = _best(reached)
+            reached[span.term] = _Reachable(span.first, span.last, parent.towards(Index(span.first - 1)) or offer)
+    best = _most_up_to_date(reached)
     fetch = reached[best[0]].fetch
     if fetch is None or fetch.span.first > end[1] or (floor is not None and end < floor <= best):
         return fetch
     return None
 
 
-def _best(reached: dict[Term, _Reach]) -> LogEnd:
+def _most_up_to_date(reached: dict[Term, _Reachable]) -> LogEnd:
     term = max(reached)
     return term, reached[term].last

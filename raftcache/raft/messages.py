@@ -27,7 +27,7 @@ class EntryKind(IntEnum):
 
 
 @dataclass(slots=True)
-class Entry:
+class LogEntry:
     """One log entry. `data` is opaque to the core and usually carries many commands."""
 
     term: Term
@@ -36,7 +36,7 @@ class Entry:
     data: bytes
 
 
-def data_bytes_of(entries: Sequence[Entry]) -> int:
+def data_bytes_of(entries: Sequence[LogEntry]) -> int:
     """A plain loop: mostly there is one entry, and `sum` over a list costs several times as much."""
     size = 0
     for at in range(len(entries)):
@@ -92,7 +92,7 @@ class Append:
     previous_index: Index
     previous_term: Term
     commit: Index
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[LogEntry] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -117,7 +117,7 @@ class AppendReply:
 class Heartbeat:
     """Leader to every other member, each heartbeat interval. `commit` is clamped to what the follower has.
 
-    `read_position` is the position of the newest pending read (0 = none): thesis §6.4. `level` says that `commit` is not
+    `read_position` is the position of the newest pending read (0 = none): thesis §6.4. `caught_up` says that `commit` is not
     clamped but the leader's own: who has applied it lacks nothing. (Without it a follower that receives heartbeats and
     nothing else could not tell, and would take itself for level for ever.)
     """
@@ -127,7 +127,7 @@ class Heartbeat:
     term: Term
     commit: Index
     read_position: int = 0
-    level: bool = False
+    caught_up: bool = False
 
 
 @dataclass(slots=True)
@@ -264,14 +264,14 @@ class Ready:
     """1, 2, 3 ... per replica and life of the process."""
     hard_state: HardState | None = None
     """Set when term or vote changed."""
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[LogEntry] = field(default_factory=list)
     """To append. Where `entries[0].index` is at or below the log's last index, the log is cut there first."""
     snapshot: SnapshotMeta | None = None
     """A snapshot that the shell has received and must now install, atomically, before `entries`."""
     snapshot_keeps_log: bool = False
     """The `snapshot` only brings back a lost state: the log, which agrees with it, must *not* be reset, as entries beyond
     the snapshot may have been acknowledged. The log may be compacted up to it."""
-    committed: list[Entry] = field(default_factory=list)
+    committed: list[LogEntry] = field(default_factory=list)
     """To apply, in order. Never above what is durable here."""
     messages: list[Message] = field(default_factory=list)
     messages_after_persist: list[Message] = field(default_factory=list)

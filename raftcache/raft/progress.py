@@ -17,7 +17,7 @@ from enum import IntEnum
 
 from raftcache.ids import Index
 
-TIMEOUTS_UNASKED_MAX = 3
+TIMEOUTS_WITHOUT_REQUEST_MAX = 3
 """Allows for one lost request, and for timeouts that are out of step."""
 
 
@@ -94,7 +94,7 @@ class Progress:
         "snapshot_requested",
         "state",
         "state_lost",
-        "timeouts_unasked",
+        "timeouts_without_request",
     )
 
     def __init__(self, *, match: Index, next_: Index, inflights: Inflights) -> None:
@@ -116,7 +116,7 @@ class Progress:
         """A snapshot that the follower asked for (its state is lost, its log is not) is on its way; replication goes on."""
         self.state_lost = False
         """It asked for a snapshot because its state is lost, and none has arrived: it votes, and cannot lead."""
-        self.timeouts_unasked = 0
+        self.timeouts_without_request = 0
         """While `state_lost`: election timeouts since its last request in which it has answered."""
         self.recent_active = True
         """Something was heard from it since the last quorum check. True at first, so that a newcomer gets its time."""
@@ -129,12 +129,12 @@ class Progress:
 
     # --- transitions ------------------------------------------------------------------------------------------------
 
-    def age_request(self) -> None:
+    def age_snapshot_request(self) -> None:
         """An election timeout has passed. A follower without a state asks once in each. One that answers and asks no more has a
         state: its last request crossed the snapshot."""
         if self.state_lost and self.recent_active and not self.snapshot_requested:
-            self.timeouts_unasked += 1
-            self.state_lost = self.timeouts_unasked <= TIMEOUTS_UNASKED_MAX
+            self.timeouts_without_request += 1
+            self.state_lost = self.timeouts_without_request <= TIMEOUTS_WITHOUT_REQUEST_MAX
 
     def become_probe(self) -> None:
         """It is no longer known where the logs agree. After a snapshot, what it brought is taken for the best guess."""
@@ -164,7 +164,7 @@ class Progress:
         self.sent_commit = Index(min(self.sent_commit, self.match))
 
     @property
-    def answers(self) -> bool:
+    def responsive(self) -> bool:
         """Whether it was heard in the last election timeout or two. (`recent_active` alone is False after each quorum check.)"""
         return self.recent_active or not self.silent
 

@@ -18,7 +18,7 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId
 
 
 @dataclass(slots=True)
-class Read:
+class PendingRead:
     """One read that waits at the leader. `origin` 0 is the leader itself, else the follower that asked."""
 
     origin: ReplicaId
@@ -32,7 +32,7 @@ class ReadRound:
     position: int
     index: Index
     """The commit index when the round opened."""
-    reads: list[Read] = field(default_factory=list)
+    reads: list[PendingRead] = field(default_factory=list)
 
 
 class ReadQueue:
@@ -41,7 +41,7 @@ class ReadQueue:
     __slots__ = ("_count", "_position", "_rounds", "_waiting")
 
     def __init__(self) -> None:
-        self._waiting: list[Read] = []
+        self._waiting: list[PendingRead] = []
         self._rounds: deque[ReadRound] = deque()
         self._position = 0
         self._count = 0
@@ -67,7 +67,7 @@ class ReadQueue:
 
     def add(self, origin: ReplicaId, context: int) -> None:
         """Queues a read for the next round."""
-        self._waiting.append(Read(origin, context))
+        self._waiting.append(PendingRead(origin, context))
         self._count += 1
 
     def next_position(self, now_ns: int) -> int:
@@ -144,7 +144,7 @@ class ForwardedReads:
         self._waiting = []
         return self._position
 
-    def answer(self, position: int) -> list[int]:
+    def on_reply(self, position: int) -> list[int]:
         """The leader has answered the request at `position`; the contexts that it carried (none if it is unknown)."""
         for at, batch in enumerate(self._batches):
             if batch.position == position:

@@ -30,9 +30,9 @@ class AddressBook:
     def __init__(self, data: DataDirectory, clock: Clock, run_blocking: RunBlocking) -> None:
         self.incarnations = data.incarnations()
         """The newest life of each node; the network keeps it up to date."""
-        self.met = data.met()
+        self.met = data.peer_progress()
         """The last life of each node, and how far its disk was; the network keeps it up to date, too."""
-        self.heard = data.addresses()
+        self.addresses = data.addresses()
         """Where nodes said that they want to be dialed: newer than the directory where a node has moved, older where it
         has moved and could not tell us."""
         self._data = data
@@ -40,7 +40,7 @@ class AddressBook:
         self._run_blocking = run_blocking
         self._saving = self._unsaved = False
         self._saved_ns = 0
-        self._saved = self._lives()
+        self._saved = self._peer_boots()
         self._progress = data.open_peer_progress()
         for node, met in self._progress.found.items():
             # The book says in which life a node was met last. Deleting it thus makes this node forget all of them.
@@ -51,17 +51,17 @@ class AddressBook:
         self._unwritten: set[NodeId] = set()
         """The nodes that have advanced during the running sync."""
 
-    def on_heard(self, node: NodeId, address: str, members: Container[NodeId] | None) -> None:
+    def on_address(self, node: NodeId, address: str, members: Container[NodeId] | None) -> None:
         """The node wants to be dialed at `address`. Saved only where this is news: an address, or another life of the node.
 
         Nodes that are no `members` any more are forgotten, or the book would only grow. Not their incarnations: a restored copy of
         one is refused for good.
         """
-        if self.heard.get(node) == address and self._saved == self._lives():
+        if self.addresses.get(node) == address and self._saved == self._peer_boots():
             return
-        self.heard[node] = address
+        self.addresses[node] = address
         if members is not None:
-            self.heard = {n: a for n, a in self.heard.items() if n in members or n == node}
+            self.addresses = {n: a for n, a in self.addresses.items() if n in members or n == node}
         self._save()
 
     def on_met(self, node: NodeId) -> None:
@@ -89,14 +89,14 @@ class AddressBook:
         """Saves what the next start should know."""
         self._progress.close()
         if not self._saving:
-            self._data.save_addresses(self.heard, self.incarnations, self.met)
+            self._data.save_addresses(self.addresses, self.incarnations, self.met)
 
     def _on_synced(self) -> None:
         self._syncing = False
         while self._unwritten:
             self.on_met(self._unwritten.pop())
 
-    def _lives(self) -> list[object]:
+    def _peer_boots(self) -> list[object]:
         """What is saved at once when it changes."""
         return [dict(self.incarnations), {node: met[0] for node, met in self.met.items()}]
 
@@ -106,7 +106,7 @@ class AddressBook:
             return
         self._saving, self._unsaved = True, False
         self._saved_ns = self._clock.monotonic_ns()
-        lives, book, good = self._lives(), (dict(self.heard), dict(self.incarnations), dict(self.met)), False
+        lives, book, good = self._peer_boots(), (dict(self.addresses), dict(self.incarnations), dict(self.met)), False
 
         def work() -> None:
             nonlocal good

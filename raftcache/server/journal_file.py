@@ -14,7 +14,7 @@ from contextlib import closing, suppress
 from crc32c import crc32c
 
 from raftcache.storage.fs.disk import Disk, write_file_atomically
-from raftcache.telemetry.journal import BYTES_MAX, Journal
+from raftcache.telemetry.journal import BYTES_MAX, EventJournal
 
 EVENTS_FILE = "events.log"
 FILE_BYTES_MAX = 2 * BYTES_MAX
@@ -28,14 +28,14 @@ CLOSE_SECONDS = 1.0
 class JournalFile:
     """See the module."""
 
-    def __init__(self, disk: Disk, directory: str, journal: Journal) -> None:
+    def __init__(self, disk: Disk, directory: str, journal: EventJournal) -> None:
         self._disk = disk
         self._directory = directory
         self._path = f"{directory}/{EVENTS_FILE}"
         self._journal = journal
         self._saved: set[str] = set()
         self._due, self._closing = threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._keep, name="raftcache-events", daemon=True)
+        self._thread = threading.Thread(target=self._run_writer, name="raftcache-events", daemon=True)
 
     def open(self) -> None:
         """Loads the journal, and saves it from now on."""
@@ -63,17 +63,17 @@ class JournalFile:
     def save(self) -> None:
         """Writes what the file lacks. Raises: `OSError`."""
         lines = self._journal.lines()
-        rows = _rows(lines - self._saved)
+        rows = _encode_rows(lines - self._saved)
         if not rows or self._disk.free_bytes(self._directory) < FREE_BYTES_MIN:
             return
         with closing(self._disk.open(self._path, create=True)) as file:
             if file.size() + len(rows) <= FILE_BYTES_MAX:
                 file.pwrite(rows, file.size())
             else:
-                write_file_atomically(self._disk, self._path, _rows(lines))
+                write_file_atomically(self._disk, self._path, _encode_rows(lines))
         self._saved = lines
 
-    def _keep(self) -> None:
+    def _run_writer(self) -> None:
         while self._due.wait():
             self._due.clear()
             last = self._closing.is_set()
@@ -84,7 +84,7 @@ class JournalFile:
             self._closing.wait(PAUSE_SECONDS)
 
 
-def _rows(lines: Iterable[str]) -> bytes:
+def _encode_rows(lines: Iterable[str]) -> bytes:
     """With a line break at either end, so that a torn write spoils no neighbour."""
     rows = b"".join(b"%08x %s\n" % (crc32c(line), line) for line in map(str.encode, sorted(lines)))
     return rows and b"\n" + rows

@@ -4,7 +4,7 @@ To add one:
 - `edge/`: a class for its connections, which is a `clients.ServedConnection`. Limits, TLS, housekeeping and a clean end are there;
 - `gateway/`: what its commands mean;
 - `config/settings.py`: where it listens, as a setting of `[listen]`, and its line in `config/validation.py`, `_ports`;
-- here: a `Door` in `fronts_of`, with a `ClientPort` that makes such connections.
+- here: a `ConfiguredListener` in `build_listeners`, with a `ClientListener` that makes such connections.
 """
 
 import asyncio
@@ -13,27 +13,27 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.clock import Clock
-from raftcache.config.settings import Config, Listen
+from raftcache.config.settings import Config, ListenSection
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.grpc.server.grpcio_server import GrpcioFront
+from raftcache.gateway.grpc.server.grpcio_server import GrpcioServer
 from raftcache.gateway.grpc.server.handlers import Handlers
-from raftcache.gateway.grpc.server.health import Health
-from raftcache.gateway.grpc.server.http2_server import Http2Front
-from raftcache.gateway.grpc.services import handlers_of
-from raftcache.gateway.listener import ClientPort, Clients
-from raftcache.gateway.redis.server import RedisFront, RedisSettings
-from raftcache.gateway.routes import DirectoryRoutes
+from raftcache.gateway.grpc.server.health import HealthService
+from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
+from raftcache.gateway.grpc.services import build_handlers
+from raftcache.gateway.listener import ClientLimiter, ClientListener
+from raftcache.gateway.redis.server import RedisServer, RedisSettings
+from raftcache.gateway.routes import MetadataRoutes
 from raftcache.net.tls import ClientPortTls
-from raftcache.node.admin.cluster import Administrator
-from raftcache.node.namespaces import NamespaceCatalog
-from raftcache.node.node import Host
+from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.namespaces import NamespaceUpdater
+from raftcache.node.node import Node
 from raftcache.server.settings import client_limits, gateway_settings, kv_limits
-from raftcache.server.system.bind import listening
-from raftcache.server.telemetry import Reporting
-from raftcache.shard.replica.tracing import TracedSubmit
-from raftcache.shard.request import Submit
+from raftcache.server.system.bind import bind_listener
+from raftcache.server.telemetry import NodeTelemetry
+from raftcache.shard.replica.tracing import TracingSubmitter
+from raftcache.shard.request import Submitter
 from raftcache.storage.data_directory import NO_CLUSTER
 from raftcache.time_budget import SharedBudget
 
@@ -41,7 +41,7 @@ MESSAGE_SLACK_BYTES = 64 << 10
 """Received beyond the largest request, so that the gateway's refusal, which says what to do, is what callers see."""
 
 
-class Front(Protocol):
+class ProtocolServer(Protocol):
     """One port for clients, and what is spoken there."""
 
     async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
@@ -61,73 +61,75 @@ class Front(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Door:
+class ConfiguredListener:
     """A front, and where it listens."""
 
     name: str
     """Of the address in `[listen]`."""
     address: str
-    front: Front
+    server: ProtocolServer
 
 
-class Fronts:
+class ListenerGroup:
     """Fronts that begin, change their certificates and end together."""
 
-    def __init__(self, doors: Sequence[Door], *, shared: bool = False) -> None:
-        self._doors = doors
+    def __init__(self, listeners: Sequence[ConfiguredListener], *, shared: bool = False) -> None:
+        self._listeners = listeners
         self._shared = shared
         self.open = False
 
     async def start(self, tls: ClientPortTls | None) -> dict[str, tuple[str, int]]:
         """Listens everywhere. Returns the addresses by their names. Raises: `ConfigError`."""
         addresses = {
-            door.name: await listening(
-                f"listen.{door.name}", door.address, partial(door.front.start, tls=tls, shared=self._shared)
+            listener.name: await bind_listener(
+                f"listen.{listener.name}",
+                listener.address,
+                partial(listener.server.start, tls=tls, shared=self._shared),
             )
-            for door in self._doors
+            for listener in self._listeners
         }
         self.open = True
         return addresses
 
     def reload_tls(self, tls: ClientPortTls) -> None:
         """New connections get the new certificates. Raises: `ConfigError`."""
-        for door in self._doors if self.open else ():
-            door.front.reload_tls(tls)
+        for listener in self._listeners if self.open else ():
+            listener.server.reload_tls(tls)
 
     async def stop(self, grace_s: float) -> None:
-        """Ends all at the same time; see `Front.stop`."""
+        """Ends all at the same time; see `ProtocolServer.stop`."""
         self.open = False
         async with asyncio.TaskGroup() as tasks:
-            for door in self._doors:
-                tasks.create_task(door.front.stop(grace_s), name=f"stop {door.name}")
+            for listener in self._listeners:
+                tasks.create_task(listener.server.stop(grace_s), name=f"stop {listener.name}")
 
 
-def fronts_of(
+def build_listeners(
     config: Config,
-    host: Host,
+    host: Node,
     clock: Clock,
-    reporting: Reporting,
-    health: Health,
+    reporting: NodeTelemetry,
+    health: HealthService,
     *,
-    node: Submit,
+    node: Submitter,
     descriptors_max: int,
-    shared: Listen | None,
-) -> tuple[Fronts, Fronts]:
+    shared: ListenSection | None,
+) -> tuple[ListenerGroup, ListenerGroup]:
     """The node's own fronts, and those at the `shared` addresses of its host, over one gateway to `node`.
 
     `descriptors_max`: see `open_files.for_clients`.
     """
     tracer = reporting.tracer
     gateway = Gateway(
-        node=TracedSubmit(node, tracer) if tracer.active else node,
-        routes=routes_of(host, config.node.realm),
+        node=TracingSubmitter(node, tracer) if tracer.active else node,
+        routes=build_routes(host, config.node.realm),
         clock=clock,
         kv_limits=kv_limits(config),
         settings=gateway_settings(config),
         tracing=tracer.active,
         budget=SharedBudget(clock, asyncio.get_running_loop().call_soon),
     )
-    clients = Clients(
+    clients = ClientLimiter(
         client_limits(config, descriptors_max=descriptors_max),
         clock,
         on_ended=reporting.metrics.rpc,
@@ -135,9 +137,9 @@ def fronts_of(
         on_bug=reporting.request_failed,
     )
     grpc = partial(
-        grpc_front,
+        build_grpc_server,
         config.front.kind,
-        handlers_of(gateway, Administrator(host), health, lambda: host.running().watches),
+        build_handlers(gateway, ClusterAdmin(host), health, lambda: host.require_engine().watches),
         clients,
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
     )
@@ -151,37 +153,41 @@ def fronts_of(
         script_memory_bytes=config.redis.script_memory_bytes,
         keyspace_events=config.redis.keyspace_events,
     )
-    redis = RedisFront(gateway, host.relay, NamespaceCatalog(host), clients, settings, asyncio.get_running_loop())
+    redis = RedisServer(gateway, host.relay, NamespaceUpdater(host), clients, settings, asyncio.get_running_loop())
     if config.listen.redis_cluster:
         redis.topology.advertise(config.listen.advertise_redis_cluster or config.listen.redis_cluster)
 
-    def doors(listen: Listen) -> list[Door]:
+    def listeners(listen: ListenSection) -> list[ConfiguredListener]:
         possible = (
-            Door("client", listen.client, grpc()),
-            Door("redis", listen.redis, ClientPort(clients, redis.connect)),
-            Door("redis_cluster", listen.redis_cluster, ClientPort(clients, redis.connect_cluster)),
+            ConfiguredListener("client", listen.client, grpc()),
+            ConfiguredListener("redis", listen.redis, ClientListener(clients, redis.connect)),
+            ConfiguredListener("redis_cluster", listen.redis_cluster, ClientListener(clients, redis.connect_cluster)),
         )
-        return [door for door in possible if door.address]
+        return [listener for listener in possible if listener.address]
 
-    return Fronts(doors(config.listen)), Fronts([] if shared is None else doors(shared), shared=True)
+    return ListenerGroup(listeners(config.listen)), ListenerGroup(
+        [] if shared is None else listeners(shared), shared=True
+    )
 
 
-def routes_of(host: Host, realm: str) -> DirectoryRoutes:
+def build_routes(host: Node, realm: str) -> MetadataRoutes:
     """Who leads what, as this node knows it; nobody and nothing before it belongs to a cluster."""
-    nowhere = Directory(NO_CLUSTER, 0)
+    nowhere = ClusterMetadata(NO_CLUSTER, 0)
     unowned = nowhere.slot_table()
-    return DirectoryRoutes(
-        lambda: host.engine.directory if host.engine is not None else nowhere,
-        lambda: host.engine.places.slot_owners() if host.engine is not None else unowned,
-        lambda shard: host.engine.places.known_leader(shard) if host.engine is not None else None,
+    return MetadataRoutes(
+        lambda: host.engine.metadata if host.engine is not None else nowhere,
+        lambda: host.engine.registry.slot_owners() if host.engine is not None else unowned,
+        lambda shard: host.engine.registry.known_leader(shard) if host.engine is not None else None,
         host.node,
         realm,
     )
 
 
-def grpc_front(kind: str, handlers: Handlers, clients: Clients, *, message_bytes_max: int) -> Front:
+def build_grpc_server(
+    kind: str, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int
+) -> ProtocolServer:
     """gRPC, by whichever implementation `front.kind` names. `message_bytes_max`: of one received message."""
     if kind == "grpcio":
-        return GrpcioFront(handlers, clients, message_bytes_max=message_bytes_max)
-    front = Http2Front(handlers, clients, message_bytes_max=message_bytes_max)
-    return ClientPort(clients, front.connect, protocols=("h2",))
+        return GrpcioServer(handlers, clients, message_bytes_max=message_bytes_max)
+    front = Http2GrpcServer(handlers, clients, message_bytes_max=message_bytes_max)
+    return ClientListener(clients, front.connect, protocols=("h2",))

@@ -30,16 +30,16 @@ class LoopScheduler:
         self._loop = loop
         self._on_error = on_error
         # No `ThreadPoolExecutor`: its futures, conditions and semaphore are Python code, which would run for every sync.
-        self._jobs: SimpleQueue[tuple[Callable[[], None], Callable[[], None], threading.Lock] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[Callable[[], None], Callable[[], None], threading.Lock] | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._running: set[threading.Lock] = set()
         """One for each job, held until its work has ended."""
 
     def call_soon(self, function: Callable[[], None]) -> None:
         """Runs `function` in the loop's next round."""
-        self._loop.call_soon(self.guarded, function)
+        self._loop.call_soon(self.run_guarded, function)
 
-    def guarded(self, function: Callable[[], None]) -> None:
+    def run_guarded(self, function: Callable[[], None]) -> None:
         """Runs `function`; see the module on what it raises."""
         try:
             function()
@@ -51,13 +51,13 @@ class LoopScheduler:
         ended = threading.Lock()
         ended.acquire()
         self._running.add(ended)
-        self._jobs.put((work, done, ended))
+        self._queue.put((work, done, ended))
         if len(self._threads) < min(len(self._running), THREADS_MAX):
             self._threads.append(threading.Thread(target=self._work, name="raftcache-sync", daemon=True))
             self._threads[-1].start()
 
     def _work(self) -> None:
-        while (job := self._jobs.get()) is not None:
+        while (job := self._queue.get()) is not None:
             work, done, ended = job
             try:
                 work()
@@ -69,7 +69,7 @@ class LoopScheduler:
 
     def _finish(self, done: Callable[[], None], ended: threading.Lock) -> None:
         self._running.discard(ended)
-        self.guarded(done)
+        self.run_guarded(done)
 
     def wait(self) -> None:
         """Returns when all work that was given to the threads has ended. A disk that hangs keeps nobody from stopping: the
@@ -81,7 +81,7 @@ class LoopScheduler:
     def close(self) -> None:
         """Ends the threads."""
         for _ in self._threads:
-            self._jobs.put(None)
+            self._queue.put(None)
         for thread in self._threads:
             thread.join()
 

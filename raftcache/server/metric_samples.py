@@ -3,7 +3,7 @@
 from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import NO_REPLICA
 from raftcache.node.engine import Engine
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.node.status import ROLE_NAMES
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.tables.leases import LEASES, LOCKS
@@ -12,44 +12,44 @@ from raftcache.transport.network import PeerNetwork
 from raftcache.transport.outbound import LinkState
 
 
-def sample(host: Host, network: PeerNetwork, disk_free_bytes: int) -> NodeSample:
+def sample_node(host: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeSample:
     """The node now; before it belongs to a cluster, only its disk."""
     engine = host.engine
     if engine is None:
         return NodeSample(disk_free_bytes=disk_free_bytes)
     return NodeSample(
-        shards=[_shard(replica) for replica in engine.replicas.values()]
+        shards=[_sample_replica(replica) for replica in engine.replicas.values()]
         + [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()],
-        namespaces=_namespaces(list(engine.replicas.values())),
-        peers=_peers(network),
+        namespaces=_sample_namespaces(list(engine.replicas.values())),
+        peers=_sample_peers(network),
         disk_free_bytes=disk_free_bytes,
-        disk_full=bool(engine.room.disk_low),
-        memory_full=bool(engine.room.memory_low),
+        disk_full=bool(engine.space_guard.disk_low),
+        memory_full=bool(engine.space_guard.memory_low),
         eviction_stalls=engine.evictions.stalls,
         wal_bytes=engine.wal.log_bytes,
         memtable_bytes=sum(
             each.machine.unstored_bytes for each in engine.replicas.values() if each.machine is not None
         ),
-        in_flight_requests=len(engine.requests),
-        in_flight_bytes=engine.requests.bytes,
+        in_flight_requests=len(engine.pending),
+        in_flight_bytes=engine.pending.bytes,
         watchers=len(engine.watches.watchers),
         watchers_too_slow=engine.watches.too_slow,
         watchers_compacted=engine.watches.compacted,
         watch_history_bytes=engine.watches.histories.held_bytes,
         backup_sent_bytes=engine.backups.sent_bytes,
-        replicas_asleep=len(engine.replicas) - len(engine.places.awake),
-        leases=_keys_led(engine, LEASES),
-        locks=_keys_led(engine, LOCKS),
+        replicas_quiesced=len(engine.replicas) - len(engine.registry.active),
+        leases=_count_keys_on_leaders(engine, LEASES),
+        locks=_count_keys_on_leaders(engine, LOCKS),
         lock_waits=len(engine.router.lock_waits),
-        shards_without_quorum=len(engine.places.shards_without_quorum()),
-        ops_open=len(engine.directory.open_ops()),
-        ops_stalled=len(engine.op_queue.stalled()),
+        shards_without_quorum=len(engine.registry.shards_without_quorum()),
+        jobs_open=len(engine.metadata.open_jobs()),
+        jobs_stalled=len(engine.job_runner.stalled_jobs()),
         forwarded=engine.router.forwarded,
         overloaded=engine.router.overloaded,
     )
 
 
-def _shard(replica: Replica) -> ShardSample:
+def _sample_replica(replica: Replica) -> ShardSample:
     raft = replica.raft
     lags = [raft.last_index - raft.progress[peer].match for peer in raft.configuration.voters if peer in raft.progress]
     role = ROLE_NAMES[raft.role]
@@ -59,7 +59,7 @@ def _shard(replica: Replica) -> ShardSample:
         shard=replica.shard,
         role="stopped" if replica.stopped else role,
         has_leader=raft.leader != NO_REPLICA and not replica.stopped,
-        in_limbo=raft.in_limbo,
+        in_limbo=raft.log_incomplete,
         term=raft.term,
         commit_index=raft.commit,
         applied_index=raft.applied,
@@ -69,19 +69,19 @@ def _shard(replica: Replica) -> ShardSample:
         proposals_applied=replica.commands_applied,
         proposals_failed=replica.writes.failed,
         proposals_pending=len(replica.writes),
-        follower_lag_entries=max(lags, default=0) if replica.leads else 0,
+        follower_lag_entries=max(lags, default=0) if replica.is_leader else 0,
         records=replica.machine.record_count if replica.machine is not None else 0,
         state_bytes=replica.state_bytes,
         full=bool(replica.full),
     )
 
 
-def _namespaces(replicas: list[Replica]) -> dict[str, NamespaceSample]:
+def _sample_namespaces(replicas: list[Replica]) -> dict[str, NamespaceSample]:
     samples: dict[str, NamespaceSample] = {}
     for namespaces in [replica.machine.namespaces for replica in replicas if replica.machine is not None]:
         for number, share in namespaces.shares.items():
             total = samples.setdefault(share.namespace.name, NamespaceSample())
-            used, activity = namespaces.usage(number), namespaces.activity[number]
+            used, activity = namespaces.usage(number), namespaces.stats[number]
             total.used_bytes += used.record_bytes
             total.keys += used.keys
             total.hits += activity.hits
@@ -91,7 +91,7 @@ def _namespaces(replicas: list[Replica]) -> dict[str, NamespaceSample]:
     return samples
 
 
-def _peers(network: PeerNetwork) -> list[PeerSample]:
+def _sample_peers(network: PeerNetwork) -> list[PeerSample]:
     return [
         PeerSample(
             peer=str(status.node),
@@ -106,5 +106,5 @@ def _peers(network: PeerNetwork) -> list[PeerSample]:
     ]
 
 
-def _keys_led(engine: Engine, namespace: int) -> int:
-    return sum(each.machine.keys_in(namespace) for each in engine.replicas.values() if each.machine and each.leads)
+def _count_keys_on_leaders(engine: Engine, namespace: int) -> int:
+    return sum(each.machine.keys_in(namespace) for each in engine.replicas.values() if each.machine and each.is_leader)

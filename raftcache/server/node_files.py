@@ -20,26 +20,26 @@ from typing import NoReturn
 
 from crc32c import crc32c
 
-from raftcache.catalog.metadata import Directory
-from raftcache.catalog.patch import patch_between, patched
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.errors import Corruption, PreconditionFailed
 from raftcache.ids import CATALOG_SHARD, ClusterId
 from raftcache.storage import quarantine
-from raftcache.storage.boot_ids import Lives
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import LOG, NO_CLUSTER, REPLICAS, DataDirectory
 from raftcache.storage.fs.disk import Disk, make_directory, read_file, remove_tree
 from raftcache.storage.wal.wal import Wal, WalConfig
 
-DIRECTORY = "directory.json"
-PATCH = "directory.patch"
-PLAN = "init-plan.json"
+METADATA_FILE = "directory.json"
+PATCH_FILE = "directory.patch"
+PLAN_FILE = "init-plan.json"
 
 PATCH_BYTES_MAX = 16 << 10
 """Four pages, whose syncs cost more than their bytes. A directory up to this size is always written whole."""
 
 
-class DiskHome:
-    """Implements the host's `Home` over an open data directory."""
+class DiskNodeFiles:
+    """Implements the host's `NodeFiles` over an open data directory."""
 
     def __init__(
         self, disk: Disk, data: DataDirectory, wal_config: WalConfig, fatal: Callable[[str], NoReturn]
@@ -49,8 +49,8 @@ class DiskHome:
         self.files = data.files
         self._wal_config = wal_config
         self._fatal = fatal
-        self._base: Directory | None = None
-        """What this process has durably written to `DIRECTORY`, if patches may refer to it."""
+        self._base: ClusterMetadata | None = None
+        """What this process has durably written to `METADATA_FILE`, if patches may refer to it."""
 
     @property
     def cluster(self) -> ClusterId | None:
@@ -59,57 +59,57 @@ class DiskHome:
         return None if cluster == NO_CLUSTER else cluster
 
     @property
-    def lives(self) -> Lives:
+    def boot_ids(self) -> BootHistory:
         """By which peers tell this directory from a copy."""
-        return self._data.lives
+        return self._data.boot_ids
 
-    def load_directory(self) -> Directory | None:
+    def load_metadata(self) -> ClusterMetadata | None:
         """Raises: `Corruption`, `UnsupportedVersion`."""
-        base, path = self._load(DIRECTORY), f"{self._data.path}/{PATCH}"
+        base, path = self._load(METADATA_FILE), f"{self._data.path}/{PATCH_FILE}"
         if base is None or not self._disk.exists(path):
             return base
         content = read_file(self._disk, path)
-        directory = _with_patch(base, content, path)
-        self.files.keep(path, content)
-        return directory
+        metadata = _with_patch(base, content, path)
+        self.files.remember(path, content)
+        return metadata
 
-    def save_directory(self, directory: Directory) -> bool:
+    def save_metadata(self, metadata: ClusterMetadata) -> bool:
         """Durable on return; False where the disk is full."""
         if self._base is not None:
-            patch = patch_between(self._base, directory)
+            patch = patch_between(self._base, metadata)
             if len(patch) <= PATCH_BYTES_MAX:
-                return self._save(PATCH, directory.epoch, b"%d\n" % self._base.epoch + patch)
-        self._base, document = None, directory.encode()
-        if not self._save(DIRECTORY, directory.epoch, document):
+                return self._save(PATCH_FILE, metadata.epoch, b"%d\n" % self._base.epoch + patch)
+        self._base, document = None, metadata.encode()
+        if not self._save(METADATA_FILE, metadata.epoch, document):
             return False
         # The old patch may be damaged, which would cost every start its directory.
-        if self._disk.exists(f"{self._data.path}/{PATCH}") and not self._save(PATCH, 0, b"0\n"):
+        if self._disk.exists(f"{self._data.path}/{PATCH_FILE}") and not self._save(PATCH_FILE, 0, b"0\n"):
             return False
         if len(document) > PATCH_BYTES_MAX and self.cluster:
-            self._base = directory
+            self._base = metadata
         return True
 
-    def load_plan(self) -> Directory | None:
+    def load_plan(self) -> ClusterMetadata | None:
         """Raises: `Corruption`, `UnsupportedVersion`."""
-        return self._load(PLAN)
+        return self._load(PLAN_FILE)
 
-    def save_plan(self, plan: Directory) -> bool:
+    def save_plan(self, plan: ClusterMetadata) -> bool:
         """Durable on return; False where the disk is full. Raises: `PreconditionFailed` while data is set aside."""
         # A script that runs `init` at every start would turn the loss of a cluster into an empty one that looks healthy.
-        if kept := quarantine.kept(self._disk, self._data.path):
+        if kept := quarantine.list_quarantined(self._disk, self._data.path):
             raise PreconditionFailed(
                 f"{kept[0]} keeps the data of an earlier cluster: save it with `raftcache recover`, and move it away"
             )
-        return self._save(PLAN, plan.epoch, plan.encode())
+        return self._save(PLAN_FILE, plan.epoch, plan.encode())
 
-    def _load(self, name: str) -> Directory | None:
+    def _load(self, name: str) -> ClusterMetadata | None:
         path = f"{self._data.path}/{name}"
         if not self._disk.exists(path):
             return None
         content = read_file(self._disk, path)
-        directory = decode_directory(content, path)
-        self.files.keep(path, content)
-        return directory
+        metadata = decode_metadata(content, path)
+        self.files.remember(path, content)
+        return metadata
 
     def _save(self, name: str, epoch: int, document: bytes) -> bool:
         path = f"{self._data.path}/{name}"
@@ -152,41 +152,41 @@ class DiskHome:
             self._wal_config,
             (cluster, identity.node),
             incarnation=identity.incarnation,
-            on_recovered=self._data.lives.begin,
+            on_recovered=self._data.boot_ids.begin,
             fatal=self._fatal,
         )
 
 
-def replaceable(disk: Disk, data: DataDirectory) -> bool:
+def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
     """Whether the cluster could replace this node. If not, starting over would make a passing fault of the disk final."""
     try:
-        voters = read_directory(disk, data.path).shards[CATALOG_SHARD].voters()
+        voters = read_metadata(disk, data.path).shards[CATALOG_SHARD].voters()
     except (Corruption, OSError, KeyError):
         return True
     return 2 * sum(voter.node != data.identity.node for voter in voters) > len(voters)
 
 
-def read_directory(disk: Disk, home: str) -> Directory:
+def read_metadata(disk: Disk, home: str) -> ClusterMetadata:
     """The copy in a data directory. Raises: `Corruption`, `UnsupportedVersion`, `FileNotFoundError`."""
-    whole, patch = f"{home}/{DIRECTORY}", f"{home}/{PATCH}"
-    base = decode_directory(read_file(disk, whole), whole)
+    whole, patch = f"{home}/{METADATA_FILE}", f"{home}/{PATCH_FILE}"
+    base = decode_metadata(read_file(disk, whole), whole)
     return _with_patch(base, read_file(disk, patch), patch) if disk.exists(patch) else base
 
 
-def decode_directory(content: bytes, path: str) -> Directory:
-    """Of `DIRECTORY` or `PLAN`. Raises: `Corruption`, `UnsupportedVersion`."""
-    with _decoding(path):
-        return Directory.decode(*_checked(content))
+def decode_metadata(content: bytes, path: str) -> ClusterMetadata:
+    """Of `METADATA_FILE` or `PLAN_FILE`. Raises: `Corruption`, `UnsupportedVersion`."""
+    with _translate_decode_errors(path):
+        return ClusterMetadata.decode(*_verify_checksum(content))
 
 
-def _with_patch(base: Directory, content: bytes, path: str) -> Directory:
-    with _decoding(path):
-        document, epoch = _checked(content)
+def _with_patch(base: ClusterMetadata, content: bytes, path: str) -> ClusterMetadata:
+    with _translate_decode_errors(path):
+        document, epoch = _verify_checksum(content)
         base_epoch, _, patch = document.partition(b"\n")
-        return patched(base, patch, epoch) if int(base_epoch) == base.epoch else base
+        return apply_patch(base, patch, epoch) if int(base_epoch) == base.epoch else base
 
 
-def _checked(content: bytes) -> tuple[bytes, int]:
+def _verify_checksum(content: bytes) -> tuple[bytes, int]:
     """A file's document and epoch. Raises: `ValueError`."""
     head, _, document = content.partition(b"\n")
     epoch, checksum = head.split()
@@ -196,7 +196,7 @@ def _checked(content: bytes) -> tuple[bytes, int]:
 
 
 @contextlib.contextmanager
-def _decoding(path: str) -> Iterator[None]:
+def _translate_decode_errors(path: str) -> Iterator[None]:
     try:
         yield
     except (ValueError, KeyError, TypeError, AttributeError) as error:

@@ -9,28 +9,28 @@ from raftcache.errors import Unavailable
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import format_address, parse_address
 from raftcache.node.engine import Engine
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.server.address_book import AddressBook, RunBlocking
-from raftcache.shard.state.snapshots import Incoming
+from raftcache.shard.state.snapshots import IncomingSnapshot
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.transport.handshake import Address
 from raftcache.transport.local_node import Respond
 
-EARLY_NS = 30 * NS_PER_SECOND
+STARTUP_GRACE_NS = 30 * NS_PER_SECOND
 """For the nodes of a cluster that is started as a whole to be up."""
 
-SETTLED_NS = 30 * NS_PER_SECOND
+ESTABLISHED_NS = 30 * NS_PER_SECOND
 """Who has worked with a majority for so long is not ended by the word of one that comes later."""
 
 
-class HostHandler:
+class NodePeerHandler:
     """Implements the transport's `PeerHandler` and `BeginSnapshot` over a host."""
 
     def __init__(
         self, data: DataDirectory, *, clock: Clock, run_blocking: RunBlocking, fatal: Callable[[str], NoReturn]
     ) -> None:
-        self.host: Host | None = None
+        self.host: Node | None = None
         """Set once it is built; the network may ask for addresses before."""
         self.book = AddressBook(data, clock, run_blocking)
         self._data = data
@@ -39,7 +39,7 @@ class HostHandler:
         self._started_ns = self._clock.monotonic_ns()
         self._connected_ns: dict[NodeId, int] = {}
         """Since when each node is connected."""
-        self._tried: dict[NodeId, str] = {}
+        self._last_dialed: dict[NodeId, str] = {}
         """What was dialed last, by nodes that have not been met since."""
 
     @property
@@ -49,16 +49,16 @@ class HostHandler:
     def address_of(self, node: NodeId) -> Address | None:
         """Asked at each dial: what the node itself said last and what the directory says, in turns until it is met."""
         engine = self._engine
-        listed = engine.directory.nodes.get(node) if engine is not None else None
-        candidates = [self.book.heard[node]] if node in self.book.heard else []
+        listed = engine.metadata.nodes.get(node) if engine is not None else None
+        candidates = [self.book.addresses[node]] if node in self.book.addresses else []
         if listed is not None and listed.peer_address not in candidates:
             candidates.append(listed.peer_address)
         if not candidates:
             return None
         connected = self.host is not None and self.host.network.connected(node)
-        again = candidates[0] == self._tried.get(node) and len(candidates) > 1 and not connected
-        self._tried[node] = candidates[1] if again else candidates[0]
-        return parse_address(self._tried[node])
+        again = candidates[0] == self._last_dialed.get(node) and len(candidates) > 1 and not connected
+        self._last_dialed[node] = candidates[1] if again else candidates[0]
+        return parse_address(self._last_dialed[node])
 
     def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None:
         engine = self._engine
@@ -74,7 +74,7 @@ class HostHandler:
 
     def on_snapshot(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
-    ) -> Incoming:
+    ) -> IncomingSnapshot:
         """See `BeginSnapshot`. Raises: `RaftCacheError` where it is not wanted."""
         engine = self._engine
         if engine is None:
@@ -82,33 +82,33 @@ class HostHandler:
         return engine.snapshots.receive(from_node, shard, message, size=size, digest=digest)
 
     def on_connected(self, node: NodeId, address: Address) -> None:
-        self._tried.pop(node, None)
+        self._last_dialed.pop(node, None)
         self._connected_ns.setdefault(node, self._clock.monotonic_ns())
         engine = self._engine
-        members = engine.directory.nodes if engine is not None and engine.directory.epoch > 0 else None
-        self.book.on_heard(node, format_address(address), members)
+        members = engine.metadata.nodes if engine is not None and engine.metadata.epoch > 0 else None
+        self.book.on_address(node, format_address(address), members)
 
-    def on_met(self, node: NodeId) -> None:
+    def on_durable_position(self, node: NodeId) -> None:
         self.book.on_met(node)
 
     def on_housekeeping(self) -> None:
         self.book.tick()
 
-    def on_copy(self, reason: str, by: NodeId, life: int) -> None:
-        """Ends the process before it promises anything more under a name that is not its own; but see `_settled`."""
-        lives = self._data.lives
+    def on_stale_copy(self, reason: str, by: NodeId, life: int) -> None:
+        """Ends the process before it promises anything more under a name that is not its own; but see `_has_worked_with_majority`."""
+        lives = self._data.boot_ids
         if life in lives.disowned:
             return
-        if self._settled(by, 0 if life == 0 else SETTLED_NS):
+        if self._has_worked_with_majority(by, 0 if life == 0 else ESTABLISHED_NS):
             if life:
                 with contextlib.suppress(OSError):
                     lives.disown(life)
             return
         with contextlib.suppress(OSError):
-            self._data.lives.renounce(reason)
+            self._data.boot_ids.mark_stale(reason)
         self._fatal(reason)
 
-    def _settled(self, but: NodeId, least_ns: int) -> bool:
+    def _has_worked_with_majority(self, but: NodeId, least_ns: int) -> bool:
         """Whether this node has worked with a majority, `but` one node left out, for so long.
 
         One copy that ran elsewhere and takes a dead node's place has met the other copies: by its word all healthy nodes would end.
@@ -116,7 +116,7 @@ class HostHandler:
         host = self.host
         if host is None or host.engine is None:
             return False
-        members, now_ns = host.engine.directory.nodes, self._clock.monotonic_ns()
+        members, now_ns = host.engine.metadata.nodes, self._clock.monotonic_ns()
         with_us = sum(
             node != but and host.network.connected(node) and now_ns - self._connected_ns.get(node, now_ns) >= least_ns
             for node in members
@@ -124,7 +124,7 @@ class HostHandler:
         )
         return 2 * (with_us + 1) > len(members)
 
-    def is_early(self, node: NodeId, address: Address) -> bool:
+    def must_wait_for_original(self, node: NodeId, address: Address) -> bool:
         """A cluster starts, and copies of all its nodes run elsewhere, which were made while it was down: any node that is met is
         the node, for nobody has met it since. Those that are where they always were come first. Where this node has moved
         itself, all may have.
@@ -133,28 +133,28 @@ class HostHandler:
         if (
             host is None
             or host.engine is None
-            or host.moved
-            or self._clock.monotonic_ns() - self._started_ns >= EARLY_NS
+            or host.address_changed
+            or self._clock.monotonic_ns() - self._started_ns >= STARTUP_GRACE_NS
         ):
             return False
-        listed = host.engine.directory.nodes.get(node)
-        known = {self.book.heard.get(node), listed.peer_address if listed is not None else None} - {None}
+        listed = host.engine.metadata.nodes.get(node)
+        known = {self.book.addresses.get(node), listed.peer_address if listed is not None else None} - {None}
         return bool(known) and format_address(address) not in known
 
-    def on_found(self, node: NodeId, address: Address) -> None:
+    def on_address_learned(self, node: NodeId, address: Address) -> None:
         """All nodes may have moved at once: then only an operator can say where one is, and what is known leads nowhere."""
         if self.host is not None and node != self.host.node and not self.host.network.connected(node):
-            self._tried.pop(node, None)
-            self.book.heard[node] = format_address(address)
+            self._last_dialed.pop(node, None)
+            self.book.addresses[node] = format_address(address)
 
     def on_disconnected(self, node: NodeId) -> None:
         self._connected_ns.pop(node, None)
-        self._lost(node)
+        self._on_messages_lost(node)
 
     def on_dropped(self, node: NodeId) -> None:
-        self._lost(node)
+        self._on_messages_lost(node)
 
-    def _lost(self, node: NodeId) -> None:
+    def _on_messages_lost(self, node: NodeId) -> None:
         engine = self._engine
         if engine is not None:
             engine.on_disconnected(node)

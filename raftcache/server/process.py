@@ -25,49 +25,49 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from raftcache.catalog.metadata import DirectoryNode
+from raftcache.catalog.metadata import NodeMetadata
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, NodeClock
-from raftcache.config.processes import Seat
+from raftcache.config.processes import HostedNode
 from raftcache.config.settings import Config
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.gateway.grpc.server.health import Health
+from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.services import SERVICES
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.net.addresses import format_address
-from raftcache.node.admin.event_replication import EventCopies
-from raftcache.node.node import Host
+from raftcache.node.admin.event_replication import EventReplicator
+from raftcache.node.node import Node
 from raftcache.server.http import server
-from raftcache.server.http.console import Console
-from raftcache.server.http.console_access import Access
-from raftcache.server.http.console_load import WINDOW_SECONDS, Recorder
-from raftcache.server.http.readiness import checks
-from raftcache.server.listeners import Fronts, fronts_of
+from raftcache.server.http.console import WebConsole
+from raftcache.server.http.console_access import ConsoleAccess
+from raftcache.server.http.console_load import WINDOW_SECONDS, LoadRecorder
+from raftcache.server.http.readiness import readiness_checks
+from raftcache.server.listeners import ListenerGroup, build_listeners
 from raftcache.server.loop import LoopScheduler, Ticker
-from raftcache.server.metric_samples import sample
-from raftcache.server.node_files import DiskHome, replaceable
-from raftcache.server.peer_handler import HostHandler
-from raftcache.server.quarantine_gc import OldData
-from raftcache.server.settings import engine_settings, fitted, kv_limits, peer_settings, wal_config
+from raftcache.server.metric_samples import sample_node
+from raftcache.server.node_files import DiskNodeFiles, is_replaceable
+from raftcache.server.peer_handler import NodePeerHandler
+from raftcache.server.quarantine_gc import QuarantineGc
+from raftcache.server.settings import engine_settings, fit_to_memory, kv_limits, peer_settings, wal_config
 from raftcache.server.system import open_files, systemd
-from raftcache.server.system.bind import listening
+from raftcache.server.system.bind import bind_listener
 from raftcache.server.system.interpreter import require_assertions
-from raftcache.server.system.memory import Memory, map_large_blocks
-from raftcache.server.system.process_count import members, usable_cores
-from raftcache.server.system.tls_reload import Certificates
-from raftcache.server.system_facts import Examination
-from raftcache.server.telemetry import Reporting, open_reporting
-from raftcache.shard.env import Surroundings
+from raftcache.server.system.memory import MemoryMonitor, map_large_blocks
+from raftcache.server.system.process_count import joined_nodes, usable_cores
+from raftcache.server.system.tls_reload import CertificateReloader
+from raftcache.server.system_facts import FactsCollector
+from raftcache.server.telemetry import NodeTelemetry, open_telemetry
+from raftcache.shard.env import Env
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.shard.rpc.answers import as_document
 from raftcache.shard.rpc.kinds import KIND_EXAMINE, KIND_IDENTIFY, KIND_INIT, KIND_JOIN
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.disk import OsDisk
-from raftcache.storage.lmdb.open_envs import OpenStates
+from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import lmdb_state_store
 from raftcache.storage.state.store import StateConfig, StateStore
-from raftcache.telemetry.logging import Logging
-from raftcache.telemetry.loop_lag import LoopLag
+from raftcache.telemetry.logging import EventLogger
+from raftcache.telemetry.loop_lag import LoopLagMonitor
 from raftcache.telemetry.metrics import NodeCollector, render
 from raftcache.telemetry.observer import TelemetryObserver
 from raftcache.telemetry.samples import NodeSample
@@ -90,12 +90,12 @@ HEALTH_SECONDS = 0.2
 """Between looks at what gRPC's health says: quick beside any probe, and nothing beside a tick."""
 SWEEP_NS = 100 * NS_PER_MS
 """A thousand idle states close their files within 15 s."""
-LAST_WORDS_SECONDS = 30
+EXIT_SECONDS_MAX = 30
 """From the end of the loop to the end of the process; it takes a tenth of a second, on a crowded machine longer."""
-FRONT_GRACE_SECONDS = 5.0
+LISTENER_GRACE_SECONDS = 5.0
 """For calls in flight when the fronts stop; they are answered in milliseconds, or wait for a leader elsewhere."""
 
-Addresses = Mapping[str, tuple[str, int]]
+ListenAddresses = Mapping[str, tuple[str, int]]
 """Where a started node listens, by the names of `[listen]`."""
 
 
@@ -110,26 +110,26 @@ class NodeProcess:
         self,
         config: Config,
         *,
-        seat: Seat | None = None,
-        on_ready: Callable[[Addresses], None] = lambda addresses: None,
+        seat: HostedNode | None = None,
+        on_ready: Callable[[ListenAddresses], None] = lambda addresses: None,
     ) -> None:
         """`seat`: where the node is one of several on its host."""
         require_assertions()
         self._seat = seat
-        self._first_contact = seat is not None and seat.number == 1 and not members(seat.host.node.data_dir)
+        self._serves_init = seat is not None and seat.number == 1 and not joined_nodes(seat.host.node.data_dir)
         """The host is fresh, and this node answers `init` at its shared address."""
         self._on_ready = on_ready
         self._clock = NodeClock()
-        self._memory = Memory(config.limits.memory_bytes_max, self._clock)
-        self._config = fitted(config, self._memory.limit_bytes)
+        self._memory = MemoryMonitor(config.limits.memory_bytes_max, self._clock)
+        self._config = fit_to_memory(config, self._memory.limit_bytes)
         self._stopping = asyncio.Event()
         self._draining = False
         self._opened = False
         """The log has been recovered."""
         self._disk = OsDisk()
         self._files_max = open_files.raise_limit()
-        self._open_states = OpenStates(open_files.open_states_max(self._files_max), map_large_blocks)
-        self._certificates = Certificates(config.tls, self._clock)
+        self._open_states = OpenEnvironments(open_files.open_states_max(self._files_max), map_large_blocks)
+        self._certificates = CertificateReloader(config.tls, self._clock)
 
     def reload(self) -> None:
         """Reads the certificates again, also where they seem to be the same."""
@@ -157,13 +157,13 @@ class NodeProcess:
             start_over=True,
         )
         try:
-            self._old_data = OldData(self._disk, data.path)
+            self._quarantine_gc = QuarantineGc(self._disk, data.path)
             await self._serve(data)
         except Corruption as damage:
-            if self._opened or not replaceable(self._disk, data):
+            if self._opened or not is_replaceable(self._disk, data):
                 raise
             try:
-                data.lives.renounce(damage.message)
+                data.boot_ids.mark_stale(damage.message)
             except OSError:
                 raise damage from None
             raise _LogLost from damage
@@ -173,8 +173,8 @@ class NodeProcess:
     async def _serve(self, data: DataDirectory) -> None:
         config, clock = self._config, self._clock
         name = config.node.name or socket.gethostname()
-        reporting = open_reporting(config, clock, data.identity.node, name)
-        home = DiskHome(self._disk, data, wal_config(config), reporting.fatal)
+        reporting = open_telemetry(config, clock, data.identity.node, name)
+        home = DiskNodeFiles(self._disk, data, wal_config(config), reporting.fatal)
         scheduler = LoopScheduler(
             asyncio.get_running_loop(), lambda error: reporting.fatal(f"{type(error).__name__}: {error}")
         )
@@ -183,21 +183,21 @@ class NodeProcess:
         def run_blocking(work: Callable[[], None], done: Callable[[], None]) -> None:
             loop.run_in_executor(None, work).add_done_callback(lambda _: done())
 
-        handler = HostHandler(data, clock=clock, run_blocking=run_blocking, fatal=reporting.fatal)
+        handler = NodePeerHandler(data, clock=clock, run_blocking=run_blocking, fatal=reporting.fatal)
         network = PeerNetwork(
             self._local_node(data, handler, reporting),
             address_of=handler.address_of,
             begin_snapshot=handler.on_snapshot,
         )
         try:
-            with reporting.log.routed_stdlib():
+            with reporting.log.capture_stdlib_logging():
                 async with asyncio.TaskGroup() as tasks:
-                    peer = await listening("listen.peer", config.listen.peer, lambda *_: network.start(tasks))
+                    peer = await bind_listener("listen.peer", config.listen.peer, lambda *_: network.start(tasks))
                     try:
-                        entry = self._entry(data.identity.node, name, peer)
-                        handler.host = self._build_host(entry, data, home, network, scheduler, reporting)
+                        entry = self._metadata_entry(data.identity.node, name, peer)
+                        handler.host = self._build_node(entry, data, home, network, scheduler, reporting)
                         _report_start(data, entry, reporting.observer)
-                        tasks.create_task(self._old_data.watch(handler.host, self._stopping), name="old data")
+                        tasks.create_task(self._quarantine_gc.run(handler.host, self._stopping), name="old data")
                         tasks.create_task(self._copy_events(), name="event copies")
                         await self._serve_cluster(handler.host, network, peer, reporting)
                     finally:
@@ -216,7 +216,7 @@ class NodeProcess:
         finally:
             reporting.close()
 
-    def _local_node(self, data: DataDirectory, handler: HostHandler, reporting: Reporting) -> LocalNode:
+    def _local_node(self, data: DataDirectory, handler: NodePeerHandler, reporting: NodeTelemetry) -> LocalNode:
         """This node as other nodes see it."""
         config, identity = self._config, data.identity
         settings, realm = peer_settings(config), config.node.realm
@@ -227,17 +227,17 @@ class NodeProcess:
             clock=self._clock,
             random=random.Random(secrets.randbits(64)),
             incarnations=handler.book.incarnations,
-            met=handler.book.met,
+            last_seen=handler.book.met,
             realm=realm,
             tls=self._certificates.peer,
             report=reporting.observer.event,
-            bootstrap_kinds=BOOTSTRAP_KINDS,
+            bootstrap_rpcs=BOOTSTRAP_KINDS,
         )
 
-    def _entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> DirectoryNode:
+    def _metadata_entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> NodeMetadata:
         """This node as the directory should have it. `peer` is where it listens, also where the setting says port 0."""
         listen, labels = self._config.listen, self._config.node
-        return DirectoryNode(
+        return NodeMetadata(
             node,
             name,
             listen.advertise_peer or format_address(peer),
@@ -248,15 +248,15 @@ class NodeProcess:
             host=labels.host,
         )
 
-    def _build_host(
+    def _build_node(
         self,
-        entry: DirectoryNode,
+        entry: NodeMetadata,
         data: DataDirectory,
-        home: DiskHome,
+        home: DiskNodeFiles,
         network: PeerNetwork,
         scheduler: LoopScheduler,
-        reporting: Reporting,
-    ) -> Host:
+        reporting: NodeTelemetry,
+    ) -> Node:
         config = self._config
         loop = asyncio.get_running_loop()
 
@@ -270,7 +270,7 @@ class NodeProcess:
                 disk=self._disk,
             )
 
-        surroundings = Surroundings(
+        env = Env(
             settings=engine_settings(config),
             limits=kv_limits(config),
             clock=self._clock,
@@ -287,21 +287,21 @@ class NodeProcess:
             tracer=reporting.tracer,
             realm=config.node.realm,
         )
-        siblings = self._seat.siblings() if self._seat else []
+        siblings = self._seat.sibling_peer_addresses() if self._seat else []
         notices = partial(self._notices, reporting)
-        host = Host(surroundings, home, entry=entry, version=VERSION, build=BUILD, notices=notices, siblings=siblings)
-        examination = Examination(config, self._clock, self._memory, self._certificates)
-        examine = partial(examination.on_asked, host, lambda: render(reporting.metrics.registry)[1])
-        host.answer(KIND_EXAMINE, as_document(examine))
-        self._event_copies = EventCopies(host, reporting.journal)
+        host = Node(env, home, entry=entry, version=VERSION, build=BUILD, notices=notices, siblings=siblings)
+        examination = FactsCollector(config, self._clock, self._memory, self._certificates)
+        examine = partial(examination.on_request, host, lambda: render(reporting.metrics.registry)[1])
+        host.serve(KIND_EXAMINE, as_document(examine))
+        self._event_copies = EventReplicator(host, reporting.journal)
         return host
 
-    def _notices(self, reporting: Reporting) -> dict[str, Any]:
+    def _notices(self, reporting: NodeTelemetry) -> dict[str, Any]:
         certificates = self._certificates.notices()
         problems = dict.fromkeys(certificates["problems"], "certificate_expired")
         notices = dict.fromkeys(certificates["notices"], "certificate_expires")
-        notices |= dict.fromkeys(self._old_data.notices(), "old_data")
-        since = reporting.onsets.since_ms | {"certificate_expired": self._certificates.first_end_ms()}
+        notices |= dict.fromkeys(self._quarantine_gc.notices(), "old_data")
+        since = reporting.onsets.since_ms | {"certificate_expired": self._certificates.first_expiry_ms()}
         return {"problems": list(problems), "notices": list(notices), "codes": problems | notices, "since": since}
 
     async def _copy_events(self) -> None:
@@ -312,7 +312,7 @@ class NodeProcess:
                     await self._stopping.wait()
 
     async def _serve_cluster(
-        self, host: Host, network: PeerNetwork, peer: tuple[str, int], reporting: Reporting
+        self, host: Node, network: PeerNetwork, peer: tuple[str, int], reporting: NodeTelemetry
     ) -> None:
         config, clock = self._config, self._clock
         metrics, observer = reporting.metrics, reporting.observer
@@ -325,13 +325,13 @@ class NodeProcess:
             )
         )
         sampler = KeySampler(host, random.Random(secrets.randbits(64)))
-        windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, Recorder(host, metrics, sampler).end_window)
-        console = Console(host, Access(config))
-        admin = server.AdminServer(self._pages(host, reporting, console))
-        admin_address = await listening("listen.admin", config.listen.admin, admin.start)
+        windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, LoadRecorder(host, metrics, sampler).end_window)
+        console = WebConsole(host, ConsoleAccess(config))
+        admin = server.AdminHttpServer(self._pages(host, reporting, console))
+        admin_address = await bind_listener("listen.admin", config.listen.admin, admin.start)
         ticker = Ticker(clock, config.raft.tick_ms * NS_PER_MS, host.tick)
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
-        lag = LoopLag(
+        lag = LoopLagMonitor(
             metrics.loop_lag,
             clock.monotonic_ns,
             stall_ns=config.raft.tick_ms * NS_PER_MS,
@@ -348,25 +348,25 @@ class NodeProcess:
             for_clients = open_files.for_clients(self._files_max)
             if for_clients < config.limits.connections_max:
                 observer.event("few_files", files=self._files_max, for_clients=for_clients)
-            health = Health(SERVICES)
+            health = HealthService(SERVICES)
             of_host = self._seat.host.listen if self._seat else None
-            fronts, shared = fronts_of(
+            listeners, shared = build_listeners(
                 config, host, clock, reporting, health, node=sampler, descriptors_max=for_clients, shared=of_host
             )
-            addresses = await fronts.start(self._certificates.client)
-            await self._share(host, shared)
+            addresses = await listeners.start(self._certificates.client)
+            await self._update_shared_listeners(host, shared)
             ticker.start()
             sweeper.start()
             lag.start()
             windows.start()
-            self._certificates.watch(lambda: self._take_up_certificates(network, fronts, shared), observer.event)
+            self._certificates.watch(lambda: self._install_certificates(network, listeners, shared), observer.event)
             addresses |= {"peer": peer, "admin": admin_address}
             observer.event("node_started", **{name: format_address(address) for name, address in addresses.items()})
-            systemd.tell_ready()
+            systemd.notify_ready()
             self._on_ready(addresses)
-            await self._tell_health(host, health, shared)
+            await self._serve_until_stopped(host, health, shared)
             systemd.notify(systemd.STOPPING)
-            await self._shut_down(host, health, fronts, observer, shared=shared)
+            await self._shut_down(host, health, listeners, observer, shared=shared)
         finally:
             self._certificates.stop()
             ticker.stop()
@@ -378,83 +378,89 @@ class NodeProcess:
                 host.engine.close()
             await admin.stop()
 
-    def _pages(self, host: Host, reporting: Reporting, console: Console) -> server.Pages:
-        return server.Pages(
+    def _pages(self, host: Node, reporting: NodeTelemetry, console: WebConsole) -> server.NodePages:
+        return server.NodePages(
             metrics=lambda accept: render(reporting.metrics.registry, accept),
-            ready=lambda: checks(host, draining=self._draining),
+            ready=lambda: readiness_checks(host, draining=self._draining),
             version={"version": VERSION, "build": BUILD, "python": sys.version.split()[0]},
-            others=console if self._config.console.enabled else server.not_found,
+            fallback=console if self._config.console.enabled else server.not_found,
         )
 
-    def _sample(self, host: Host, network: PeerNetwork, log: Logging) -> NodeSample:
-        node = sample(host, network, self._disk.free_bytes(self._config.node.data_dir))
+    def _sample(self, host: Node, network: PeerNetwork, log: EventLogger) -> NodeSample:
+        node = sample_node(host, network, self._disk.free_bytes(self._config.node.data_dir))
         node.memory_limit_bytes, node.memory_free_bytes = self._memory.limit_bytes, self._memory.free_bytes()
         node.log_lines_lost = log.lost
         node.certificate_expiries = {
-            port: expiry.ends.timestamp() for port, expiry in self._certificates.expiries.items()
+            port: expiry.not_after.timestamp() for port, expiry in self._certificates.expiries.items()
         }
         return node
 
-    def _take_up_certificates(self, network: PeerNetwork, *fronts: Fronts) -> None:
+    def _install_certificates(self, network: PeerNetwork, *listeners: ListenerGroup) -> None:
         if self._certificates.peer is not None:
             network.reload_tls(self._certificates.peer)
         if self._certificates.client is not None:
-            for each in fronts:
+            for each in listeners:
                 each.reload_tls(self._certificates.client)
 
-    async def _share(self, host: Host, shared: Fronts) -> None:
+    async def _update_shared_listeners(self, host: Node, shared: ListenerGroup) -> None:
         """Listens at the host's addresses while the node is a member: any other would refuse its share of the clients."""
-        wanted = self._first_contact if host.engine is None else not host.outside()
+        wanted = self._serves_init if host.engine is None else not host.not_member_reason()
         if wanted and not shared.open:
             await shared.start(self._certificates.client)
         elif shared.open and not wanted:
-            await shared.stop(FRONT_GRACE_SECONDS)
+            await shared.stop(LISTENER_GRACE_SECONDS)
 
-    async def _tell_health(self, host: Host, health: Health, shared: Fronts) -> None:
+    async def _serve_until_stopped(self, host: Node, health: HealthService, shared: ListenerGroup) -> None:
         """Keeps gRPC's health and the shared ports up to date, until the node is told to stop.
 
         The services are healthy in any cluster: with one shard down, requests for the others still pass through here.
         Readiness is /readyz.
         """
         while not self._stopping.is_set():
-            ready = all(check.ok for check in checks(host, draining=self._draining))
+            ready = all(check.ok for check in readiness_checks(host, draining=self._draining))
             health.set(serving=host.engine is not None, ready=ready)
-            await self._share(host, shared)
+            await self._update_shared_listeners(host, shared)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(HEALTH_SECONDS):
                     await self._stopping.wait()
         health.set(serving=False, ready=False)
 
     async def _shut_down(
-        self, host: Host, health: Health, fronts: Fronts, observer: TelemetryObserver, *, shared: Fronts
+        self,
+        host: Node,
+        health: HealthService,
+        listeners: ListenerGroup,
+        observer: TelemetryObserver,
+        *,
+        shared: ListenerGroup,
     ) -> None:
         """Shared ports and leaderships first, while everything still works; then the fronts; the rest is the caller's `finally`."""
         self._draining = True
         observer.event("node_draining")
-        await shared.stop(FRONT_GRACE_SECONDS)
+        await shared.stop(LISTENER_GRACE_SECONDS)
         engine = host.engine
         if engine is not None:
             give_up_ns = self._clock.monotonic_ns() + int(DRAIN_SECONDS * NS_PER_SECOND)
-            led = left = engine.leaderships.drain()
+            led = left = engine.leader_transfers.drain()
             # Polled: whether a leadership is gone is decided in the core, which knows no events of a loop.
             while left and self._clock.monotonic_ns() < give_up_ns:
                 await asyncio.sleep(DRAIN_POLL_SECONDS)
-                left = engine.leaderships.drain()
+                left = engine.leader_transfers.drain()
             observer.event("node_drained", led=led, left=left)
             self._event_copies.tick()
         health.shut_down()
-        await fronts.stop(FRONT_GRACE_SECONDS)
+        await listeners.stop(LISTENER_GRACE_SECONDS)
 
 
-def _report_start(data: DataDirectory, entry: DirectoryNode, observer: TelemetryObserver) -> None:
+def _report_start(data: DataDirectory, entry: NodeMetadata, observer: TelemetryObserver) -> None:
     for path in data.damaged:
         observer.event("damage_found", file=path, reason="it is unreadable or fails its checksum, and is written anew")
-    if data.started_over:
+    if data.quarantine_reason:
         advice = (
             "if this node has its old name and peer address, the cluster fills it again. Otherwise, unless the old node still runs: "
             f"`raftcache node replace OLD_NAME {entry.peer_address}`. If a majority is lost: `raftcache recover`"
         )
-        observer.event("directory_set_aside", reason=data.started_over, advice=advice)
+        observer.event("directory_set_aside", reason=data.quarantine_reason, advice=advice)
 
 
 def main_loop(process: NodeProcess) -> None:
@@ -479,4 +485,4 @@ def main_loop(process: NodeProcess) -> None:
         # The loop leaves it with its default effect, which would turn a clean end into a killed process.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         # What is left is to say why. Where nobody reads that, the kernel ends the process (SIGALRM).
-        signal.alarm(LAST_WORDS_SECONDS)
+        signal.alarm(EXIT_SECONDS_MAX)

@@ -7,43 +7,46 @@ this node is. And a node leaves the list only after each of its groups has commi
 import asyncio
 from contextlib import suppress
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.storage import quarantine
 from raftcache.storage.data_directory import read_identity
 from raftcache.storage.fs.disk import Disk
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
 
-class OldData:
+class QuarantineGc:
     """See the module."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
         self._path = path
-        self._kept = quarantine.kept(disk, path)
+        self._quarantined = quarantine.list_quarantined(disk, path)
 
     def notices(self) -> list[str]:
         """For `raftcache status`."""
-        return [f"{path} keeps the data of an earlier node (docs/operating/data-directories.md)" for path in self._kept]
+        return [
+            f"{path} keeps the data of an earlier node (docs/operating/data-directories.md)"
+            for path in self._quarantined
+        ]
 
-    async def watch(self, host: Host, stopping: asyncio.Event) -> None:
+    async def run(self, host: Node, stopping: asyncio.Event) -> None:
         """Returns when nothing is left, or the node stops."""
-        while self._kept and not stopping.is_set():
+        while self._quarantined and not stopping.is_set():
             if host.engine is not None:
-                await asyncio.to_thread(self.discard_replaced, host.engine.directory, host.node)
+                await asyncio.to_thread(self.discard_replaced, host.engine.metadata, host.node)
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS):
+                async with asyncio.timeout(POLL_SECONDS):
                     await stopping.wait()
 
-    def discard_replaced(self, directory: Directory, node: NodeId) -> None:
+    def discard_replaced(self, metadata: ClusterMetadata, node: NodeId) -> None:
         """Blocks. Data whose identity cannot be read is left to an operator."""
-        for path in self._kept:
+        for path in self._quarantined:
             with suppress(OSError, RaftCacheError):
                 old = read_identity(self._disk, path)
-                if old.cluster == directory.cluster and node in directory.nodes and old.node not in directory.nodes:
+                if old.cluster == metadata.cluster and node in metadata.nodes and old.node not in metadata.nodes:
                     quarantine.discard(self._disk, path)
-        self._kept = list(filter(self._disk.exists, self._kept))
+        self._quarantined = list(filter(self._disk.exists, self._quarantined))

@@ -3,12 +3,12 @@
 from dataclasses import replace
 
 from raftcache.clock import NS_PER_MS
-from raftcache.config.settings import Config, Limits, Storage
+from raftcache.config.settings import Config, LimitsSection, StorageSection
 from raftcache.config.validation import MEMTABLES_PER_MEMORY_MIN
 from raftcache.gateway.gateway import GatewaySettings
 from raftcache.gateway.listener import ClientLimits
 from raftcache.net.addresses import parse_address
-from raftcache.server.system.memory import reserve_of
+from raftcache.server.system.memory import memory_reserve
 from raftcache.shard.settings import EngineSettings
 from raftcache.shard.watch.hub import CURSOR_BYTES
 from raftcache.statemachine.model.limits import KvLimits
@@ -16,7 +16,7 @@ from raftcache.storage.wal.wal import WalConfig
 from raftcache.transport.local_node import PeerSettings
 
 
-def fitted(config: Config, memory_bytes: int) -> Config:
+def fit_to_memory(config: Config, memory_bytes: int) -> Config:
     """The configuration for so much memory. Full buffers must leave the reserve free, or a node would refuse writes for ever.
 
     Only defaults shrink, and a memtable that could never fill; none below what `config.rules` asks. A request in flight is held about three times.
@@ -26,48 +26,52 @@ def fitted(config: Config, memory_bytes: int) -> Config:
         return min(value, max(memory_bytes // part, least)) if value == default else value
 
     storage, limits = config.storage, config.limits
-    reply = fit(limits.batch_reply_bytes_max, Limits().batch_reply_bytes_max, part=32, least=limits.value_bytes_max)
+    reply = fit(
+        limits.batch_reply_bytes_max, LimitsSection().batch_reply_bytes_max, part=32, least=limits.value_bytes_max
+    )
     needed = max(limits.batch_bytes_max, 2 * reply, 2 * limits.scan_bytes_max)
-    memtable_bytes = fit(storage.memtable_bytes, Storage().memtable_bytes, part=32)
+    memtable_bytes = fit(storage.memtable_bytes, StorageSection().memtable_bytes, part=32)
     return replace(
         config,
         storage=replace(
             storage,
             memtable_bytes=min(memtable_bytes, memory_bytes // MEMTABLES_PER_MEMORY_MIN),
-            watch_history_bytes=fit(storage.watch_history_bytes, Storage().watch_history_bytes, part=32),
+            watch_history_bytes=fit(storage.watch_history_bytes, StorageSection().watch_history_bytes, part=32),
         ),
         limits=replace(
             limits,
             memory_bytes_max=memory_bytes,
             batch_reply_bytes_max=reply,
-            in_flight_bytes_max=fit(limits.in_flight_bytes_max, Limits().in_flight_bytes_max, part=16, least=needed),
+            in_flight_bytes_max=fit(
+                limits.in_flight_bytes_max, LimitsSection().in_flight_bytes_max, part=16, least=needed
+            ),
         ),
     )
 
 
 def wal_config(config: Config) -> WalConfig:
-    """The log's sizes, from a `fitted` configuration."""
+    """The log's sizes, from a `fit_to_memory` configuration."""
     cache_bytes_max = min(WalConfig().cache_bytes_max, config.limits.memory_bytes_max // 16)
     return WalConfig(segment_bytes=config.storage.segment_bytes, cache_bytes_max=cache_bytes_max)
 
 
 def engine_settings(config: Config) -> EngineSettings:
-    """The engine's limits from a `fitted` configuration."""
+    """The engine's limits from a `fit_to_memory` configuration."""
     raft, storage, limits = config.raft, config.storage, config.limits
     return EngineSettings(
         tick_ns=raft.tick_ms * NS_PER_MS,
         election_timeout_ticks=raft.election_timeout_ticks,
         heartbeat_ticks=raft.heartbeat_ticks,
-        sleep_after_ticks=raft.sleep_after_ticks,
+        quiesce_after_ticks=raft.sleep_after_ticks,
         entry_bytes_max=raft.entry_bytes_max,
         entry_commands_max=raft.entry_commands_max,
         batches_in_flight_max=raft.batches_in_flight_max,
         in_flight_requests_max=limits.in_flight_requests_max,
         in_flight_bytes_max=limits.in_flight_bytes_max,
-        memory_reserve_bytes=reserve_of(limits.memory_bytes_max),
+        memory_reserve_bytes=memory_reserve(limits.memory_bytes_max),
         backlog_bytes_max=limits.in_flight_bytes_max // 2,
         frame_bytes_max=limits.frame_bytes_max,
-        patience_ns=limits.patience_ms * NS_PER_MS,
+        leader_timeout_ns=limits.patience_ms * NS_PER_MS,
         memtable_bytes=storage.memtable_bytes,
         watch_history_bytes=storage.watch_history_bytes,
         watch_cursors_max=min(EngineSettings().watch_cursors_max, limits.memory_bytes_max // 8 // CURSOR_BYTES),
@@ -112,7 +116,7 @@ def gateway_settings(config: Config) -> GatewaySettings:
         batch_operations_max=limits.batch_operations_max,
         batch_bytes_max=limits.batch_bytes_max,
         batch_reply_bytes_max=limits.batch_reply_bytes_max,
-        unfinished_bytes_max=limits.in_flight_bytes_max,
+        in_flight_bytes_max=limits.in_flight_bytes_max,
     )
 
 

@@ -21,19 +21,19 @@ from dataclasses import dataclass, field
 
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.config.load import as_environment
-from raftcache.config.processes import seats
+from raftcache.config.processes import hosted_nodes
 from raftcache.config.settings import Config
 from raftcache.net.addresses import parse_address
-from raftcache.server.http.server import AdminServer
-from raftcache.server.http.supervisor_pages import HostPages
+from raftcache.server.http.server import AdminHttpServer
+from raftcache.server.http.supervisor_pages import SupervisorPages
 from raftcache.server.system import systemd
-from raftcache.server.system.bind import listening
+from raftcache.server.system.bind import bind_listener
 from raftcache.storage.data_directory import lock_host
 from raftcache.storage.fs.disk import OsDisk
-from raftcache.telemetry.logging import Logging, StandardError
+from raftcache.telemetry.logging import EventLogger, StandardError
 
-PAUSE_SECONDS_MIN = 0.25
-PAUSE_SECONDS_MAX = 30.0
+BACKOFF_SECONDS_MIN = 0.25
+BACKOFF_SECONDS_MAX = 30.0
 """Before a restart. A node that keeps failing then costs a thirtieth of a core."""
 STEADY_SECONDS = 60.0
 """A node that has served for so long starts with the shortest pause again."""
@@ -41,14 +41,14 @@ STOP_SECONDS = 50.0
 """From SIGTERM to SIGKILL; less than the files in deploy/ give the supervisor."""
 STALL_SECONDS = 60
 """As WatchdogSec of the systemd unit."""
-FOR_SUPERVISOR_ONLY = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
+SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
-def next_pause(last_seconds: float, *, served_seconds: float) -> float:
+def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
     """Exponential back-off."""
     if served_seconds >= STEADY_SECONDS:
-        return PAUSE_SECONDS_MIN
-    return min(max(2 * last_seconds, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
+        return BACKOFF_SECONDS_MIN
+    return min(max(2 * last_seconds, BACKOFF_SECONDS_MIN), BACKOFF_SECONDS_MAX)
 
 
 def follow_supervisor(stop: Callable[[], None]) -> None:
@@ -68,7 +68,7 @@ def follow_supervisor(stop: Callable[[], None]) -> None:
 
 
 @dataclass(slots=True)
-class _Node:
+class _SupervisedNode:
     number: int
     name: str
     pid: int | None = None
@@ -77,7 +77,7 @@ class _Node:
     status: int = 0
     """Of its last process; negative for a signal."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
-    tried: asyncio.Event = field(default_factory=asyncio.Event)
+    first_start_ended: asyncio.Event = field(default_factory=asyncio.Event)
     """Its first process has listened or ended."""
 
 
@@ -91,12 +91,12 @@ class Supervisor:
         self._config = config
         self._command = command
         self._on_ready = on_ready
-        self._nodes = [_Node(seat.number, seat.config().node.name) for seat in seats(config)]
+        self._nodes = [_SupervisedNode(seat.number, seat.config().node.name) for seat in hosted_nodes(config)]
         self._stopping = asyncio.Event()
         self._clock = SystemClock()
-        inherited = {name: value for name, value in os.environ.items() if name not in FOR_SUPERVISOR_ONLY}
+        inherited = {name: value for name, value in os.environ.items() if name not in SYSTEMD_VARIABLES}
         self._environment = inherited | as_environment(config) | {"PYTHONPATH": os.pathsep.join(sys.path)}
-        self._log = Logging(
+        self._log = EventLogger(
             stream=StandardError(),
             level=config.log.level,
             format=config.log.format,
@@ -110,16 +110,16 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._stop)
         loop.add_signal_handler(signal.SIGINT, self._stop)
-        loop.add_signal_handler(signal.SIGHUP, self._signal, signal.SIGHUP)
-        loop.add_signal_handler(signal.SIGCHLD, self._collect)
+        loop.add_signal_handler(signal.SIGHUP, self._signal_all, signal.SIGHUP)
+        loop.add_signal_handler(signal.SIGCHLD, self._reap_children)
         async with AsyncExitStack() as stack:
             stack.callback(self._log.close)
             stack.enter_context(closing(lock_host(OsDisk(), self._config.node.data_dir, os.getpid())))
             lifeline, held = os.pipe()
             stack.callback(os.close, lifeline)
             stack.callback(os.close, held)
-            admin = AdminServer(HostPages(self._config, self._listening))
-            await listening("listen.admin", self._config.listen.admin, admin.start)
+            admin = AdminHttpServer(SupervisorPages(self._config, self._listening_nodes))
+            await bind_listener("listen.admin", self._config.listen.admin, admin.start)
             stack.push_async_callback(admin.stop)
             async with asyncio.TaskGroup() as tasks:
                 for node in self._nodes:
@@ -128,7 +128,7 @@ class Supervisor:
         # A node that is still starting has no handlers.
         return started and all(node.status in (0, -signal.SIGTERM, -signal.SIGINT) for node in self._nodes)
 
-    def _listening(self) -> list[str]:
+    def _listening_nodes(self) -> list[str]:
         return [node.name for node in self._nodes if node.listening_since_ns is not None]
 
     async def _wait_for_starts(self) -> None:
@@ -137,29 +137,29 @@ class Supervisor:
             with suppress(TimeoutError):
                 async with asyncio.timeout(STALL_SECONDS):
                     for node in self._nodes:
-                        await node.tried.wait()
+                        await node.first_start_ended.wait()
                 return
-            if self._listening():
+            if self._listening_nodes():
                 return
 
     async def _announce(self) -> bool:
         """Tells who waits for the start. Returns False if it has failed."""
         await self._wait_for_starts()
-        started = len(self._listening())
+        started = len(self._listening_nodes())
         if self._stopping.is_set():
             return True
         if not started:
             self._stop()
             return False
         self._log.event("host_started", processes=len(self._nodes), listening=started)
-        systemd.tell_ready()
+        systemd.notify_ready()
         ports = {
             name: getattr(self._config.listen, name) for name in ("client", "peer", "admin", "redis", "redis_cluster")
         }
         self._on_ready({name: parse_address(address) for name, address in ports.items() if address})
         return True
 
-    async def _keep_running(self, node: _Node, lifeline: int) -> None:
+    async def _keep_running(self, node: _SupervisedNode, lifeline: int) -> None:
         pause_seconds = 0.0
         while not self._stopping.is_set():
             try:
@@ -171,22 +171,22 @@ class Supervisor:
             if self._stopping.is_set():
                 break
             served_ns = 0 if since_ns is None else self._clock.monotonic_ns() - since_ns
-            pause_seconds = next_pause(pause_seconds, served_seconds=served_ns / NS_PER_SECOND)
+            pause_seconds = next_backoff(pause_seconds, served_seconds=served_ns / NS_PER_SECOND)
             self._log.event("process_ended", node=node.name, reason=reason, restart_in_seconds=pause_seconds)
-            node.tried.set()
+            node.first_start_ended.set()
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause_seconds):
                     await self._stopping.wait()
-        node.tried.set()
+        node.first_start_ended.set()
 
-    async def _run_once(self, node: _Node, lifeline: int) -> None:
+    async def _run_once(self, node: _SupervisedNode, lifeline: int) -> None:
         loop = asyncio.get_running_loop()
         ours, theirs = os.pipe()
 
         def on_output() -> None:
             if b"raftcache.ready" in os.read(ours, 4096) and node.pid is not None:
                 node.listening_since_ns = self._clock.monotonic_ns()
-                node.tried.set()
+                node.first_start_ended.set()
 
         try:
             node.ended.clear()
@@ -204,7 +204,7 @@ class Supervisor:
         # SIGHUP would end a node that has no handler yet.
         return os.posix_spawn(command[0], command, self._environment, file_actions=streams, setsigmask=[signal.SIGHUP])
 
-    def _collect(self) -> None:
+    def _reap_children(self) -> None:
         with suppress(ChildProcessError):
             while (child := os.waitpid(-1, os.WNOHANG))[0]:
                 for node in self._nodes:
@@ -217,10 +217,10 @@ class Supervisor:
         if not self._stopping.is_set():
             self._stopping.set()
             systemd.notify(systemd.STOPPING)
-            self._signal(signal.SIGTERM)
-            asyncio.get_running_loop().call_later(STOP_SECONDS, self._signal, signal.SIGKILL)
+            self._signal_all(signal.SIGTERM)
+            asyncio.get_running_loop().call_later(STOP_SECONDS, self._signal_all, signal.SIGKILL)
 
-    def _signal(self, number: signal.Signals) -> None:
+    def _signal_all(self, number: signal.Signals) -> None:
         for node in self._nodes:
             if node.pid is not None:
                 os.kill(node.pid, number)

@@ -1,4 +1,4 @@
-"""Gathers the `Facts` about this machine: in a running node, or before one starts.
+"""Gathers the `NodeFacts` about this machine: in a running node, or before one starts.
 
 A setting that is free text leaves the node only if `PUBLIC_TEXTS` lists it. So a secret that a later release adds is hidden
 without anybody thinking of it.
@@ -18,14 +18,14 @@ from typing import Any
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.config.load import section_fields, section_names, setting_of
-from raftcache.config.settings import Config, Kind
+from raftcache.config.settings import Config, SettingType
 from raftcache.errors import Unavailable
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.server.system import open_files
-from raftcache.server.system.memory import Memory, reserve_of
+from raftcache.server.system.memory import MemoryMonitor, memory_reserve
 from raftcache.server.system.process_count import usable_cores
-from raftcache.server.system.tls_reload import Certificates
-from raftcache.telemetry.facts import Facts
+from raftcache.server.system.tls_reload import CertificateReloader
+from raftcache.telemetry.facts import NodeFacts
 from raftcache.version import BUILD, VERSION
 
 PUBLIC_TEXTS = frozenset(
@@ -35,33 +35,33 @@ PUBLIC_TEXTS = frozenset(
 TRIAL_SYNCS = 9
 
 
-class Examination:
+class FactsCollector:
     """See the module."""
 
-    def __init__(self, config: Config, clock: Clock, memory: Memory, certificates: Certificates) -> None:
+    def __init__(self, config: Config, clock: Clock, memory: MemoryMonitor, certificates: CertificateReloader) -> None:
         self._config = config
         self._clock = clock
         self._memory = memory
         self._certificates = certificates
 
-    def on_asked(self, host: Host, metrics: Callable[[], bytes], payload: bytes) -> dict[str, Any]:
+    def on_request(self, host: Node, metrics: Callable[[], bytes], payload: bytes) -> dict[str, Any]:
         """The answer to `KIND_EXAMINE`. Writes nothing: the log has timed the disk. Raises: `Unavailable`."""
-        engine = host.running()
+        engine = host.require_engine()
         try:
-            facts = self._facts(Path(self._config.node.data_dir).resolve())
+            facts = self._collect(Path(self._config.node.data_dir).resolve())
         except OSError as error:
             raise Unavailable(f"it cannot look at its machine: {error}") from error
-        facts.sync_ms = engine.log.delay.now_ns() / NS_PER_MS
-        others = [node for node in engine.directory.nodes if node != host.node]
+        facts.sync_ms = engine.log.latency.current_ns() / NS_PER_MS
+        others = [node for node in engine.metadata.nodes if node != host.node]
         facts.unreachable = [str(node) for node in others if not host.network.connected(node)]
         return {"facts": asdict(facts), "metrics": metrics().decode() if json.loads(payload)["metrics"] else ""}
 
-    def before_start(self) -> Facts:
+    def collect_before_start(self) -> NodeFacts:
         """Times a few writes in the data directory, or in its parent, and leaves nothing behind. Raises: `OSError`."""
         directory = Path(self._config.node.data_dir).resolve()
         if not directory.exists():
             directory = directory.parent
-        facts, took_ns = self._facts(directory), []
+        facts, took_ns = self._collect(directory), []
         with tempfile.TemporaryFile(dir=directory) as file:
             for _ in range(TRIAL_SYNCS):
                 began_ns = self._clock.monotonic_ns()
@@ -71,9 +71,9 @@ class Examination:
         facts.sync_ms = statistics.median(took_ns) / NS_PER_MS
         return facts
 
-    def _facts(self, directory: Path) -> Facts:
+    def _collect(self, directory: Path) -> NodeFacts:
         usage, notices = shutil.disk_usage(directory), self._certificates.notices()
-        return Facts(
+        return NodeFacts(
             version=VERSION,
             build=BUILD,
             python=platform.python_version(),
@@ -88,8 +88,8 @@ class Examination:
             files_open=len(os.listdir("/proc/self/fd")),
             memory_limit_bytes=self._memory.limit_bytes,
             memory_free_bytes=self._memory.free_bytes(),
-            memory_reserve_bytes=reserve_of(self._memory.limit_bytes),
-            certificates_end_ms=self._certificates.first_end_ms(),
+            memory_reserve_bytes=memory_reserve(self._memory.limit_bytes),
+            certificates_end_ms=self._certificates.first_expiry_ms(),
             certificate_notices=notices["problems"] + notices["notices"],
         )
 
@@ -100,7 +100,7 @@ def public_settings(config: Config) -> dict[str, Any]:
     for section in section_names():
         for key, item in section_fields(section).items():
             name, value = f"{section}.{key}", getattr(getattr(config, section), key)
-            hidden = setting_of(item).kind is Kind.TEXT and name not in PUBLIC_TEXTS and value != item.default
+            hidden = setting_of(item).kind is SettingType.TEXT and name not in PUBLIC_TEXTS and value != item.default
             found[name] = "<hidden>" if hidden else value
     return found
 

@@ -10,24 +10,24 @@ from raftcache.config.settings import Config
 from raftcache.ids import NodeId
 from raftcache.server.journal_file import JournalFile
 from raftcache.storage.fs.disk import OsDisk, exit_process
-from raftcache.telemetry.journal import Journal
-from raftcache.telemetry.logging import Logging, StandardError
+from raftcache.telemetry.journal import EventJournal
+from raftcache.telemetry.logging import EventLogger, StandardError
 from raftcache.telemetry.metrics import Metrics
 from raftcache.telemetry.observer import TelemetryObserver
-from raftcache.telemetry.problem_times import Onsets
+from raftcache.telemetry.problem_times import ProblemTimes
 from raftcache.telemetry.tracing import Tracer, make_tracer
 
 
 @dataclass(slots=True, frozen=True)
-class Reporting:
+class NodeTelemetry:
     """All of it, for who builds the parts of a node."""
 
-    log: Logging
+    log: EventLogger
     metrics: Metrics
     observer: TelemetryObserver
     tracer: Tracer
-    onsets: Onsets
-    journal: Journal
+    onsets: ProblemTimes
+    journal: EventJournal
     journal_file: JournalFile
 
     def close(self) -> None:
@@ -53,10 +53,10 @@ class Reporting:
         self.observer.event("request_failed", reason=f"{type(error).__name__}: {error}{place}")
 
 
-def open_reporting(config: Config, clock: Clock, node: NodeId, name: str) -> Reporting:
+def open_telemetry(config: Config, clock: Clock, node: NodeId, name: str) -> NodeTelemetry:
     """As the settings want it; every line and span names the node."""
     fields = {"node_id": str(node), "node": name}
-    log = Logging(
+    log = EventLogger(
         stream=StandardError(),
         level=config.log.level,
         format=config.log.format,
@@ -72,8 +72,8 @@ def open_reporting(config: Config, clock: Clock, node: NodeId, name: str) -> Rep
         otlp_endpoint=telemetry.otlp_endpoint,
         attributes=fields,
     )
-    onsets, journal = Onsets(clock.wall_ms), Journal(node, name, clock.wall_ms, run=secrets.token_hex(6))
+    onsets, journal = ProblemTimes(clock.wall_ms), EventJournal(node, name, clock.wall_ms, run=secrets.token_hex(6))
     journal_file = JournalFile(OsDisk(), config.node.data_dir, journal)
     journal_file.open()
     observer = TelemetryObserver(metrics, log, (onsets.record, journal.record))
-    return Reporting(log, metrics, observer, tracer, onsets, journal, journal_file)
+    return NodeTelemetry(log, metrics, observer, tracer, onsets, journal, journal_file)

@@ -2,7 +2,7 @@
 
     Surroundings ──► Host ──► Engine ──► every part of it
 
-A part takes the `Surroundings` and the other parts that it works with, so its constructor says what it depends on. What a node is
+A part takes the `Env` and the other parts that it works with, so its constructor says what it depends on. What a node is
 given in future reaches all parts at once.
 """
 
@@ -18,7 +18,7 @@ from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.shard.observer import Observer
 from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.storage.boot_ids import Lives
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.state.store import OutgoingCheckpoint, StateStore
 from raftcache.telemetry.tracing import NO_TRACER, Tracer
 
@@ -49,15 +49,15 @@ class Network(Protocol):
         """Whether new connections to `node` fail, as a recent snapshot's did. A firewall may still let an older link pass."""
         ...
 
-    def resting(self, node: NodeId) -> bool:
+    def is_backing_off(self, node: NodeId) -> bool:
         """Whether `node` was not reachable a moment ago: a request to it would be refused at once."""
         ...
 
-    def stranger_at(self, node: NodeId) -> bool:
+    def is_address_taken(self, node: NodeId) -> bool:
         """Whether the last dial of `node` was answered by another node, or by one without a cluster."""
         ...
 
-    def greet(self, nodes: Iterable[NodeId]) -> None:
+    def connect_to(self, nodes: Iterable[NodeId]) -> None:
         """Makes this node known to those that it has no connection to."""
         ...
 
@@ -65,7 +65,7 @@ class Network(Protocol):
         """The nodes that were refused a connection, each with the latest reason."""
         ...
 
-    def answer_bytes_waiting(self, node: NodeId) -> int:
+    def response_bytes_waiting(self, node: NodeId) -> int:
         """Bytes of answers that `node` has asked for and not taken yet."""
         ...
 
@@ -73,8 +73,8 @@ class Network(Protocol):
         """This node belongs to `cluster` from now on."""
         ...
 
-    def begin_life(
-        self, lives: Lives, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+    def enable_membership(
+        self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
         """From now on this node may be known as a member; see `storage.lives`."""
         ...
@@ -94,7 +94,7 @@ class Scheduler(Protocol):
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
-class Surroundings:
+class Env:
     """See the module."""
 
     settings: EngineSettings
@@ -118,4 +118,4 @@ class Surroundings:
     """That this process may run on."""
     tracer: Tracer = NO_TRACER
     realm: str = ""
-    """See `ids.in_realm`."""
+    """See `ids.cluster_id_in_realm`."""

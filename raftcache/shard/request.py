@@ -28,20 +28,20 @@ class Consistency(IntEnum):
 
 
 @dataclass(slots=True, eq=False)
-class AnswerRoom:
+class ResponseBudget:
     """What may still be read for one answer to another node, shared by all requests of that answer."""
 
     bytes_left: int
-    crowded: Callable[[], bool]
+    is_congested: Callable[[], bool]
     """Whether too many answers wait for that node to take them."""
 
     @property
-    def is_left(self) -> bool:
-        return self.bytes_left > 0 and not self.crowded()
+    def has_space(self) -> bool:
+        return self.bytes_left > 0 and not self.is_congested()
 
 
 @dataclass(slots=True, eq=False)
-class Hold:
+class Latch:
     """Keys of one slot that other writes leave alone for a moment; see `latches`."""
 
     keys: set[bytes]
@@ -63,31 +63,31 @@ class Request:
     stamp: SessionStamp | None = None
     """Of a `PutMany`: of its first put; the others have the numbers after it."""
     consistency: Consistency = Consistency.LINEARIZABLE
-    here_only: bool = False
+    local_only: bool = False
     """Served by a replica of this node or refused, but never sent on: it came from another node, or belongs to this one."""
     ordered: bool = False
     """Part of a stream whose order counts: the node does not try it again by itself, which could overtake."""
-    room: AnswerRoom | None = None
+    response_budget: ResponseBudget | None = None
     """Of what came from another node: where none is left a read is not done, and is asked for again."""
-    hold: Hold | None = None
-    """Counts only for a write that is `here_only`."""
+    latch: Latch | None = None
+    """Counts only for a write that is `local_only`."""
     traceparent: str = ""
     """The W3C trace context of the caller's span, or of the span at the node that forwarded it; empty if there is none."""
     span: Span | None = None
     """The request's span at this node, or None if it is not traced."""
-    cost: int = 0
+    cost_bytes: int = 0
     """Bytes it holds in memory, roughly."""
-    reply_cost: int = 0
+    reply_cost_bytes: int = 0
     """Bytes that the reply to a write may hold."""
-    give_up_ns: int = 0
+    retry_until_ns: int = 0
     """Until when the node looks for a leader by itself."""
     shard_time_ms: int = 0
     """Of a read that was held: the shard time at its first attempt. Later attempts go by it, so that they come to an end."""
     replica: ReplicaId = NO_REPLICA
     """The replica of this node at which it waits, if it does."""
-    begun: bool = False
+    started: bool = False
     """It was proposed, read, or sent to another node. From then on a write may take effect."""
-    answered: bool = False
+    replied: bool = False
     """Queues skip it."""
 
 
@@ -117,21 +117,21 @@ class ReplySink(Protocol):
     def deliver(self, replies: list[Reply]) -> None: ...
 
 
-class OneReply:
+class CallbackSink:
     """A sink for one request: hands its reply to a function."""
 
-    __slots__ = ("_take",)
+    __slots__ = ("_callback",)
 
-    def __init__(self, take: Callable[[Reply], None]) -> None:
-        self._take = take
+    def __init__(self, callback: Callable[[Reply], None]) -> None:
+        self._callback = callback
 
     def deliver(self, replies: list[Reply]) -> None:
         """See `ReplySink`."""
         (reply,) = replies
-        self._take(reply)
+        self._callback(reply)
 
 
-class Submit(Protocol):
+class Submitter(Protocol):
     """The node as a front sees it."""
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None: ...

@@ -15,7 +15,7 @@ class EngineSettings:
     election_timeout_ticks: int = 10
     heartbeat_ticks: int = 2
     """Five heartbeats make an election timeout. More would cost CPU time in every idle shard."""
-    sleep_after_ticks: int = 20
+    quiesce_after_ticks: int = 20
     """A group that was idle for so long sleeps; 0: never. See `quiesce`."""
     entry_bytes_max: int = 1 << 20
     """A log entry takes commands until it has this many bytes; one larger command goes alone."""
@@ -34,7 +34,7 @@ class EngineSettings:
     in_flight_bytes_max: int = 256 << 20
     frame_bytes_max: int = 8 << 20
     """Of a frame between nodes."""
-    patience_ns: int = 5_000 * MS
+    leader_timeout_ns: int = 5_000 * MS
     """How long a request waits here for a leader before it is refused: two election rounds and a restart's margin."""
     memtable_bytes: int = 32 << 20
     """Memory for recent records of all shards, before they are stored: some 100,000 of 100 bytes."""

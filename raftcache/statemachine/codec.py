@@ -19,14 +19,19 @@ from struct import error as struct_error
 from typing import Final
 
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import MalformedBytes, newer
+from raftcache.statemachine.model.layout import MalformedBytes, newer_version_error
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import Command, Operation, Put, PutMany, SessionStamp, TtlKind
 from raftcache.statemachine.operations.fields import HEAD, STAMP, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.put import NUMBERED
-from raftcache.statemachine.operations.operation import KINDS, TAGS, read_operation, write_operation
+from raftcache.statemachine.operations.operation import (
+    OPERATION_BY_TAG,
+    TAG_BY_OPERATION,
+    read_operation,
+    write_operation,
+)
 
 __all__ = [
     "MalformedBytes",
@@ -51,8 +56,8 @@ _BATCH: Final = Struct(">BQI")
 _TIME_OF_DAY: Final = Struct(">QQ")
 """The earliest and the latest time of day that it can be, by the wall clocks of the voters."""
 _COMMANDS_AT: Final = _BATCH.size + _TIME_OF_DAY.size
-_PUT: Final = TAGS[Put]
-_PUT_MANY: Final = TAGS[PutMany]
+_PUT: Final = TAG_BY_OPERATION[Put]
+_PUT_MANY: Final = TAG_BY_OPERATION[PutMany]
 
 _NO_STAMP: Final = (-1, 0, 0)
 """Unlike every stamp that can be decoded."""
@@ -92,7 +97,7 @@ class PutRun:
         ]
 
 
-def run_of(puts: PutMany, first: SessionStamp) -> PutRun:
+def put_run_of(puts: PutMany, first: SessionStamp) -> PutRun:
     """The puts under consecutive numbers of a session."""
     return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
 
@@ -204,7 +209,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                     run.slots.append(slot)
                 else:
                     assert before is not None, f"a run goes on at {at}, and nothing is before it"
-                    run = _begun(before, key, value, slot)
+                    run = _start_run(before, key, value, slot)
                     commands[-1] = run
                 last = stamp
             else:
@@ -213,10 +218,10 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                 if not operation.writes():
                     raise MalformedBytes(f"a read (tag {tag}) stands in the batch")
                 stamp_of_first = reader.stamp
-                if type(operation) is PutMany and reader.found & NUMBERED and stamp_of_first is not None:
+                if type(operation) is PutMany and reader.present & NUMBERED and stamp_of_first is not None:
                     if reader.slot != SHARD_WIDE:
                         raise MalformedBytes(f"the puts before {reader.at} claim slot {reader.slot}")
-                    commands.append(run_of(operation, stamp_of_first))
+                    commands.append(put_run_of(operation, stamp_of_first))
                 else:
                     commands.append(Command(operation, reader.slot, stamp_of_first))
                 at = reader.at
@@ -228,7 +233,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
     return proposed_ms, commands
 
 
-def _begun(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
+def _start_run(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
     put, stamp = first.operation, first.stamp
     assert isinstance(put, Put), type(put)
     assert stamp is not None, "a run begins without a stamp"
@@ -237,7 +242,7 @@ def _begun(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
 
 def adds_data(data: bytes) -> bool:
     """Whether a command of an entry may add to the state. Mostly its first byte tells: a full disk asks again and again."""
-    if len(data) > _COMMANDS_AT and KINDS[data[_COMMANDS_AT]].grows():
+    if len(data) > _COMMANDS_AT and OPERATION_BY_TAG[data[_COMMANDS_AT]].grows():
         return True
     return any(isinstance(command, PutRun) or command.operation.grows() for command in decode_batch(data)[1])
 
@@ -279,4 +284,8 @@ def decode_operation(data: bytes) -> Operation:
 
 
 def _version_error(what: str, *, found: int, known: int) -> Exception:
-    return newer(what, found=found, known=known) if found > known else MalformedBytes(f"{what} has version {found}")
+    return (
+        newer_version_error(what, found=found, known=known)
+        if found > known
+        else MalformedBytes(f"{what} has version {found}")
+    )

@@ -22,7 +22,7 @@ from struct import Struct
 from zlib import crc32
 
 from raftcache.errors import Corruption
-from raftcache.statemachine.model.layout import RECORD_KEY_BYTES_MAX, newer
+from raftcache.statemachine.model.layout import RECORD_KEY_BYTES_MAX, newer_version_error
 from raftcache.statemachine.model.limits import SESSION_REPLY_BYTES_CEILING, TRANSACTION_REPLY_BYTES_CEILING
 from raftcache.statemachine.model.records import Records
 
@@ -82,7 +82,7 @@ def load(chunks: Iterable[bytes], records: Records) -> StreamSummary:
     Raises: `Corruption` where the stream is damaged, cut short or goes on; `UnsupportedVersion` where it is of a newer
     release. After either, and before it returns, `records` are to be discarded.
     """
-    source = _Source(chunks)
+    source = _ChunkReader(chunks)
     header = source.take(_HEADER.size, "the header")
     magic, version, reserved = _HEADER.unpack(header)
     if magic != MAGIC:
@@ -90,7 +90,7 @@ def load(chunks: Iterable[bytes], records: Records) -> StreamSummary:
     if version > STREAM_VERSION:
         # No checksum has covered the version yet. Whoever gives the bytes may have one, and checks it behind the last.
         source.skip_rest()
-        raise newer("the stream of records", found=version, known=STREAM_VERSION)
+        raise newer_version_error("the stream of records", found=version, known=STREAM_VERSION)
     if version != STREAM_VERSION or reserved:
         raise Corruption(f"the stream of records has version {version} and flags {reserved:#x}, which no release wrote")
     digest = blake2b(header, digest_size=DIGEST_BYTES)
@@ -149,7 +149,7 @@ def _records_of(payload: bytes, start: int) -> Iterator[tuple[bytes, bytes]]:
         at = end
 
 
-class _Source:
+class _ChunkReader:
     """Bytes that come in pieces, taken in the sizes that the format wants."""
 
     def __init__(self, pieces: Iterable[bytes]) -> None:

@@ -48,7 +48,7 @@ from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
-    FIRST_NAMED,
+    FIRST_NAMED_NAMESPACE,
     TABLE_DATA,
     data_prefix,
     decode_record,
@@ -60,7 +60,7 @@ from raftcache.statemachine.model.limits import (
     KvLimits,
     all_fit,
     check_ranges,
-    shown,
+    describe_key,
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.restore_revisions import session_number_min
@@ -68,19 +68,19 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
-    Census,
     CloseSession,
     Command,
-    Commit,
     DeleteMany,
     Failure,
     Get,
     GetResult,
     KeyOperation,
-    KeyUpkeep,
+    KeyspaceRead,
     LeaseOperation,
+    MaintenanceOperation,
     OpenSession,
     Operation,
+    OptimisticCommit,
     PickKey,
     Put,
     PutMany,
@@ -96,21 +96,21 @@ from raftcache.statemachine.operations import (
     value_bytes,
 )
 from raftcache.statemachine.scan import scan
-from raftcache.statemachine.tables.changes import Changes, Subscriber
+from raftcache.statemachine.tables.changes import ChangeList, ChangeSubscriber
 from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable
 from raftcache.statemachine.tables.meta import (
     STATE_KEY,
-    Inventory,
-    Ownership,
+    AppliedState,
     SessionLimits,
-    State,
+    ShardUsage,
+    SlotOwnership,
     StoredConfiguration,
     count_usage,
 )
-from raftcache.statemachine.tables.namespaces import Namespaces
-from raftcache.statemachine.tables.sessions import Session, Sessions, SessionStamp
+from raftcache.statemachine.tables.namespaces import NamespaceTable
+from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession
 from raftcache.statemachine.tables.state_hash import StateHash
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 FINGERPRINTS_AT_ONCE = 4096
 """A state with fewer keys is covered before it serves anything."""
@@ -127,7 +127,7 @@ COMMAND_STEP_BYTES: Final = 4 << 20
 
 
 @dataclass(slots=True, frozen=True)
-class Flushed:
+class FlushedPosition:
     """Which state the stored records are."""
 
     index: Index
@@ -135,7 +135,7 @@ class Flushed:
     configuration: bytes
 
 
-class Machine:
+class StateMachine:
     """One shard's state machine over its records."""
 
     def __init__(self, records: Records, limits: KvLimits) -> None:
@@ -145,7 +145,7 @@ class Machine:
         """
         self._records = Memtable(records)
         self._limits = limits
-        state = State.load(records)
+        state = AppliedState.load(records)
         if not state.complete:
             raise Corruption(
                 f"the state at index {state.applied_index} was flushed without its hashes and sessions: it served a "
@@ -153,11 +153,11 @@ class Machine:
             )
         self.applied_index = state.applied_index
         self.applied_term = state.applied_term
-        inventory = Inventory.load(records)
+        inventory = ShardUsage.load(records)
         self.time_of_day_ms = inventory.time_of_day_ms
         """The latest that the wall-clock time can have been at `clock_ms`, in milliseconds since 1970. It is 0 until an
         entry has stated it."""
-        ownership = Ownership.load(records)
+        ownership = SlotOwnership.load(records)
         self.shard = ownership.shard
         self.epoch = ownership.epoch
         self.ranges = ownership.ranges
@@ -168,12 +168,12 @@ class Machine:
         self._keys.clock_ms = state.clock_ms
         self._term = state.applied_term
         """Of the entry that is being applied."""
-        self.flushed: Flushed | None = self._position()
+        self.flushed: FlushedPosition | None = self._position()
         """What the stored records are, if they are one state."""
-        self._flushing: tuple[Flushed, State] | None = None
+        self._flushing: tuple[FlushedPosition, AppliedState] | None = None
         """What they will be when all that is frozen is stored, and what is to be stored last."""
-        self._subscribers: list[Subscriber] = []
-        self._sessions = Sessions.load(records, self.shard, state.session_number)
+        self._subscribers: list[ChangeSubscriber] = []
+        self._sessions = SessionTable.load(records, self.shard, state.session_number)
         self._halted = False
         """Set during a step of apply; still set after one that raised."""
         self._steps: Iterator[None] | None = None
@@ -184,7 +184,7 @@ class Machine:
         """The results of the current step."""
         self._pause_at = NO_PAUSE
         """The value of `KeyTable.work_bytes` at which the current step ends."""
-        self._keys.own(self.ranges)
+        self._keys.set_owned_slots(self.ranges)
         found = (self.record_count, self.state_hash, len(self._sessions), self._sessions.flushed_hash())
         stored = (state.record_count, state.state_hash, state.session_count, state.session_hash)
         if found != stored:
@@ -223,10 +223,10 @@ class Machine:
             revision = max(revision, entry.mod_revision)
         hashes.flush(records)
         SessionLimits.of(limits or KvLimits()).store(records)
-        Ownership(shard, epoch, ranges).store(records)
+        SlotOwnership(shard, epoch, ranges).store(records)
         StoredConfiguration(index, term, configuration).store(records)
-        Inventory(0, count_usage(records)).store(records)
-        State(
+        ShardUsage(0, count_usage(records)).store(records)
+        AppliedState(
             complete=True,
             applied_index=index,
             applied_term=term,
@@ -262,7 +262,7 @@ class Machine:
         return self._keys.expiries
 
     @property
-    def namespaces(self) -> Namespaces:
+    def namespaces(self) -> NamespaceTable:
         """Their settings, what they hold, and their statistics."""
         return self._keys.namespaces
 
@@ -298,13 +298,13 @@ class Machine:
         """
         tables = (
             self._sessions.sample(xxh32_intdigest(self.applied_index.to_bytes(8, "big"))),
-            self.namespaces.allotment.encode() + Inventory(self.time_of_day_ms, self._keys.usage).encode(),
+            self.namespaces.allocation.encode() + ShardUsage(self.time_of_day_ms, self._keys.usage).encode(),
             self.epoch.to_bytes(8, "big") + self._keys.owned + self.configuration,
         )
         return b"".join([xxh3_64_digest(table) for table in tables])
 
     def sessions_to_close(self, *, opening: int) -> list[int]:
-        """For a leader: see `Sessions.to_close`."""
+        """For a leader: see `SessionTable.to_close`."""
         return self._sessions.to_close(opening=opening)
 
     @property
@@ -371,7 +371,7 @@ class Machine:
         index = Index(self.applied_index + 1)
         for _ in self._steps:
             self.pauses += 1
-            if self._keys.rest is not None:
+            if self._keys.pending_work is not None:
                 # The changes of one revision are reported together, and no result leaves before its changes.
                 self._halted = False
                 return []
@@ -408,8 +408,8 @@ class Machine:
                 yield from self._apply_puts(operation, results)
             else:
                 results.append(self._execute(command, index, position))
-            if keys.rest is not None:
-                yield from self._finish_command(keys.rest)
+            if keys.pending_work is not None:
+                yield from self._finish_command(keys.pending_work)
                 if type(result := results[-1]) is WriteResult:
                     result.revision = keys.revision  # Each lease that expires takes a revision.
             position += 1
@@ -424,17 +424,17 @@ class Machine:
             if keys.work_bytes >= max(self._pause_at, begun_bytes + COMMAND_STEP_BYTES):
                 yield
                 begun_bytes = keys.work_bytes
-        keys.rest = None
+        keys.pending_work = None
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
         """Executes a command of a session, or returns the result that its first attempt had."""
         admitted = self._sessions.admit(stamp, index, position)
-        if not isinstance(admitted, Session):
+        if not isinstance(admitted, ShardSession):
             self._keys.work_bytes += value_bytes(admitted)
             return admitted
         result = self._execute(command, index, position)
         if _is_final(command.operation, result):
-            self._sessions.keep(admitted, stamp.sequence, result)
+            self._sessions.cache_reply(admitted, stamp.sequence, result)
         return result
 
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
@@ -450,10 +450,12 @@ class Machine:
             return
         slots, owned = [slot_of(key) for key in keys], table.owned
         refused: list[int] = []
-        failure = absence = self.namespaces.absence(namespace)
+        failure = absence = self.namespaces.failure_if_missing(namespace)
         for lo in range(0, len(keys), PUTS_AT_ONCE):
             hi = min(lo + PUTS_AT_ONCE, len(keys))
-            if table.takes_all(keys[lo:hi], values[lo:hi], namespace) and all(owned[slot] for slot in slots[lo:hi]):
+            if table.has_quota_for_all(keys[lo:hi], values[lo:hi], namespace) and all(
+                owned[slot] for slot in slots[lo:hi]
+            ):
                 yield from self._put_all(puts, slots, lo, hi)
                 continue
             for at in range(lo, hi):
@@ -483,8 +485,8 @@ class Machine:
             lo += table.put(
                 puts.keys[lo:end], puts.values[lo:end], puts.ttl_ms, puts.namespace, slots[lo:end], self._pause_at
             )
-            if table.rest is not None:
-                yield from self._finish_command(table.rest)
+            if table.pending_work is not None:
+                yield from self._finish_command(table.pending_work)
 
     def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
         """Applies a `PutRun` (consecutive puts of one session), and yields whenever the work limit is reached.
@@ -501,10 +503,10 @@ class Machine:
             return
         revision = table.revision
         yield from self._put_all(run, slots, 0, count)
-        self._sessions.keep_run(session, run.stamp.sequence, revision, count)
+        self._sessions.cache_run_replies(session, run.stamp.sequence, revision, count)
         results.append(PutManyResult(table.revision, count))
 
-    def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> Session | None:
+    def _admit_run(self, run: PutRun, slots: list[Slot], index: Index, position: int) -> ShardSession | None:
         """Checks whether the puts of `run`, which are consecutive writes of one session, can be applied in bulk with
         the same effect as one by one.
 
@@ -516,7 +518,7 @@ class Machine:
             return None
         if not all_fit(run.keys, run.values, CEILINGS) or run.ttl_ms > TTL_MS_MAX:
             return None
-        if not self._keys.takes_all(run.keys, run.values, run.namespace):
+        if not self._keys.has_quota_for_all(run.keys, run.values, run.namespace):
             return None
         return self._sessions.admit_run(run.stamp, len(run.keys), index, position)
 
@@ -537,13 +539,13 @@ class Machine:
         """Names of the locks whose queues have changed since the owner last cleared this."""
         return self._keys.changed_locks
 
-    def subscribe(self, subscriber: Subscriber) -> None:
+    def subscribe(self, subscriber: ChangeSubscriber) -> None:
         """Registers `subscriber`, which is called with the changed keys after each later step of apply. `changes.py`
         states the guarantees.
         """
         self._subscribers.append(subscriber)
         if self._keys.changes is None:
-            self._keys.changes = Changes()
+            self._keys.changes = ChangeList()
 
     # --- Storing ---
 
@@ -570,8 +572,8 @@ class Machine:
     def begin_storing(self) -> None:
         """From here on `store_some` stores what was written so far. What was to be stored before must be stored."""
         assert not self.storing, f"at index {self.applied_index} earlier records are not stored yet"
-        self._mix()
-        self._keys.hashes.withdraw(self._records.stored)
+        self._mark_inconsistent()
+        self._keys.hashes.delete_stored_pages(self._records.stored)
         self._records.freeze()
 
     def begin_flush(self) -> None:
@@ -580,20 +582,20 @@ class Machine:
         assert not self._halted, f"flush after an entry past {self.applied_index} was half applied"
         assert not self.mid_entry, f"flush in the middle of the entry after {self.applied_index}"
         assert not self.storing, f"at index {self.applied_index} earlier records are not stored yet"
-        self._mix()
+        self._mark_inconsistent()
         records = self._records
         if self._configuration_touched:
             self._configuration.store(records)
             self._configuration_touched = False
         if self._ownership_touched:
-            Ownership(self.shard, self.epoch, self.ranges).store(records)
+            SlotOwnership(self.shard, self.epoch, self.ranges).store(records)
             self._ownership_touched = False
-        Inventory(self.time_of_day_ms, self._keys.usage).store(records)
+        ShardUsage(self.time_of_day_ms, self._keys.usage).store(records)
         self.namespaces.store(records)
         records.freeze()
         self._keys.hashes.begin_flush()
         self._sessions.begin_flush(records.stored)
-        state = State(
+        state = AppliedState(
             complete=True,
             applied_index=self.applied_index,
             applied_term=self.applied_term,
@@ -629,14 +631,14 @@ class Machine:
         while self.storing:
             self.store_some()
 
-    def _mix(self) -> None:
+    def _mark_inconsistent(self) -> None:
         """The stored records are about to become a mixture. Without this record nobody takes them for a state."""
         self._records.stored.delete(STATE_KEY)
         self._keys.fingerprints.forget_removals()
         self.flushed = None
 
-    def _position(self) -> Flushed:
-        return Flushed(self.applied_index, self.applied_term, self._configuration.data)
+    def _position(self) -> FlushedPosition:
+        return FlushedPosition(self.applied_index, self.applied_term, self._configuration.data)
 
     # --- Misses ---
 
@@ -678,24 +680,24 @@ class Machine:
             key, namespace = operation.key, operation.namespace
             if namespace != SYSTEM_NAMESPACE:
                 if slot_of(key) != slot:
-                    return _misrouted(key, slot)
+                    return _misrouted_failure(key, slot)
                 if not self._keys.owned[slot]:
                     return self._wrong_shard(slot)
-            if not 0 < len(key) <= KEY_BYTES_CEILING or SYSTEM_NAMESPACE < namespace < FIRST_NAMED:
-                return self._refusal(operation)
-            if absence := self._keys.namespaces.absence(namespace):
+            if not 0 < len(key) <= KEY_BYTES_CEILING or SYSTEM_NAMESPACE < namespace < FIRST_NAMED_NAMESPACE:
+                return self._failed_check(operation)
+            if absence := self._keys.namespaces.failure_if_missing(namespace):
                 return absence
             if type(operation) is Get:
                 entry = self._keys.get(key, namespace)
-                if self._keys.rankings and entry is not None:
+                if self._keys.eviction_policies and entry is not None:
                     self._keys.count_use(entry, namespace, in_log=False)
                 return GetResult(self._keys.revision, entry)
             assert not operation.writes(), f"{type(operation).__name__} is not a read"
-            result = operation.evaluate(Evaluation(self._keys, namespace))
+            result = operation.evaluate(WriteSet(self._keys, namespace))
             result.revision = self._keys.revision
             return result
-        if isinstance(operation, (PickKey, Census)):
-            return self.namespaces.absence(operation.namespace) or operation.read(self._keys)
+        if isinstance(operation, (PickKey, KeyspaceRead)):
+            return self.namespaces.failure_if_missing(operation.namespace) or operation.read(self._keys)
         if isinstance(operation, LeaseOperation):
             assert not operation.writes(), f"{type(operation).__name__} is not a read"
             return self._execute(Command(operation, slot), self.applied_index, 0)
@@ -704,10 +706,10 @@ class Machine:
             return self._wrong_shard(slot)
         if (
             max(len(operation.lo), len(operation.hi or b"")) > KEY_BYTES_CEILING
-            or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED
+            or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED_NAMESPACE
         ):
-            return self._refusal(operation)
-        return self.namespaces.absence(operation.namespace) or scan(self._keys, operation, self._limits)
+            return self._failed_check(operation)
+        return self.namespaces.failure_if_missing(operation.namespace) or scan(self._keys, operation, self._limits)
 
     def first_keys(self, namespace: int, most: int) -> list[bytes]:
         """For a leader: stored keys of a namespace, expired or not. Raises: `Corruption`."""
@@ -734,7 +736,7 @@ class Machine:
         self._halted = False
         changes = self._keys.changes
         if changes is not None and changes.keys:
-            self._keys.changes = Changes()
+            self._keys.changes = ChangeList()
             for subscriber in self._subscribers:
                 subscriber(index, changes)
 
@@ -748,9 +750,9 @@ class Machine:
             key = operation.key
             if slot_of(key) != command.slot:
                 # Accounted to the wrong slot, the record would fail every later verification.
-                return _misrouted(key, command.slot)
+                return _misrouted_failure(key, command.slot)
             names, values = [key], [operation.value]
-            if keys.takes_all(names, values, operation.namespace):
+            if keys.has_quota_for_all(names, values, operation.namespace):
                 if not keys.owned[command.slot]:
                     return self._wrong_shard(command.slot)
                 keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot], NO_PAUSE)
@@ -760,13 +762,13 @@ class Machine:
             if slot != SHARD_WIDE:
                 if slot != command.slot:
                     accesses = operation.accesses()
-                    return _misrouted(accesses[0].lo, command.slot) if accesses else _KEYLESS_MISROUTED
+                    return _misrouted_failure(accesses[0].lo, command.slot) if accesses else _KEYLESS_MISROUTED
                 if not keys.owned[slot]:
                     return self._wrong_shard(slot)
-            if isinstance(operation, (KeyOperation, Transaction, Commit)):
+            if isinstance(operation, (KeyOperation, Transaction, OptimisticCommit)):
                 return self._evaluate(operation)
             if isinstance(operation, LeaseOperation):
-                return operation.carry_out(keys)
+                return operation.execute(keys)
         except (InvalidRequest, LeaseExpired, Fenced) as refusal:
             return Failure(refusal.reason, refusal.message)
         match operation:
@@ -777,12 +779,12 @@ class Machine:
                     pass
                 return results[0]
             case DeleteMany():
-                return self.namespaces.absence(operation.namespace) or operation.carry_out(keys)
+                return self.namespaces.failure_if_missing(operation.namespace) or operation.execute(keys)
             case Restore():
-                return self.namespaces.absence(operation.namespace) or operation.carry_out(keys)
-            case KeyUpkeep():
+                return self.namespaces.failure_if_missing(operation.namespace) or operation.execute(keys)
+            case MaintenanceOperation():
                 if operation.term == self._term:
-                    operation.carry_out(keys)
+                    operation.execute(keys)
                 return WriteResult(keys.revision, operation.term == self._term)
             case OpenSession():
                 session = self._sessions.open(index, position, session_number_min(keys.revision))
@@ -791,17 +793,17 @@ class Machine:
                 closed = self._sessions.close(operation.session)
                 return WriteResult(keys.revision, deleted=closed)
             case SetNamespaces():
-                return WriteResult(keys.revision, operation.carry_out(keys.namespaces))
+                return WriteResult(keys.revision, operation.execute(keys.namespaces))
             case SetOwnership():
                 return self._set_ownership(operation)
             case _:
                 raise AssertionError(f"{type(operation).__name__} cannot be executed")
 
-    def _evaluate(self, operation: KeyOperation | Transaction | Commit) -> Result:
+    def _evaluate(self, operation: KeyOperation | Transaction | OptimisticCommit) -> Result:
         """Raises: `InvalidRequest`, before anything is written."""
-        if absence := self.namespaces.absence(operation.namespace):
+        if absence := self.namespaces.failure_if_missing(operation.namespace):
             return absence
-        state = Evaluation(self._keys, operation.namespace)
+        state = WriteSet(self._keys, operation.namespace)
         result = operation.evaluate(state)
         if refusal := self._keys.over_quota(state.writes, operation.namespace):
             return refusal
@@ -823,7 +825,7 @@ class Machine:
         self.epoch = operation.epoch
         self.ranges = operation.ranges
         self._ownership_touched = True
-        self._keys.own(self.ranges)
+        self._keys.set_owned_slots(self.ranges)
         return WriteResult(self._keys.revision)
 
     # --- Refusals ---
@@ -834,7 +836,7 @@ class Machine:
             f"shard {self.shard} does not own slot {slot} as of epoch {self.epoch}; nothing was changed",
         )
 
-    def _refusal(self, operation: Operation) -> Failure:
+    def _failed_check(self, operation: Operation) -> Failure:
         try:
             operation.check(CEILINGS, internal=True)
         except InvalidRequest as refusal:
@@ -846,14 +848,14 @@ def _is_final(operation: Operation, result: Result) -> bool:
     """Whether a session keeps the result. Otherwise the sequence number stays free for another attempt."""
     if type(result) is Failure:
         return result.reason not in (WrongShard.reason, Unavailable.reason)
-    return not (isinstance(operation, Commit) and type(result) is WriteResult and not result.succeeded)
+    return not (isinstance(operation, OptimisticCommit) and type(result) is WriteResult and not result.succeeded)
 
 
 _KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another slot: a defect of the sender")
 
 
-def _misrouted(key: bytes, claimed: Slot) -> Failure:
+def _misrouted_failure(key: bytes, claimed: Slot) -> Failure:
     return Failure(
         InvalidRequest.reason,
-        f"the key {shown(key)} lies in slot {slot_of(key)}, and was sent as of slot {claimed}: a defect of the sender",
+        f"the key {describe_key(key)} lies in slot {slot_of(key)}, and was sent as of slot {claimed}: a defect of the sender",
     )

@@ -17,7 +17,7 @@ from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 
 EXPIRED_KEYS_MAX = 2048
 """A page ends after so many expired keys, a few milliseconds: a million may wait for their removal."""
-UNSHOWN_BYTES_MAX = 8 << 20
+SKIPPED_BYTES_MAX = 8 << 20
 """A page also ends after so many bytes of values that it verifies and does not show: those of expired keys, and all values if only
 keys or their number are asked for."""
 
@@ -28,7 +28,7 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
     Raises: `Corruption`, `UnsupportedVersion`.
     """
     prefix = data_prefix(operation.namespace)
-    skips_foreign = keys.has_foreign and operation.namespace != SYSTEM_NAMESPACE
+    skips_foreign = keys.has_foreign_keys and operation.namespace != SYSTEM_NAMESPACE
     # The end of the namespace is the next one's prefix.
     end = data_prefix(operation.namespace + 1) if operation.hi is None else prefix + operation.hi
     entries_max = max(1, min(operation.limit, limits.scan_entries_max))
@@ -49,7 +49,7 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
                 expired += 1
             elif not operation.count_only:
                 size += len(key) if operation.keys_only else len(key) + len(entry.value)
-        tired = expired > EXPIRED_KEYS_MAX or (len(met) > 0 and unshown_bytes > UNSHOWN_BYTES_MAX)
+        tired = expired > EXPIRED_KEYS_MAX or (len(met) > 0 and unshown_bytes > SKIPPED_BYTES_MAX)
         if count >= entries_max or (count and size > bytes_max) or tired:
             keys.fingerprints.check_range(begin, record_key, met)
             return ScanResult(keys.revision, entries, count, True, key)

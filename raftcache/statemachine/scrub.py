@@ -18,7 +18,7 @@ from raftcache.statemachine.indexes.fingerprints import KEYS_END
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     TABLE_DATA,
-    damaged,
+    damaged_record_error,
     expiry_of,
     hash_of,
     lease_of,
@@ -33,14 +33,14 @@ STEP_BYTES: Final = 512 << 10
 """Of one `step`; either takes about half a millisecond."""
 
 
-class Audit:
+class LiveStateCheck:
     """See the module. A table has one at a time."""
 
     def __init__(self, table: KeyTable) -> None:
         self.done = False
         self._table = table
         self._keys_left = 2 * table.hashes.record_count() + STEP_RECORDS
-        table.audited_to, table.audited_sum = TABLE_DATA, 0
+        table.scrub_cursor, table.scrub_sum = TABLE_DATA, 0
 
     def step(self, late: Callable[[], bool] = lambda: False) -> tuple[int, int]:
         """Checks the next records, fewer once it is `late`; returns their number and bytes.
@@ -48,24 +48,24 @@ class Audit:
         Raises: `Corruption`, and what reading records raises.
         """
         table = self._table
-        begin, end = table.audited_to, b""
+        begin, end = table.scrub_cursor, b""
         keys: list[bytes] = []
         count = size = 0
         for key, record in table.records.scan(begin, None):
             unseal(key, record)
             if key < begin:
-                raise damaged(key, record, "is out of order")
+                raise damaged_record_error(key, record, "is out of order")
             if count == STEP_RECORDS or size >= STEP_BYTES or (count and late()):
                 end = key
                 break
             # A scan passes by the separators of the tree, and a lookup follows them.
             if table.records.get(key) != record:
-                raise damaged(key, record, "is found by a scan only")
+                raise damaged_record_error(key, record, "is found by a scan only")
             count += 1
             size += len(record)
             if key < KEYS_END:
                 keys.append(key)
-                table.audited_sum += hash_of(record)
+                table.scrub_sum += hash_of(record)
                 if record[1]:
                     self._check_indexed(key, record)
         if end == begin:
@@ -75,7 +75,7 @@ class Audit:
             self._check_totals()
         self._keys_left -= len(keys)
         self.done = not end or self._keys_left < 0
-        table.audited_to = b"" if self.done else end
+        table.scrub_cursor = b"" if self.done else end
         return count, size
 
     def _check_indexed(self, record_key: bytes, record: bytes) -> None:
@@ -84,11 +84,11 @@ class Audit:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
             leased_ms = expiry_ms if lease_of(record) else None
             if not index.of(namespace).has(expiry_ms, key) or index.leased.get((namespace, key)) != leased_ms:
-                raise damaged(record_key, record, "disagrees with the expiry index")
+                raise damaged_record_error(record_key, record, "disagrees with the expiry index")
 
     def _check_totals(self) -> None:
         table = self._table
-        if table.audited_sum & HASH_MASK != table.hashes.total():
+        if table.scrub_sum & HASH_MASK != table.hashes.total():
             raise Corruption("the records of the live state are intact, and some are not those that were written last")
         if sum([used.keys for used in table.usage.values()]) != table.hashes.record_count():
             raise Corruption("the namespaces of the live state count other keys than it has")

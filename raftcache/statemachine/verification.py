@@ -20,8 +20,15 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.tables.meta import META_KEYS, Inventory, Ownership, State, StoredConfiguration, count_usage
-from raftcache.statemachine.tables.sessions import Sessions
+from raftcache.statemachine.tables.meta import (
+    META_KEYS,
+    AppliedState,
+    ShardUsage,
+    SlotOwnership,
+    StoredConfiguration,
+    count_usage,
+)
+from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import StateHash
 
 PROBLEMS_MAX = 100
@@ -29,7 +36,7 @@ PROBLEMS_MAX = 100
 
 
 @dataclass(slots=True)
-class Verification:
+class VerificationReport:
     """What a scrub found. `applied_index`, counts and hash are of the records as they *are*, 0 where unreadable."""
 
     problems: list[str] = field(default_factory=list)
@@ -53,9 +60,9 @@ class Verification:
             self.problems.append(problem)
 
 
-def verify(records: Records) -> Verification:
+def verify(records: Records) -> VerificationReport:
     """Recompute and compare. Never raises for anything that the records contain."""
-    found = Verification()
+    found = VerificationReport()
     actual = StateHash()
     revision_max = 0
     for key, record in records.scan(b"", None):
@@ -81,13 +88,13 @@ def verify(records: Records) -> Verification:
     return found
 
 
-def _compare(records: Records, found: Verification, actual: StateHash, revision_max: int) -> None:
-    state = State.load(records)
+def _compare(records: Records, found: VerificationReport, actual: StateHash, revision_max: int) -> None:
+    state = AppliedState.load(records)
     found.applied_index = state.applied_index
     if not state.complete:
         found.add(f"the state at index {state.applied_index} was flushed without its hashes and sessions")
         return
-    ownership = Ownership.load(records)
+    ownership = SlotOwnership.load(records)
     configuration = StoredConfiguration.load(records)
     if configuration.index > state.applied_index:
         found.add(f"the configuration of index {configuration.index} is past the applied index {state.applied_index}")
@@ -105,12 +112,12 @@ def _compare(records: Records, found: Verification, actual: StateHash, revision_
             f"the shard has {found.record_count} records and hash {found.state_hash:032x}; {state.record_count} and "
             f"{state.state_hash:032x} were stored"
         )
-    inventory = Inventory.load(records)
+    inventory = ShardUsage.load(records)
     if inventory.usage != (usage := count_usage(records)):
         found.add(f"the namespaces hold {usage}, and {inventory.usage} was stored")
     if revision_max > state.revision:
         found.add(f"a record has revision {revision_max}, and the shard's is {state.revision}")
-    sessions = Sessions.load(records, ownership.shard, state.session_number)
+    sessions = SessionTable.load(records, ownership.shard, state.session_number)
     found.session_count = len(sessions)
     if (state.session_count, state.session_hash) != (len(sessions), sessions.flushed_hash()):
         found.add(

@@ -22,33 +22,33 @@ from operator import sub
 from raftcache.errors import IdentityMismatch
 from raftcache.storage.fs.disk import Disk
 from raftcache.storage.fs.mirrored import Facts, read_mirrored, write_mirrored
-from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.storage.fs.small_files import SmallFiles
 
-LIVES = "lives.json"
-LIVES_VERSION = 1
-LIVES_MAX = 50_000
+BOOT_IDS = "lives.json"
+BOOT_IDS_VERSION = 1
+BOOT_IDS_MAX = 50_000
 """About 2 MB. A crash loop of a second needs a day for them: a disk that is full over a weekend, or a port that is taken."""
 
 DISOWNED_MAX = 1_000
 """Of a copy that somebody let run in production, each restart may bring one."""
 
-Met = tuple[int, int, int]
+DiskProgress = tuple[int, int, int]
 """A life as others know it: its number, how far the log was durable, how many saves of the votes were."""
 
 
-def draw_life() -> int:
+def new_boot_id() -> int:
     """A number that no copy will draw again."""
     return secrets.randbits(62) + 1
 
 
-class Lives:
+class BootHistory:
     """See the module."""
 
-    def __init__(self, disk: Disk, directory: str, draw: Callable[[], int] = draw_life, realm: str = "") -> None:
+    def __init__(self, disk: Disk, directory: str, draw: Callable[[], int] = new_boot_id, realm: str = "") -> None:
         """Raises: `IdentityMismatch` where the directory is known to be a copy, or from another realm, `Corruption`, OSError."""
-        self.number = 0
+        self.boot_id = 0
         """Of the present life; 0 until it begins."""
-        self.files = KeptFiles(disk)
+        self.files = SmallFiles(disk)
         """Of the whole data directory, in which the lives are read first."""
         self._directory = directory
         self._draw = draw
@@ -59,7 +59,7 @@ class Lives:
         """The life that ran last, whose end is still to be found."""
         self.disowned: dict[int, None] = {}
         """Lives of copies of this directory, in order: whoever met one of them proves nothing against this one."""
-        intact, self.damaged = read_mirrored(disk, f"{directory}/{LIVES}")
+        intact, self.damaged = read_mirrored(disk, f"{directory}/{BOOT_IDS}")
         self._saves: int = max((facts["saves"] for facts in intact), default=0)
         facts = _newest(intact)
         if not facts:
@@ -80,30 +80,30 @@ class Lives:
         """A new life, durable on return. The last one ended at `log` and `votes`, as recovery found them. Raises: OSError."""
         if self._last:
             self._ended[self._last] = (log, votes)
-        while len(self._ended) > LIVES_MAX:
+        while len(self._ended) > BOOT_IDS_MAX:
             # Of the older half the shortest: one of a crash loop, and not the life before it, which all others remember.
             ends = [saves for _, saves in self._ended.values()]
             lengths = dict(zip(self._ended, map(sub, ends, [0, *ends]), strict=True))
-            del self._ended[min(islice(lengths, LIVES_MAX // 2), key=lengths.__getitem__)]
-        self.number = self._last = self._draw()
+            del self._ended[min(islice(lengths, BOOT_IDS_MAX // 2), key=lengths.__getitem__)]
+        self.boot_id = self._last = self._draw()
         self._save()
 
-    def lived(self, met: Met) -> bool:
+    def has_reached(self, met: DiskProgress) -> bool:
         """Whether this directory has been where a peer met it."""
         number, log, votes = met
-        if number == self.number:
+        if number == self.boot_id:
             return True
         end = self._ended.get(number)
         return end is not None and log <= end[0] and votes <= end[1]
 
-    def disown(self, life: int) -> None:
+    def disown(self, boot_id: int) -> None:
         """A copy lived this life, and not the node. Raises: OSError."""
-        self.disowned[life] = None
+        self.disowned[boot_id] = None
         while len(self.disowned) > DISOWNED_MAX:
             del self.disowned[next(iter(self.disowned))]
         self._save()
 
-    def renounce(self, reason: str) -> None:
+    def mark_stale(self, reason: str) -> None:
         """The directory has forgotten promises: no process runs under its identity any more. Raises: OSError."""
         self._save(copy=reason)
 
@@ -112,19 +112,19 @@ class Lives:
         self._saves += 1
         facts = {
             "saves": self._saves,
-            "version": LIVES_VERSION,
+            "version": BOOT_IDS_VERSION,
             "copy": copy,
             "last": self._last,
             "ended": ended,
             "realm": self._realm,
             "disowned": list(self.disowned),
         }
-        write_mirrored(self.files, f"{self._directory}/{LIVES}", facts)
+        write_mirrored(self.files, f"{self._directory}/{BOOT_IDS}", facts)
 
 
-def read_lives(disk: Disk, directory: str) -> Facts:
-    """What `Lives` saved last; empty if nothing. Only reads. Raises: `Corruption`, OSError."""
-    return _newest(read_mirrored(disk, f"{directory}/{LIVES}")[0])
+def read_boot_history(disk: Disk, directory: str) -> Facts:
+    """What `BootHistory` saved last; empty if nothing. Only reads. Raises: `Corruption`, OSError."""
+    return _newest(read_mirrored(disk, f"{directory}/{BOOT_IDS}")[0])
 
 
 def _newest(intact: list[Facts]) -> Facts:

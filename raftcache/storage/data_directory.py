@@ -30,7 +30,7 @@ from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import NoReturn
 
-from raftcache.config.processes import NODES
+from raftcache.config.processes import NODES_DIRECTORY
 from raftcache.errors import (
     ConfigError,
     Corruption,
@@ -42,20 +42,20 @@ from raftcache.errors import (
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import ClusterId, NodeId, ReplicaId
 from raftcache.storage import quarantine
-from raftcache.storage.boot_ids import LIVES, Lives, Met, draw_life, read_lives
+from raftcache.storage.boot_ids import BOOT_IDS, BootHistory, DiskProgress, new_boot_id, read_boot_history
 from raftcache.storage.fs.disk import (
     Disk,
     DiskFile,
     exit_process,
     make_directory,
-    own_directory,
+    make_durable_directory,
     parent_of,
     read_file,
     remove_tree,
     write_file_atomically,
 )
 from raftcache.storage.fs.mirrored import MIRROR, Facts, read_mirrored, seal, unseal, write_mirrored
-from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.peer_progress import PeerProgressFile
 from raftcache.storage.wal.hard_state import hard_state_paths
 from raftcache.storage.wal.wal import Wal, WalConfig
@@ -75,12 +75,12 @@ Until release 1.0.0 no code reads an older format: such a directory is refused, 
 
 PID_BYTES_MAX = 32
 
-_HARMLESS = frozenset({LOCK, NODES, IDENTITY + ".tmp", "lost+found"})
+_HARMLESS = frozenset({LOCK, NODES_DIRECTORY, IDENTITY + ".tmp", "lost+found"})
 """What may lie in a directory that has no identity yet: our own first steps, and a file system's root."""
 
 
 @dataclass(slots=True, frozen=True)
-class DirectoryIdentity:
+class DataDirectoryIdentity:
     """Who this directory is."""
 
     node: NodeId
@@ -97,13 +97,15 @@ class DirectoryIdentity:
 class DataDirectory:
     """An open, locked data directory."""
 
-    def __init__(self, disk: Disk, path: str, lock: DiskFile, identity: DirectoryIdentity, lives: Lives) -> None:
+    def __init__(
+        self, disk: Disk, path: str, lock: DiskFile, identity: DataDirectoryIdentity, boot_ids: BootHistory
+    ) -> None:
         """Use `DataDirectory.open`."""
         self.path = path
         self.identity = identity
-        self.lives = lives
-        self.files = lives.files
-        self.started_over = ""
+        self.boot_ids = boot_ids
+        self.files = boot_ids.files
+        self.quarantine_reason = ""
         """Why this start has set the directory's files aside; empty if it has not."""
         self.damaged: list[str] = []
         """Small files that were damaged at this start, which did without them."""
@@ -117,7 +119,7 @@ class DataDirectory:
         *,
         process_id: int,
         new_node_id: Callable[[], NodeId],
-        new_life: Callable[[], int] = draw_life,
+        new_life: Callable[[], int] = new_boot_id,
         realm: str = "",
         start_over: bool = False,
     ) -> "DataDirectory":
@@ -137,19 +139,19 @@ class DataDirectory:
             make_directory(disk, path)
             lock = _take_lock(disk, path, process_id)
             try:
-                started_over = _maybe_start_over(disk, path) if start_over else ""
-                lives = Lives(disk, path, new_life, realm)
+                started_over = _maybe_quarantine(disk, path) if start_over else ""
+                boot_ids = BootHistory(disk, path, new_life, realm)
                 identity = _next_identity(disk, path, new_node_id)
                 _, damaged = read_mirrored(disk, f"{path}/{IDENTITY}")
-                _save_identity(lives.files, path, identity)
-                own_directory(disk, f"{path}/{REPLICAS}")
+                _save_identity(boot_ids.files, path, identity)
+                make_durable_directory(disk, f"{path}/{REPLICAS}")
             except BaseException:
                 lock.close()
                 raise
         except OSError as error:
-            raise _explain(path, error) from error
-        data = DataDirectory(disk, path, lock, identity, lives)
-        data.started_over, data.damaged = started_over, damaged + lives.damaged
+            raise _startup_error(path, error) from error
+        data = DataDirectory(disk, path, lock, identity, boot_ids)
+        data.quarantine_reason, data.damaged = started_over, damaged + boot_ids.damaged
         return data
 
     def set_cluster(self, cluster: ClusterId) -> None:
@@ -185,18 +187,18 @@ class DataDirectory:
             (identity.cluster, identity.node),
             incarnation=identity.incarnation,
             create=not identity.log_created,
-            on_recovered=self.lives.begin,
+            on_recovered=self.boot_ids.begin,
             fatal=fatal,
         )
         if not identity.log_created:
             self._change_identity(replace(identity, log_created=True))
         return wal
 
-    def _change_identity(self, identity: DirectoryIdentity) -> None:
+    def _change_identity(self, identity: DataDirectoryIdentity) -> None:
         try:
             _save_identity(self.files, self.path, identity)
         except OSError as error:
-            raise _explain(self.path, error) from error
+            raise _startup_error(self.path, error) from error
         self.identity = identity
 
     # --- Replicas -----------------------------------------------------------------------------------------------------
@@ -217,17 +219,19 @@ class DataDirectory:
 
     def addresses(self) -> dict[NodeId, str]:
         """Where other nodes were last heard of. Hints: a damaged book is an empty one."""
-        return {node: str(address) for node, address in self._book("addresses").items()}
+        return {node: str(address) for node, address in self._address_book_section("addresses").items()}
 
     def incarnations(self) -> dict[NodeId, int]:
         """The newest life in which each other node was met: an older one is a copy that was restored. Hints, too."""
-        return {node: life for node, life in self._book("incarnations").items() if isinstance(life, int)}
+        return {
+            node: life for node, life in self._address_book_section("incarnations").items() if isinstance(life, int)
+        }
 
-    def met(self) -> dict[NodeId, Met]:
+    def peer_progress(self) -> dict[NodeId, DiskProgress]:
         """The last life in which each other node was met, and how far it said that its disk was."""
         return {
             node: (met[0], met[1], met[2])
-            for node, met in self._book("lives").items()
+            for node, met in self._address_book_section("lives").items()
             if isinstance(met, list) and len(met) == 3
         }
 
@@ -237,10 +241,10 @@ class DataDirectory:
         """
         return PeerProgressFile(self._disk, self.path)
 
-    def _book(self, part: str) -> dict[NodeId, object]:
+    def _address_book_section(self, part: str) -> dict[NodeId, object]:
         path = f"{self.path}/{ADDRESSES}"
         try:
-            book = read_book(self._disk, path)
+            book = read_address_book(self._disk, path)
             return {NodeId(int(node)): value for node, value in book.get(part, {}).items()}
         except (OSError, Corruption, ValueError, TypeError, AttributeError):
             if self._disk.exists(path) and path not in self.damaged:
@@ -251,7 +255,7 @@ class DataDirectory:
         self,
         addresses: Mapping[NodeId, str],
         incarnations: Mapping[NodeId, int] | None = None,
-        met: Mapping[NodeId, Met] | None = None,
+        met: Mapping[NodeId, DiskProgress] | None = None,
     ) -> bool:
         """Remember all for the next start. False where the disk did not take them."""
         book = {
@@ -271,7 +275,7 @@ class DataDirectory:
         self._lock.close()
 
 
-def read_book(disk: Disk, path: str) -> Facts:
+def read_address_book(disk: Disk, path: str) -> Facts:
     """The address book in this file. Raises: `ValueError` and `Corruption` for damage, OSError."""
     facts = unseal(read_file(disk, path))
     if "addresses" not in facts:
@@ -283,12 +287,12 @@ def lock_host(disk: Disk, path: str, process_id: int) -> DiskFile:
     """Makes room for several nodes, and keeps other supervisors out until the file is closed. Raises: as `DataDirectory.open`."""
     try:
         make_directory(disk, path)
-        if not _had_identity(disk, path) and not disk.exists(f"{path}/{NODES}"):
+        if not _had_identity(disk, path) and not disk.exists(f"{path}/{NODES_DIRECTORY}"):
             _require_unused(disk, path)
-        own_directory(disk, f"{path}/{NODES}")
-        return _take_lock(disk, f"{path}/{NODES}", process_id)
+        make_durable_directory(disk, f"{path}/{NODES_DIRECTORY}")
+        return _take_lock(disk, f"{path}/{NODES_DIRECTORY}", process_id)
     except OSError as error:
-        raise _explain(path, error) from error
+        raise _startup_error(path, error) from error
 
 
 def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
@@ -306,44 +310,44 @@ def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
     return lock
 
 
-def _maybe_start_over(disk: Disk, path: str) -> str:
+def _maybe_quarantine(disk: Disk, path: str) -> str:
     """Sets the files aside if nobody may run under their identity any more. Returns why; empty if all is well."""
     quarantine.sweep(disk, path)
     reason = ""
     try:
-        if quarantine.interrupted(disk, path):
+        if quarantine.is_interrupted(disk, path):
             reason = "the last start was interrupted while it set the data aside"
         elif _had_identity(disk, path):
             read_identity(disk, path)  # Raises if the identity is lost, or if the directory has another format.
-            reason = read_lives(disk, path).get("copy", "")
+            reason = read_boot_history(disk, path).get("copy", "")
     except Corruption as damage:
         # Without a mirror the files are another program's, or an older release's.
-        if not any(disk.exists(f"{path}/{name}{MIRROR}") for name in (IDENTITY, LIVES)):
+        if not any(disk.exists(f"{path}/{name}{MIRROR}") for name in (IDENTITY, BOOT_IDS)):
             raise
         reason = damage.message
     if reason:
-        quarantine.set_aside(disk, path)
+        quarantine.quarantine(disk, path)
     return reason
 
 
 def _had_identity(disk: Disk, path: str) -> bool:
-    own = [f"{path}/{name}" for name in (IDENTITY, IDENTITY + MIRROR, LIVES + MIRROR)]
+    own = [f"{path}/{name}" for name in (IDENTITY, IDENTITY + MIRROR, BOOT_IDS + MIRROR)]
     return any(map(disk.exists, [*own, *hard_state_paths(f"{path}/{LOG}")]))
 
 
-def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> DirectoryIdentity:
+def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> DataDirectoryIdentity:
     if _had_identity(disk, path):
         identity = read_identity(disk, path)
         return replace(identity, incarnation=identity.incarnation + 1)
     _require_unused(disk, path)
     node = new_node_id()
     assert 0 < node < 1 << 63, f"node id {node} is not a positive 63-bit number"
-    return DirectoryIdentity(node=node, cluster=NO_CLUSTER, incarnation=1, log_created=False)
+    return DataDirectoryIdentity(node=node, cluster=NO_CLUSTER, incarnation=1, log_created=False)
 
 
 def _require_unused(disk: Disk, path: str) -> None:
     foreign = [name for name in disk.listdir(path) if name not in _HARMLESS]
-    if foreign and (quarantine.SET_ASIDE not in foreign or REPLICAS in foreign):
+    if foreign and (quarantine.QUARANTINE not in foreign or REPLICAS in foreign):
         names = ", ".join(foreign[:5]) + (", ..." if len(foreign) > 5 else "")
         raise ConfigError(
             f"{path} is not a raftcache data directory: it has no {IDENTITY}, and there are other files in it ({names}). "
@@ -353,7 +357,7 @@ def _require_unused(disk: Disk, path: str) -> None:
         )
 
 
-def _facts(identity: DirectoryIdentity) -> dict[str, int | bool]:
+def _facts(identity: DataDirectoryIdentity) -> dict[str, int | bool]:
     return {
         "format_version": DATA_FORMAT,
         "feature_level": identity.feature_level,
@@ -364,11 +368,11 @@ def _facts(identity: DirectoryIdentity) -> dict[str, int | bool]:
     }
 
 
-def _save_identity(files: KeptFiles, path: str, identity: DirectoryIdentity) -> None:
+def _save_identity(files: SmallFiles, path: str, identity: DataDirectoryIdentity) -> None:
     write_mirrored(files, f"{path}/{IDENTITY}", _facts(identity))
 
 
-def read_identity(disk: Disk, path: str) -> DirectoryIdentity:
+def read_identity(disk: Disk, path: str) -> DataDirectoryIdentity:
     """Who the directory at `path` is. Only reads. Raises: `Corruption`, `UnsupportedVersion`, OSError."""
     intact, _ = read_mirrored(disk, f"{path}/{IDENTITY}")
     if not intact:
@@ -387,7 +391,7 @@ def read_identity(disk: Disk, path: str) -> DirectoryIdentity:
         )
     # Each of these only grows.
     facts = max(intact, key=itemgetter("incarnation", "cluster", "log_created"))
-    return DirectoryIdentity(
+    return DataDirectoryIdentity(
         node=NodeId(facts["node"]),
         cluster=ClusterId(facts["cluster"]),
         incarnation=facts["incarnation"],
@@ -415,7 +419,7 @@ def _check_data_format(path: str, found: int) -> None:
     )
 
 
-def _explain(path: str, error: OSError) -> ConfigError | StorageFull:
+def _startup_error(path: str, error: OSError) -> ConfigError | StorageFull:
     if error.errno == errno.ENOSPC:
         return StorageFull(f"{path}: the disk is full; free some space and start again")
     match error:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from crc32c import crc32c
 
 from raftcache.ids import NodeId
-from raftcache.storage.boot_ids import Met
+from raftcache.storage.boot_ids import DiskProgress
 from raftcache.storage.fs.disk import Disk, DiskFile
 
 PEER_PROGRESS = "peer-progress"
@@ -35,7 +35,7 @@ class PeerProgressFile:
     """
 
     def __init__(self, disk: Disk, directory: str) -> None:
-        self.found: dict[NodeId, Met] = {}
+        self.found: dict[NodeId, DiskProgress] = {}
         """The sound records that the file held when it was opened."""
         self._disk = disk
         self._path = f"{directory}/{PEER_PROGRESS}"
@@ -48,16 +48,16 @@ class PeerProgressFile:
         for offset in range(0, len(content), _RECORD_BYTES):
             fields = content[offset : offset + _FIELDS.size]
             if content[offset + _FIELDS.size : offset + _RECORD_BYTES] == _CRC.pack(crc32c(fields)):
-                node, life, log, votes = _FIELDS.unpack(fields)
-                self.found[node], self._offsets[node] = (life, log, votes), offset
+                node, boot_id, log, votes = _FIELDS.unpack(fields)
+                self.found[node], self._offsets[node] = (boot_id, log, votes), offset
 
-    def write(self, node: NodeId, met: Met) -> None:
+    def write(self, node: NodeId, progress: DiskProgress) -> None:
         """Writes the node's record to the page cache."""
         if self._file is None:
             return
         if node not in self._offsets:
             self._offsets[node] = max(self._offsets.values(), default=-_RECORD_BYTES) + _RECORD_BYTES
-        fields = _FIELDS.pack(node, *met)
+        fields = _FIELDS.pack(node, *progress)
         with suppress(OSError):
             self._file.pwrite(fields + _CRC.pack(crc32c(fields)), self._offsets[node])
 

@@ -10,9 +10,9 @@ In the data directory:
 import errno
 from contextlib import suppress
 
-from raftcache.storage.fs.disk import Disk, own_directory, parent_of, remove_tree
+from raftcache.storage.fs.disk import Disk, make_durable_directory, parent_of, remove_tree
 
-SET_ASIDE = "set-aside"
+QUARANTINE = "set-aside"
 _ARRIVING = "arriving"
 _LEAVING = "leaving"
 
@@ -30,17 +30,17 @@ _OWN = (
 """What belongs to the node's identity, with mirrors and drafts. Whatever else an operator keeps there stays."""
 
 
-def interrupted(disk: Disk, directory: str) -> bool:
-    """Whether `set_aside` has begun and not ended."""
-    return disk.exists(f"{directory}/{SET_ASIDE}/{_ARRIVING}")
+def is_interrupted(disk: Disk, directory: str) -> bool:
+    """Whether `quarantine` has begun and not ended."""
+    return disk.exists(f"{directory}/{QUARANTINE}/{_ARRIVING}")
 
 
-def set_aside(disk: Disk, directory: str) -> None:
+def quarantine(disk: Disk, directory: str) -> None:
     """Moves the node's files out of the way, durably. Raises: OSError."""
-    parent = f"{directory}/{SET_ASIDE}"
+    parent = f"{directory}/{QUARANTINE}"
     arriving = f"{parent}/{_ARRIVING}"
-    own_directory(disk, parent)
-    own_directory(disk, arriving)
+    make_durable_directory(disk, parent)
+    make_durable_directory(disk, arriving)
     for name in disk.listdir(directory):
         if name.removesuffix(".tmp").removesuffix(".mirror") in _OWN:
             try:
@@ -52,7 +52,7 @@ def set_aside(disk: Disk, directory: str) -> None:
                 _move_back(disk, directory)
                 raise OSError(
                     error.errno,
-                    f"it must start over as a new node, but a mount point keeps {name} from moving to {SET_ASIDE}/. "
+                    f"it must start over as a new node, but a mount point keeps {name} from moving to {QUARANTINE}/. "
                     "Its files are unchanged: keep them until the cluster is healthy, and start the node on an empty "
                     "directory with no mount point inside",
                 ) from error
@@ -64,7 +64,7 @@ def set_aside(disk: Disk, directory: str) -> None:
 
 
 def _move_back(disk: Disk, directory: str) -> None:
-    arriving = f"{directory}/{SET_ASIDE}/{_ARRIVING}"
+    arriving = f"{directory}/{QUARANTINE}/{_ARRIVING}"
     for name in disk.listdir(arriving):
         disk.rename(f"{arriving}/{name}", f"{directory}/{name}")
     disk.fsync_directory(directory)
@@ -72,14 +72,14 @@ def _move_back(disk: Disk, directory: str) -> None:
     remove_tree(disk, arriving)
 
 
-def kept(disk: Disk, directory: str) -> list[str]:
+def list_quarantined(disk: Disk, directory: str) -> list[str]:
     """The paths of all that was set aside."""
-    parent = f"{directory}/{SET_ASIDE}"
+    parent = f"{directory}/{QUARANTINE}"
     return [f"{parent}/{name}" for name in disk.listdir(parent) if name.isdecimal()] if disk.exists(parent) else []
 
 
 def discard(disk: Disk, path: str) -> None:
-    """Deletes one of `kept`. It is renamed first, so that nobody takes half of it for data. Raises: OSError."""
+    """Deletes one of `list_quarantined`. It is renamed first, so that nobody takes half of it for data. Raises: OSError."""
     parent = parent_of(path)
     disk.rename(path, f"{parent}/{_LEAVING}")
     disk.fsync_directory(parent)
@@ -88,7 +88,7 @@ def discard(disk: Disk, path: str) -> None:
 
 def sweep(disk: Disk, directory: str) -> None:
     """Finishes a `discard`. Raises: OSError."""
-    if disk.exists(leaving := f"{directory}/{SET_ASIDE}/{_LEAVING}"):
+    if disk.exists(leaving := f"{directory}/{QUARANTINE}/{_LEAVING}"):
         # `remove_tree` would follow a symbolic link to another volume, where the new node may keep its log by now.
         for name in disk.listdir(leaving):
             with suppress(IsADirectoryError, PermissionError):

@@ -9,7 +9,7 @@ import re
 from array import array
 from dataclasses import dataclass
 
-from raftcache.telemetry.names import Level
+from raftcache.telemetry.names import EventLevel
 
 LIMIT_DEFAULT = 100
 LIMIT_MAX = 5_000
@@ -21,19 +21,19 @@ LINE_BYTES_MAX = 32 << 10
 _BYTES = re.compile(r"""(?<!\w-)\bb(?:(['"])(?:\bb\\*['"].*|\\.|(?!\1)[^\\])*\1?|\\+['"].*)""", re.DOTALL)
 
 
-def without_keys(text: str) -> str:
+def redact_keys(text: str) -> str:
     """An error message without the keys and values that it quotes. Only the node's own log shows them."""
     return _BYTES.sub("<hidden>", text)
 
 
 @dataclass(slots=True)
-class Event:
+class JournalEvent:
     """One event, or several of one name that came within a second."""
 
     id: str
     time_ms: int
     """By the wall clock of its node."""
-    level: Level
+    level: EventLevel
     name: str
     node: int
     node_name: str
@@ -55,7 +55,7 @@ class Event:
         return f"{self.time_ms:014d} {self.id} {json.dumps(body, separators=(',', ':'))}"
 
     @staticmethod
-    def decode(line: str) -> "Event":
+    def decode(line: str) -> "JournalEvent":
         """The inverse of `encode`. Raises: `ValueError`."""
         try:
             if len(line) > LINE_BYTES_MAX or not line.isascii() or "\n" in line:
@@ -63,14 +63,14 @@ class Event:
             time_ms, id_, text = line.split(" ", 2)
             body = json.loads(text)
             node, node_name = body["node"]
-            return Event(
+            return JournalEvent(
                 id=id_,
-                time_ms=_unsigned(int(time_ms), bits=47),
-                level=Level(body["level"]),
+                time_ms=_check_unsigned(int(time_ms), bits=47),
+                level=EventLevel(body["level"]),
                 name=str(body["name"]),
-                node=_unsigned(node, bits=64),
+                node=_check_unsigned(node, bits=64),
                 node_name=str(node_name),
-                count=_unsigned(body["count"], bits=32),
+                count=_check_unsigned(body["count"], bits=32),
                 shards=array("I", body["shards"]).tolist(),
                 fields={name: str(value) for name, value in body["fields"].items()},
             )
@@ -78,7 +78,7 @@ class Event:
             raise ValueError(f"no event: {error!r}") from error
 
 
-def _unsigned(number: int, *, bits: int) -> int:
+def _check_unsigned(number: int, *, bits: int) -> int:
     if number >> bits:
         raise ValueError(f"{number} does not fit into {bits} bits")
     return number
@@ -89,14 +89,14 @@ class EventFilter:
     """Asks for the newest `limit` events that meet all conditions."""
 
     since_ms: int = 0
-    level: int = Level.INFO
+    level: int = EventLevel.INFO
     names: tuple[str, ...] = ()
     node: str = ""
     """Name or id of the node that reported them, which may have left the cluster."""
     shard: int | None = None
     limit: int = LIMIT_DEFAULT
 
-    def matches(self, event: Event) -> bool:
+    def matches(self, event: JournalEvent) -> bool:
         return (
             event.time_ms >= self.since_ms
             and event.level >= self.level

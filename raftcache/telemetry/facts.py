@@ -6,7 +6,7 @@ from typing import Any
 
 
 @dataclass(slots=True, kw_only=True)
-class Facts:
+class NodeFacts:
     """Free of secrets. A field that a later release adds needs a default."""
 
     version: str
@@ -34,7 +34,7 @@ class Facts:
     """Ids of the nodes that it has no connection to."""
 
     @staticmethod
-    def decode(text: str) -> "Facts":
+    def decode(text: str) -> "NodeFacts":
         """From JSON, without the fields of later releases."""
-        known = {each.name for each in fields(Facts)}
-        return Facts(**{name: value for name, value in json.loads(text).items() if name in known})
+        known = {each.name for each in fields(NodeFacts)}
+        return NodeFacts(**{name: value for name, value in json.loads(text).items() if name in known})

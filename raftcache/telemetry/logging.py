@@ -11,7 +11,7 @@ Rules of this file:
   stopped reading. A thread does the writing. Beyond `LINES_WAITING_MAX` lines are dropped, and the next line that is written says
   how many (`lost=n`).
 
-There is no global logger and no configuration of structlog as a whole: a `Logging` is made by the composition root and
+There is no global logger and no configuration of structlog as a whole: a `EventLogger` is made by the composition root and
 handed down.
 """
 
@@ -29,7 +29,7 @@ from typing import Protocol
 
 import structlog
 
-from raftcache.telemetry.names import EVENTS, Level
+from raftcache.telemetry.names import EVENTS, EventLevel
 
 Fields = MutableMapping[str, object]
 
@@ -46,10 +46,10 @@ FLUSH_SECONDS = 1.0
 SAFE_INTEGER = 2**53
 """Above this a double does not hold every integer."""
 
-_IDENTIFYING = ("shard", "peer", "from_node", "to", "replica", "logger", "reason")
+_IDENTIFYING_FIELDS = ("shard", "peer", "from_node", "to", "replica", "logger", "reason")
 
 
-class Sink(Protocol):
+class LogStream(Protocol):
     """Where lines go."""
 
     def write(self, data: bytes, /) -> int:
@@ -59,13 +59,13 @@ class Sink(Protocol):
     def isatty(self) -> bool: ...
 
 
-class Logging:
+class EventLogger:
     """The node's log. `event` is its one verb."""
 
     def __init__(
         self,
         *,
-        stream: Sink,
+        stream: LogStream,
         level: str,
         format: str,
         monotonic_ns: Callable[[], int],
@@ -73,10 +73,10 @@ class Logging:
         fields: Mapping[str, object] | None = None,
     ) -> None:
         """`level` and `format` as in the settings `log.level` and `log.format`; `auto` looks at the stream."""
-        self._level = Level[level.upper()]
+        self._level = EventLevel[level.upper()]
         self._wall_ms = wall_ms
-        self._output = _Output(stream)
-        self._repeats = _Repeats(monotonic_ns)
+        self._output = _BackgroundWriter(stream)
+        self._repeats = _RepeatLimiter(monotonic_ns)
         console = format == "console" or (format == "auto" and stream.isatty())
         render = _render_console(colors=stream.isatty()) if console else _render_json
         logger: structlog.BoundLogger = structlog.wrap_logger(
@@ -85,12 +85,12 @@ class Logging:
         self._logger = logger.bind(**dict(fields or {}))
 
     @property
-    def level(self) -> Level:
+    def level(self) -> EventLevel:
         """The least severe that is written. May be set at any time."""
         return self._level
 
     @level.setter
-    def level(self, level: Level) -> None:
+    def level(self, level: EventLevel) -> None:
         self._level = level
 
     @property
@@ -100,12 +100,12 @@ class Logging:
 
     def event(self, name: str, **fields: object) -> None:
         """Something happened. Its level is the one in the table; a name that is not there is a bug, and reported as one."""
-        level, _ = EVENTS.get(name, (Level.WARNING, ""))
+        level, _ = EVENTS.get(name, (EventLevel.WARNING, ""))
         if name not in EVENTS:
             name, fields = "unknown_event", {"name": name, **fields}
         self.write(level, name, fields)
 
-    def write(self, level: Level, name: str, fields: Mapping[str, object]) -> None:
+    def write(self, level: EventLevel, name: str, fields: Mapping[str, object]) -> None:
         """As `event`, with another level than the table's: for words of libraries, whose levels are their own."""
         if level >= self._level:
             # The key `level` is ours; nothing below may be overwritten by a field of the same name.
@@ -124,7 +124,7 @@ class Logging:
         self._output.flush()
 
     @contextmanager
-    def routed_stdlib(self) -> Iterator[None]:
+    def capture_stdlib_logging(self) -> Iterator[None]:
         """While inside: what libraries write through `logging`, and Python's warnings, come out here.
 
         The process' root logger is changed, so there is one of these per process, at the top.
@@ -134,7 +134,7 @@ class Logging:
         handler = _StdlibHandler(self)
         root.handlers[:] = [handler]
         # Libraries' debugging is for those who develop them.
-        root.setLevel(max(self._level, Level.INFO))
+        root.setLevel(max(self._level, EventLevel.INFO))
         show_before = warnings.showwarning
         logging.captureWarnings(True)
         try:
@@ -161,17 +161,17 @@ class Logging:
         return {"ts": time.replace("+00:00", "Z"), "level": level, "event": name, **fields}
 
 
-class _Output:
+class _BackgroundWriter:
     """structlog's innermost logger: a line to a stream, without ever raising or waiting."""
 
-    __slots__ = ("_lines", "_stream", "_told", "_torn", "lost")
+    __slots__ = ("_lines", "_lost_reported", "_stream", "_torn", "lost")
 
-    def __init__(self, stream: Sink) -> None:
+    def __init__(self, stream: LogStream) -> None:
         self._stream = stream
         self._lines: queue.SimpleQueue[bytes | threading.Event] = queue.SimpleQueue()
         self._torn = b""
         """A line break where the last line was cut short, so that it does not swallow the next."""
-        self._told = 0
+        self._lost_reported = 0
         self.lost = 0
         # A daemon: the process may end while nobody takes its lines.
         threading.Thread(target=self._write_all, name="raftcache-log", daemon=True).start()
@@ -184,9 +184,9 @@ class _Output:
 
     def take_lost(self) -> int:
         """How many lines were lost since the last call; 0 while the next one would be lost as well."""
-        if self.lost == self._told or self._lines.qsize() >= LINES_WAITING_MAX:
+        if self.lost == self._lost_reported or self._lines.qsize() >= LINES_WAITING_MAX:
             return 0
-        lost, self._told = self.lost - self._told, self.lost
+        lost, self._lost_reported = self.lost - self._lost_reported, self.lost
         return lost
 
     def flush(self) -> None:
@@ -215,7 +215,7 @@ class _Output:
                 self._torn = b"\n"
 
 
-class _Repeats:
+class _RepeatLimiter:
     """Counts what repeats, by name and by the fields that tell one source from another."""
 
     __slots__ = ("_monotonic_ns", "_windows")
@@ -227,7 +227,7 @@ class _Repeats:
 
     def admit(self, fields: Mapping[str, object]) -> int | None:
         """None: not this one. Otherwise how many like it were suppressed since the last that was written."""
-        key = (fields["event"], *(str(fields[name]) for name in _IDENTIFYING if name in fields))
+        key = (fields["event"], *(str(fields[name]) for name in _IDENTIFYING_FIELDS if name in fields))
         now_ns = self._monotonic_ns()
         window = self._windows.get(key)
         if window is not None and now_ns - window[0] < WINDOW_NS:
@@ -250,7 +250,7 @@ class _Repeats:
 class _StdlibHandler(logging.Handler):
     """Words of libraries: one event for all, with the logger's name and the message as fields."""
 
-    def __init__(self, log: Logging) -> None:
+    def __init__(self, log: EventLogger) -> None:
         super().__init__()
         self._log = log
 
@@ -268,21 +268,21 @@ class _StdlibHandler(logging.Handler):
         return formatter.formatException(record.exc_info)
 
 
-def _level_of(levelno: int) -> Level:
-    for level in (Level.ERROR, Level.WARNING, Level.INFO):
+def _level_of(levelno: int) -> EventLevel:
+    for level in (EventLevel.ERROR, EventLevel.WARNING, EventLevel.INFO):
         if levelno >= level:
             return level
-    return Level.DEBUG
+    return EventLevel.DEBUG
 
 
 # --- Rendering ----------------------------------------------------------------------------------------------------
 
 
 def _render_json(_logger: object, _method: str, fields: Fields) -> str:
-    return json.dumps({key: _plain(value) for key, value in fields.items()}, default=repr, separators=(",", ":"))
+    return json.dumps({key: _json_safe(value) for key, value in fields.items()}, default=repr, separators=(",", ":"))
 
 
-def _plain(value: object) -> object:
+def _json_safe(value: object) -> object:
     """`value` as JSON may hold it without lies."""
     if isinstance(value, bool | str) or value is None:
         return value
@@ -294,9 +294,9 @@ def _plain(value: object) -> object:
     if isinstance(value, bytes | bytearray | memoryview):
         return f"<{len(value)} bytes>"
     if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items()}
+        return {str(key): _json_safe(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [_plain(item) for item in value]
+        return [_json_safe(item) for item in value]
     return str(value)
 
 
@@ -304,7 +304,7 @@ def _render_console(*, colors: bool) -> Callable[[object, str, Fields], str]:
     renderer = structlog.dev.ConsoleRenderer(colors=colors, timestamp_key="ts", sort_keys=False, pad_event_to=24)
 
     def render(logger: object, method: str, fields: Fields) -> str:
-        text = renderer(logger, method, {key: _plain(value) for key, value in fields.items()})
+        text = renderer(logger, method, {key: _json_safe(value) for key, value in fields.items()})
         # One event is one line, whatever a library puts into its message.
         return text.replace("\n", "\\n")
 
@@ -318,7 +318,7 @@ class StandardError:
     """
 
     def write(self, data: bytes) -> int:
-        """See `Sink`."""
+        """See `LogStream`."""
         try:
             return os.write(2, data)
         except BlockingIOError:

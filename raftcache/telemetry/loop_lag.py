@@ -14,7 +14,7 @@ INTERVAL_SECONDS = 0.05
 """Half a tick: no stall that delays one falls between two probes. 20 timers a second cost nothing."""
 
 
-class Lags(Protocol):
+class LagObserver(Protocol):
     """What takes the lags: a `Tally`, say."""
 
     def observe(self, amount: float, /) -> None:
@@ -22,14 +22,14 @@ class Lags(Protocol):
         ...
 
 
-class LoopLag:
+class LoopLagMonitor:
     """Measures the running loop from `start` to `stop`."""
 
     __slots__ = ("_due_ns", "_handle", "_lags", "_monotonic_ns", "_on_stall", "_stall_ns")
 
     def __init__(
         self,
-        lags: Lags,
+        lags: LagObserver,
         monotonic_ns: Callable[[], int],
         *,
         stall_ns: int = NS_PER_SECOND,

@@ -2,7 +2,7 @@
 
 Rules of this file:
 - every name, help text and bucket comes from `names`;
-- what is observed per batch or per call goes into a `Tally`, a tenth of what the library's histogram costs, and is made into
+- what is observed per batch or per call goes into a `FastHistogram`, a tenth of what the library's histogram costs, and is made into
   the library's families at scrape time; rare events go to its counters;
 - the state of shards, peers and queues is not pushed at all but collected from a callback at scrape time;
 - the registry is handed in, so that several nodes can live in one process, as they do in tests.
@@ -28,7 +28,7 @@ from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample,
 NS_PER_SECOND = 1_000_000_000
 
 
-class Tally:
+class FastHistogram:
     """Observations of one kind, counted by bucket. Belongs to one thread, the event loop's, which also scrapes."""
 
     __slots__ = ("_sum", "bounds", "counts")
@@ -44,7 +44,7 @@ class Tally:
         self.counts[bisect_left(self.bounds, amount)] += count
         self._sum += amount * count
 
-    def absorb(self, other: "Tally") -> None:
+    def merge(self, other: "FastHistogram") -> None:
         """Counts in all that another one with the same bounds has observed."""
         self.counts = [own + more for own, more in zip(self.counts, other.counts, strict=True)]
         self._sum += other._sum
@@ -64,9 +64,9 @@ class Metrics:
 
     __slots__ = (
         "_events",
+        "_histograms",
         "_rpc_handled",
         "_rpc_seconds",
-        "_tallies",
         "apply_seconds",
         "checkpoints",
         "lmdb_commit_seconds",
@@ -85,22 +85,22 @@ class Metrics:
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         """Into `registry`, or into a new one that also measures this process."""
         self.registry = registry = new_registry() if registry is None else registry
-        self._tallies: list[tuple[Metric, Tally]] = []
-        self.wal_fsync_seconds = self._tally(names.WAL_FSYNC_SECONDS)
-        self.wal_fsync_entries = self._tally(names.WAL_FSYNC_ENTRIES)
-        self.wal_fsync_commands = self._tally(names.WAL_FSYNC_COMMANDS)
+        self._histograms: list[tuple[Metric, FastHistogram]] = []
+        self.wal_fsync_seconds = self._add_histogram(names.WAL_FSYNC_SECONDS)
+        self.wal_fsync_entries = self._add_histogram(names.WAL_FSYNC_ENTRIES)
+        self.wal_fsync_commands = self._add_histogram(names.WAL_FSYNC_COMMANDS)
         self.wal_write_bytes = _counter(names.WAL_WRITE_BYTES, registry)
-        self.apply_seconds = self._tally(names.APPLY_SECONDS)
-        self.raft_commit_seconds = self._tally(names.RAFT_COMMIT_SECONDS)
-        self.read_index_seconds = self._tally(names.READ_INDEX_SECONDS)
-        self.lmdb_commit_seconds = self._tally(names.LMDB_COMMIT_SECONDS)
-        self.loop_lag = self._tally(names.LOOP_LAG)
-        self.checkpoints = _bound(names.CHECKPOINTS, registry, "ok", "failed")
-        self.snapshots_sent = _bound(names.SNAPSHOTS_SENT, registry, "ok", "failed")
-        self.snapshots_received = _bound(names.SNAPSHOTS_RECEIVED, registry, "ok", "refused")
-        self._events = _bound(names.EVENTS_TOTAL, registry, *names.EVENTS)
+        self.apply_seconds = self._add_histogram(names.APPLY_SECONDS)
+        self.raft_commit_seconds = self._add_histogram(names.RAFT_COMMIT_SECONDS)
+        self.read_index_seconds = self._add_histogram(names.READ_INDEX_SECONDS)
+        self.lmdb_commit_seconds = self._add_histogram(names.LMDB_COMMIT_SECONDS)
+        self.loop_lag = self._add_histogram(names.LOOP_LAG)
+        self.checkpoints = _labeled_counters(names.CHECKPOINTS, registry, "ok", "failed")
+        self.snapshots_sent = _labeled_counters(names.SNAPSHOTS_SENT, registry, "ok", "failed")
+        self.snapshots_received = _labeled_counters(names.SNAPSHOTS_RECEIVED, registry, "ok", "refused")
+        self._events = _labeled_counters(names.EVENTS_TOTAL, registry, *names.EVENTS)
         self._rpc_handled: dict[tuple[str, str], int] = {}
-        self._rpc_seconds: dict[str, Tally] = {}
+        self._rpc_seconds: dict[str, FastHistogram] = {}
         registry.register(self)
 
     def event(self, name: str) -> None:
@@ -113,15 +113,15 @@ class Metrics:
         self._rpc_handled[answered] = self._rpc_handled.get(answered, 0) + count
         seconds = self._rpc_seconds.get(method)
         if seconds is None:
-            seconds = self._rpc_seconds[method] = Tally(names.RPC_SECONDS.buckets)
+            seconds = self._rpc_seconds[method] = FastHistogram(names.RPC_SECONDS.buckets)
         seconds.observe(took_ns / NS_PER_SECOND, count)
 
-    def rpc_seconds(self, *methods: str) -> Tally:
+    def rpc_seconds(self, *methods: str) -> FastHistogram:
         """The durations of all calls of these methods so far."""
-        total = Tally(names.RPC_SECONDS.buckets)
+        total = FastHistogram(names.RPC_SECONDS.buckets)
         for method in methods:
             if method in self._rpc_seconds:
-                total.absorb(self._rpc_seconds[method])
+                total.merge(self._rpc_seconds[method])
         return total
 
     def describe(self) -> Iterator[MetricFamily]:
@@ -130,31 +130,31 @@ class Metrics:
 
     def collect(self) -> Iterator[MetricFamily]:
         """All tallies, as families. Called by the registry, once per scrape."""
-        for metric, tally in self._tallies:
-            family = _histogram(metric)
+        for metric, tally in self._histograms:
+            family = _histogram_family(metric)
             tally.add_to(family, [])
             yield family
         handled = CounterMetricFamily(names.RPC_HANDLED.name, names.RPC_HANDLED.help, labels=names.RPC_HANDLED.labels)
         for answered, count in self._rpc_handled.items():
             handled.add_metric(answered, count)
         yield handled
-        seconds = _histogram(names.RPC_SECONDS)
+        seconds = _histogram_family(names.RPC_SECONDS)
         for method, tally in self._rpc_seconds.items():
             tally.add_to(seconds, [method])
         yield seconds
 
-    def _tally(self, metric: Metric) -> Tally:
-        tally = Tally(metric.buckets)
-        self._tallies.append((metric, tally))
+    def _add_histogram(self, metric: Metric) -> FastHistogram:
+        tally = FastHistogram(metric.buckets)
+        self._histograms.append((metric, tally))
         return tally
 
 
-def _histogram(metric: Metric) -> HistogramMetricFamily:
+def _histogram_family(metric: Metric) -> HistogramMetricFamily:
     assert metric.kind is MetricKind.HISTOGRAM, metric
     return HistogramMetricFamily(metric.name, metric.help, labels=metric.labels)
 
 
-def _bound(metric: Metric, registry: CollectorRegistry, *values: str) -> dict[str, Counter]:
+def _labeled_counters(metric: Metric, registry: CollectorRegistry, *values: str) -> dict[str, Counter]:
     """A counter's children by the values of its only label: there from the start, so that a rate has a beginning."""
     counter = _counter(metric, registry)
     return {value: counter.labels(value) for value in values}
@@ -220,11 +220,11 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.RPC_INFLIGHT, lambda node: node.in_flight_requests),
     (names.RPC_INFLIGHT_BYTES, lambda node: node.in_flight_bytes),
     (names.LEASES, lambda node: node.leases),
-    (names.REPLICAS_ASLEEP, lambda node: node.replicas_asleep),
+    (names.REPLICAS_QUIESCED, lambda node: node.replicas_quiesced),
     (names.LOCKS, lambda node: node.locks),
     (names.LOCK_WAITS, lambda node: node.lock_waits),
-    (names.OPS_OPEN, lambda node: node.ops_open),
-    (names.OPS_STALLED, lambda node: node.ops_stalled),
+    (names.JOBS_OPEN, lambda node: node.jobs_open),
+    (names.JOBS_STALLED, lambda node: node.jobs_stalled),
     (names.RPC_FORWARDED, lambda node: node.forwarded),
     (names.RPC_REFUSED, lambda node: node.overloaded),
     (names.WATCHERS, lambda node: node.watchers),

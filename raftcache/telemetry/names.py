@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 
-class Level(IntEnum):
+class EventLevel(IntEnum):
     """How much a person should care. The values are those of the standard library's `logging`."""
 
     DEBUG = 10
@@ -28,131 +28,152 @@ class Level(IntEnum):
 
 # --- Events -------------------------------------------------------------------------------------------------------
 
-EVENTS: Mapping[str, tuple[Level, str]] = {
+EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     # The process.
-    "node_started": (Level.INFO, "All ports are open and the data directory is recovered."),
-    "host_started": (Level.INFO, "Each node of a host with several processes listens, or has failed to start."),
-    "process_ended": (Level.ERROR, "The process of a node has ended; its supervisor starts it again after a pause."),
-    "node_draining": (Level.INFO, "The node stops: it hands leaderships over and refuses new requests."),
+    "node_started": (EventLevel.INFO, "All ports are open and the data directory is recovered."),
+    "host_started": (EventLevel.INFO, "Each node of a host with several processes listens, or has failed to start."),
+    "process_ended": (
+        EventLevel.ERROR,
+        "The process of a node has ended; its supervisor starts it again after a pause.",
+    ),
+    "node_draining": (EventLevel.INFO, "The node stops: it hands leaderships over and refuses new requests."),
     "node_drained": (
-        Level.INFO,
+        EventLevel.INFO,
         "Leaderships are handed over: how many there were, and how many nobody took over in time.",
     ),
-    "node_stopped": (Level.INFO, "The node stopped cleanly."),
-    "node_fatal": (Level.ERROR, "The process ends at once because going on could lose data."),
-    "loop_stalled": (Level.WARNING, "The event loop was blocked for longer than a tick."),
+    "node_stopped": (EventLevel.INFO, "The node stopped cleanly."),
+    "node_fatal": (EventLevel.ERROR, "The process ends at once because going on could lose data."),
+    "loop_stalled": (EventLevel.WARNING, "The event loop was blocked for longer than a tick."),
     "few_files": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "The process may open fewer `files` than limits.connections_max asks for; clients get `for_clients` of them.",
     ),
-    "certificates_read": (Level.INFO, "Renewed certificates are in use for new connections."),
+    "certificates_read": (EventLevel.INFO, "Renewed certificates are in use for new connections."),
     "certificates_unusable": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "Renewed certificates are unusable for this `reason`; the old ones stay in use.",
     ),
-    "certificate_expires": (Level.WARNING, "A certificate expires soon, or has expired; repeated daily."),
-    "disk_low": (Level.WARNING, "Less free space than storage.disk_free_bytes_min: writes are refused."),
-    "disk_recovered": (Level.INFO, "There is enough free space again."),
-    "memory_low": (Level.WARNING, "The node is near its memory limit: writes are refused."),
-    "memory_recovered": (Level.INFO, "There is enough free memory again."),
-    "disk_slow": (Level.WARNING, "The disk is slow or hangs: the node hands its leaderships over."),
-    "disk_fast": (Level.INFO, "The disk is fast again."),
-    "leader_preferred": (Level.INFO, "The planner chose another preferred leader for a shard."),
-    "planner_holds": (Level.WARNING, "The planner should heal and does not; the reason says what would help."),
-    "state_full": (Level.WARNING, "A shard's state nears storage.map_bytes: it refuses writes, but not deletes."),
-    "state_has_room": (Level.INFO, "The shard accepts writes again."),
-    "directory_lost": (Level.WARNING, "The node's copy of the directory is damaged or gone; it asks for a new one."),
+    "certificate_expires": (EventLevel.WARNING, "A certificate expires soon, or has expired; repeated daily."),
+    "disk_low": (EventLevel.WARNING, "Less free space than storage.disk_free_bytes_min: writes are refused."),
+    "disk_recovered": (EventLevel.INFO, "There is enough free space again."),
+    "memory_low": (EventLevel.WARNING, "The node is near its memory limit: writes are refused."),
+    "memory_recovered": (EventLevel.INFO, "There is enough free memory again."),
+    "disk_slow": (EventLevel.WARNING, "The disk is slow or hangs: the node hands its leaderships over."),
+    "disk_fast": (EventLevel.INFO, "The disk is fast again."),
+    "leader_preferred": (EventLevel.INFO, "The planner chose another preferred leader for a shard."),
+    "planner_holds": (EventLevel.WARNING, "The planner should heal and does not; the reason says what would help."),
+    "state_full": (EventLevel.WARNING, "A shard's state nears storage.map_bytes: it refuses writes, but not deletes."),
+    "state_has_room": (EventLevel.INFO, "The shard accepts writes again."),
+    "directory_lost": (
+        EventLevel.WARNING,
+        "The node's copy of the directory is damaged or gone; it asks for a new one.",
+    ),
     "directory_set_aside": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "The data directory had forgotten votes or writes. Its files are kept aside, and it starts over as a new node.",
     ),
-    "node_replacing": (Level.WARNING, "An empty node has a member's name and address: it gets that member's replicas."),
+    "node_replacing": (
+        EventLevel.WARNING,
+        "An empty node has a member's name and address: it gets that member's replicas.",
+    ),
     "address_taken": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "A node that cannot replace a `member` answers at that member's `address`; `reason` says what it is.",
     ),
-    "op_filed": (Level.INFO, "An operator, the planner or the cluster has asked for a change."),
-    "op_ended": (Level.INFO, "An op is done, was cancelled or has failed."),
-    "joined_cluster": (Level.INFO, "The node became a member of a cluster; from now on its data belongs to it."),
+    "op_filed": (EventLevel.INFO, "An operator, the planner or the cluster has asked for a change."),
+    "op_ended": (EventLevel.INFO, "An op is done, was cancelled or has failed."),
+    "joined_cluster": (EventLevel.INFO, "The node became a member of a cluster; from now on its data belongs to it."),
     "left_cluster": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "The node was removed from its cluster: it takes no more requests, and may be stopped.",
     ),
     # Replicas.
-    "log_damaged": (Level.WARNING, "A file of the log is damaged or missing. The node repairs it; check the disk."),
-    "log_repaired": (Level.INFO, "The damaged segments of the log are gone from the disk."),
+    "log_damaged": (
+        EventLevel.WARNING,
+        "A file of the log is damaged or missing. The node repairs it; check the disk.",
+    ),
+    "log_repaired": (EventLevel.INFO, "The damaged segments of the log are gone from the disk."),
     "limbo_entered": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "A replica has lost entries to damage. Until it has them again it does not lead, and votes only for logs that have them.",
     ),
-    "limbo_left": (Level.INFO, "A replica has the entries again that it had lost to damage."),
+    "limbo_left": (EventLevel.INFO, "A replica has the entries again that it had lost to damage."),
     "log_went_back": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "A replica of the shard lacks entries that it had acknowledged: its disk lost them, or is an old copy. It gets them again.",
     ),
-    "replica_opened": (Level.INFO, "A replica was recovered or created."),
-    "replica_removed": (Level.INFO, "A replica was removed from this node."),
-    "replica_stopped": (Level.ERROR, "A replica has stopped serving; `reason` says why."),
-    "state_lost": (Level.WARNING, "A replica's state was damaged or lost; it is rebuilt from checkpoint and log."),
-    "replicas_agree": (Level.DEBUG, "All members of a shard have the same state at the same index."),
+    "replica_opened": (EventLevel.INFO, "A replica was recovered or created."),
+    "replica_removed": (EventLevel.INFO, "A replica was removed from this node."),
+    "replica_stopped": (EventLevel.ERROR, "A replica has stopped serving; `reason` says why."),
+    "state_lost": (EventLevel.WARNING, "A replica's state was damaged or lost; it is rebuilt from checkpoint and log."),
+    "replicas_agree": (EventLevel.DEBUG, "All members of a shard have the same state at the same index."),
     "replicas_differ": (
-        Level.ERROR,
+        EventLevel.ERROR,
         "Members of a shard have different states at the same index: the minority fetches the leader's; without a majority "
         "(`certain` is false) each recounts its own. `parts` says what differs.",
     ),
-    "slots_differ": (Level.WARNING, "The first 64 `slots` in which their records differ, and the `count` of all."),
-    "leader_changed": (Level.INFO, "A shard has a new leader, or none."),
-    "leader_elected": (Level.INFO, "This node has won a shard's election; `reason` says why there was one."),
-    "leader_handing_over": (Level.INFO, "This node asks another one `to` lead a shard, for this `reason`."),
-    "leader_stepped_down": (Level.WARNING, "This node has stopped leading a shard, and knows no successor."),
+    "slots_differ": (EventLevel.WARNING, "The first 64 `slots` in which their records differ, and the `count` of all."),
+    "leader_changed": (EventLevel.INFO, "A shard has a new leader, or none."),
+    "leader_elected": (EventLevel.INFO, "This node has won a shard's election; `reason` says why there was one."),
+    "leader_handing_over": (EventLevel.INFO, "This node asks another one `to` lead a shard, for this `reason`."),
+    "leader_stepped_down": (EventLevel.WARNING, "This node has stopped leading a shard, and knows no successor."),
     "shard_time_resumed": (
-        Level.INFO,
+        EventLevel.INFO,
         "All up-to-date voters of a shard were down: its time has advanced by wall clocks.",
     ),
-    "membership_changed": (Level.INFO, "A configuration of a group was committed."),
-    "stranger_refused": (Level.WARNING, "A message was for or from a replica that is not a member here."),
-    "request_failed": (Level.ERROR, "A bug: a request failed with INTERNAL. Please report it."),
-    "replies_lost": (Level.ERROR, "A bug: replies were lost, and their callers time out. Please report it."),
-    "damage_found": (Level.WARNING, "A `file` does not hold what was written. The node repairs it; check the disk."),
+    "membership_changed": (EventLevel.INFO, "A configuration of a group was committed."),
+    "stranger_refused": (EventLevel.WARNING, "A message was for or from a replica that is not a member here."),
+    "request_failed": (EventLevel.ERROR, "A bug: a request failed with INTERNAL. Please report it."),
+    "replies_lost": (EventLevel.ERROR, "A bug: replies were lost, and their callers time out. Please report it."),
+    "damage_found": (
+        EventLevel.WARNING,
+        "A `file` does not hold what was written. The node repairs it; check the disk.",
+    ),
     "scrub_finished": (
-        Level.DEBUG,
+        EventLevel.DEBUG,
         "The scrub has read all that the node stores: `bytes`, `seconds`, files `damaged`.",
     ),
     # Checkpoints and snapshots.
-    "checkpoint_taken": (Level.DEBUG, "A verified checkpoint is on disk; older log can be deleted."),
-    "checkpoint_failed": (Level.WARNING, "A checkpoint failed; the log is kept."),
-    "backup_copy_taken": (Level.INFO, "A shard was copied for a backup, as of `index`."),
-    "backup_copy_failed": (Level.WARNING, "A copy for a backup was given up; the backup tries another replica."),
-    "snapshot_sent": (Level.INFO, "A snapshot was sent to a follower; `ok` says whether it arrived."),
-    "snapshot_not_sent": (Level.WARNING, "A snapshot did not arrive; the leader sends it again."),
-    "snapshot_deferred": (Level.DEBUG, "A snapshot waits because its sender or receiver is busy with others."),
-    "snapshot_installed": (Level.INFO, "A replica's state was replaced by its leader's snapshot."),
-    "snapshot_refused": (Level.WARNING, "An incoming snapshot was damaged or not expected."),
-    "snapshot_unreadable": (Level.WARNING, "A checkpoint could not be read to be sent."),
+    "checkpoint_taken": (EventLevel.DEBUG, "A verified checkpoint is on disk; older log can be deleted."),
+    "checkpoint_failed": (EventLevel.WARNING, "A checkpoint failed; the log is kept."),
+    "backup_copy_taken": (EventLevel.INFO, "A shard was copied for a backup, as of `index`."),
+    "backup_copy_failed": (EventLevel.WARNING, "A copy for a backup was given up; the backup tries another replica."),
+    "snapshot_sent": (EventLevel.INFO, "A snapshot was sent to a follower; `ok` says whether it arrived."),
+    "snapshot_not_sent": (EventLevel.WARNING, "A snapshot did not arrive; the leader sends it again."),
+    "snapshot_deferred": (EventLevel.DEBUG, "A snapshot waits because its sender or receiver is busy with others."),
+    "snapshot_installed": (EventLevel.INFO, "A replica's state was replaced by its leader's snapshot."),
+    "snapshot_refused": (EventLevel.WARNING, "An incoming snapshot was damaged or not expected."),
+    "snapshot_unreadable": (EventLevel.WARNING, "A checkpoint could not be read to be sent."),
     # The network.
-    "peer_connected": (Level.INFO, "A connection to another node is up, and its identity is verified."),
-    "peer_unreachable": (Level.WARNING, "Another node cannot be reached; the node keeps trying."),
+    "peer_connected": (EventLevel.INFO, "A connection to another node is up, and its identity is verified."),
+    "peer_unreachable": (EventLevel.WARNING, "Another node cannot be reached; the node keeps trying."),
     "peer_displaced": (
-        Level.INFO,
+        EventLevel.INFO,
         "Another node answers at a member's address, as it does when that member is replaced.",
     ),
-    "peer_disconnected": (Level.INFO, "A connection to another node ended."),
-    "peer_message_too_large": (Level.WARNING, "A Raft message exceeds what the other node takes, and was dropped."),
+    "peer_disconnected": (EventLevel.INFO, "A connection to another node ended."),
+    "peer_message_too_large": (
+        EventLevel.WARNING,
+        "A Raft message exceeds what the other node takes, and was dropped.",
+    ),
     "peer_refused": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "The other side is of another cluster, node, incarnation or protocol version, or shows no `certificate` that counts here.",
     ),
     "client_refused": (
-        Level.WARNING,
+        EventLevel.WARNING,
         "A client's connection was refused, for the `reason` given: its `certificate` (none: it showed none), or too many.",
     ),
-    "bad_request_from_node": (Level.WARNING, "Another node asked for something that cannot be understood or done."),
+    "bad_request_from_node": (
+        EventLevel.WARNING,
+        "Another node asked for something that cannot be understood or done.",
+    ),
     # From libraries.
     "library_log": (
-        Level.INFO,
+        EventLevel.INFO,
         "A log message of a library; `message` has its text.",
     ),
-    "unknown_event": (Level.WARNING, "A bug: an event that is not in this table; `name` has its name."),
+    "unknown_event": (EventLevel.WARNING, "A bug: an event that is not in this table; `name` has its name."),
 }
 
 
@@ -203,11 +224,11 @@ class Metric:
     buckets: tuple[float, ...] = ()
 
 
-def _seconds(name: str, help_: str, *labels: str) -> Metric:
+def _duration_histogram(name: str, help_: str, *labels: str) -> Metric:
     return Metric(name, MetricKind.HISTOGRAM, help_, labels, SECONDS_BUCKETS)
 
 
-def _numbers(name: str, help_: str, *labels: str) -> Metric:
+def _count_histogram(name: str, help_: str, *labels: str) -> Metric:
     return Metric(name, MetricKind.HISTOGRAM, help_, labels, COUNT_BUCKETS)
 
 
@@ -219,7 +240,7 @@ def _gauge(name: str, help_: str, *labels: str) -> Metric:
     return Metric(name, MetricKind.SCRAPED_GAUGE, help_, labels)
 
 
-def _total(name: str, help_: str, *labels: str) -> Metric:
+def _scraped_counter(name: str, help_: str, *labels: str) -> Metric:
     return Metric(name, MetricKind.SCRAPED_COUNTER, help_, labels)
 
 
@@ -233,10 +254,12 @@ RAFT_TERM = _gauge("raftcache_raft_term", "Raft term.", "shard")
 RAFT_COMMIT_INDEX = _gauge("raftcache_raft_commit_index", "Last index known to be committed.", "shard")
 RAFT_APPLIED_INDEX = _gauge("raftcache_raft_applied_index", "Last index applied to the state machine.", "shard")
 RAFT_LAST_INDEX = _gauge("raftcache_raft_last_index", "Last index of this replica's log.", "shard")
-RAFT_LEADER_CHANGES = _total("raftcache_raft_leader_changes_total", "Changes of leader that this replica saw.", "shard")
-RAFT_ELECTIONS = _total("raftcache_raft_elections_total", "Elections that this replica started.", "shard")
-RAFT_PROPOSALS_APPLIED = _total("raftcache_raft_proposals_applied_total", "Commands applied.", "shard")
-RAFT_PROPOSALS_FAILED = _total(
+RAFT_LEADER_CHANGES = _scraped_counter(
+    "raftcache_raft_leader_changes_total", "Changes of leader that this replica saw.", "shard"
+)
+RAFT_ELECTIONS = _scraped_counter("raftcache_raft_elections_total", "Elections that this replica started.", "shard")
+RAFT_PROPOSALS_APPLIED = _scraped_counter("raftcache_raft_proposals_applied_total", "Commands applied.", "shard")
+RAFT_PROPOSALS_FAILED = _scraped_counter(
     "raftcache_raft_proposals_failed_total", "Commands proposed here whose outcome was an error or unknown.", "shard"
 )
 RAFT_PROPOSALS_PENDING = _gauge("raftcache_raft_proposals_pending", "Commands proposed here and not answered.", "shard")
@@ -251,16 +274,16 @@ NAMESPACE_BYTES = _gauge(
     "raftcache_namespace_bytes", "Bytes that a namespace counts in this node's replicas.", "namespace"
 )
 NAMESPACE_KEYS = _gauge("raftcache_namespace_keys", "Keys of a namespace in this node's replicas.", "namespace")
-NAMESPACE_HITS = _total(
+NAMESPACE_HITS = _scraped_counter(
     "raftcache_namespace_hits_total", "Gets that this node's replicas answered with a key.", "namespace"
 )
-NAMESPACE_MISSES = _total(
+NAMESPACE_MISSES = _scraped_counter(
     "raftcache_namespace_misses_total", "Gets that this node's replicas answered with no key.", "namespace"
 )
-NAMESPACE_EVICTIONS = _total(
+NAMESPACE_EVICTIONS = _scraped_counter(
     "raftcache_namespace_evictions_total", "Keys evicted from this node's replicas.", "namespace"
 )
-NAMESPACE_EXPIRATIONS = _total(
+NAMESPACE_EXPIRATIONS = _scraped_counter(
     "raftcache_namespace_expirations_total", "Expired keys removed from this node's replicas.", "namespace"
 )
 
@@ -284,30 +307,34 @@ NODE_MEMORY_LIMIT = _gauge("raftcache_node_memory_limit_bytes", "The least of se
 NODE_MEMORY_FREE = _gauge("raftcache_node_memory_free_bytes", "What is left of it. The page cache counts as free.")
 NODE_DISK_FULL = _gauge("raftcache_node_disk_full", "1 while the node refuses writes for lack of disk space.")
 NODE_MEMORY_FULL = _gauge("raftcache_node_memory_full", "1 while the node refuses writes for lack of memory.")
-LOG_LINES_LOST = _total("raftcache_log_lines_lost_total", "Log lines dropped because nobody read them.")
+LOG_LINES_LOST = _scraped_counter("raftcache_log_lines_lost_total", "Log lines dropped because nobody read them.")
 CERTIFICATE_EXPIRY = _gauge(
     "raftcache_certificate_expiry_timestamp_seconds",
     "When the first certificate of a port expires, authorities included; in seconds since 1970.",
     "port",
 )
-EVICTION_STALLS = _total("raftcache_eviction_stalls_total", "Times that a shard's writes had to wait for eviction.")
+EVICTION_STALLS = _scraped_counter(
+    "raftcache_eviction_stalls_total", "Times that a shard's writes had to wait for eviction."
+)
 NODE_WAL_BYTES = _gauge("raftcache_wal_bytes", "Size of the log on disk, all shards together.")
 NODE_MEMTABLE_BYTES = _gauge("raftcache_memtable_bytes", "Memory of the recent writes that are not in LMDB yet.")
 
 # The write path; pushed, once per batch.
-WAL_FSYNC_SECONDS = _seconds("raftcache_wal_fsync_duration_seconds", "Duration of one fdatasync of the log.")
-WAL_FSYNC_ENTRIES = _numbers("raftcache_wal_fsync_entries", "Log entries made durable by one fdatasync.")
-WAL_FSYNC_COMMANDS = _numbers("raftcache_wal_fsync_commands", "Commands made durable by one fdatasync.")
+WAL_FSYNC_SECONDS = _duration_histogram("raftcache_wal_fsync_duration_seconds", "Duration of one fdatasync of the log.")
+WAL_FSYNC_ENTRIES = _count_histogram("raftcache_wal_fsync_entries", "Log entries made durable by one fdatasync.")
+WAL_FSYNC_COMMANDS = _count_histogram("raftcache_wal_fsync_commands", "Commands made durable by one fdatasync.")
 WAL_WRITE_BYTES = _counter("raftcache_wal_write_bytes_total", "Bytes written to the log.")
-RAFT_COMMIT_SECONDS = _seconds(
+RAFT_COMMIT_SECONDS = _duration_histogram(
     "raftcache_raft_commit_duration_seconds", "From an entry's proposal to its commit; one entry of a shard at a time."
 )
-READ_INDEX_SECONDS = _seconds(
+READ_INDEX_SECONDS = _duration_histogram(
     "raftcache_raft_read_index_duration_seconds",
     "Until a majority confirmed the leader for waiting reads; one round of a shard at a time.",
 )
-APPLY_SECONDS = _seconds("raftcache_raft_apply_duration_seconds", "Duration of applying what one turn committed.")
-LMDB_COMMIT_SECONDS = _seconds(
+APPLY_SECONDS = _duration_histogram(
+    "raftcache_raft_apply_duration_seconds", "Duration of applying what one turn committed."
+)
+LMDB_COMMIT_SECONDS = _duration_histogram(
     "raftcache_lmdb_commit_duration_seconds", "Duration of one flush of a live state (an LMDB commit)."
 )
 
@@ -325,12 +352,14 @@ PEER_ROUND_TRIP = _gauge(
     "raftcache_peer_round_trip_seconds", "Round trip to the other node, smoothed over the latest ones.", "peer"
 )
 PEER_CONNECTED = _gauge("raftcache_peer_connected", "1 while the other node is connected.", "peer")
-PEER_SEND_FAILURES = _total(
+PEER_SEND_FAILURES = _scraped_counter(
     "raftcache_peer_send_failures_total", "Messages dropped: no connection or full queue.", "peer"
 )
 PEER_QUEUE_BYTES = _gauge("raftcache_peer_send_queue_bytes", "Bytes waiting to be sent to the other node.", "peer")
-PEER_SENT_BYTES = _total("raftcache_peer_sent_bytes_total", "Bytes sent to the other node.", "peer")
-PEER_RECEIVED_BYTES = _total("raftcache_peer_received_bytes_total", "Bytes received from the other node.", "peer")
+PEER_SENT_BYTES = _scraped_counter("raftcache_peer_sent_bytes_total", "Bytes sent to the other node.", "peer")
+PEER_RECEIVED_BYTES = _scraped_counter(
+    "raftcache_peer_received_bytes_total", "Bytes received from the other node.", "peer"
+)
 
 # Clients.
 RPC_HANDLED = _counter(
@@ -339,30 +368,38 @@ RPC_HANDLED = _counter(
     "method",
     "code",
 )
-RPC_SECONDS = _seconds("raftcache_rpc_duration_seconds", "Duration of a call on the node.", "method")
+RPC_SECONDS = _duration_histogram("raftcache_rpc_duration_seconds", "Duration of a call on the node.", "method")
 RPC_INFLIGHT = _gauge("raftcache_rpc_inflight", "Operations accepted and not yet answered.")
 RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations accepted and not yet answered.")
-RPC_FORWARDED = _total("raftcache_rpc_forwarded_total", "Operations forwarded to the node that leads their shard.")
-RPC_REFUSED = _total("raftcache_rpc_overloaded_total", "Operations refused because a limit was reached.")
+RPC_FORWARDED = _scraped_counter(
+    "raftcache_rpc_forwarded_total", "Operations forwarded to the node that leads their shard."
+)
+RPC_REFUSED = _scraped_counter("raftcache_rpc_overloaded_total", "Operations refused because a limit was reached.")
 
 # Leases and locks.
 LEASES = _gauge("raftcache_leases_granted", "Leases in the shards that this node leads, claims to locks included.")
-REPLICAS_ASLEEP = _gauge("raftcache_replicas_asleep", "Replicas on this node that sleep because their shard is idle.")
+REPLICAS_QUIESCED = _gauge("raftcache_replicas_asleep", "Replicas on this node that sleep because their shard is idle.")
 LOCKS = _gauge("raftcache_locks_held", "Locks that are held in the shards that this node leads.")
 LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests that wait at this node for a lock to pass on.")
 
 # Ops.
-OPS_OPEN = _gauge("raftcache_ops_open", "Changes of the cluster that are queued or running, as this node knows them.")
-OPS_STALLED = _gauge("raftcache_ops_stalled", "Those of them that have made no progress for 10 minutes.")
+JOBS_OPEN = _gauge("raftcache_ops_open", "Changes of the cluster that are queued or running, as this node knows them.")
+JOBS_STALLED = _gauge("raftcache_ops_stalled", "Those of them that have made no progress for 10 minutes.")
 
 # Watch.
 WATCHERS = _gauge("raftcache_watchers_open", "Watchers that this node serves.")
-WATCHERS_TOO_SLOW = _total("raftcache_watchers_too_slow_total", "Watchers ended because they read nothing for 10 s.")
-WATCHERS_COMPACTED = _total("raftcache_watchers_compacted_total", "Watchers ended because their history was gone.")
+WATCHERS_TOO_SLOW = _scraped_counter(
+    "raftcache_watchers_too_slow_total", "Watchers ended because they read nothing for 10 s."
+)
+WATCHERS_COMPACTED = _scraped_counter(
+    "raftcache_watchers_compacted_total", "Watchers ended because their history was gone."
+)
 WATCH_HISTORY_BYTES = _gauge(
     "raftcache_watch_history_bytes", "Memory of the recent changes that are kept for watchers."
 )
-BACKUP_SENT_BYTES = _total("raftcache_backup_sent_bytes_total", "Compressed bytes that backups have read here.")
+BACKUP_SENT_BYTES = _scraped_counter(
+    "raftcache_backup_sent_bytes_total", "Compressed bytes that backups have read here."
+)
 
 # The interpreter. Missed heartbeats of a Python server are nearly always this.
 # 5 ms is what the benchmark allows under load; a bucket ends there, so that it can be told from the metric.

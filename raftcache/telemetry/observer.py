@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 
-from raftcache.telemetry.logging import Logging
+from raftcache.telemetry.logging import EventLogger
 from raftcache.telemetry.metrics import NS_PER_SECOND, Metrics
 from raftcache.telemetry.names import EVENTS
 
@@ -13,7 +13,7 @@ class TelemetryObserver:
     __slots__ = ("_log", "_metrics", "_outcomes", "_recorders")
 
     def __init__(
-        self, metrics: Metrics, log: Logging, recorders: Sequence[Callable[[str, Mapping[str, object]], None]] = ()
+        self, metrics: Metrics, log: EventLogger, recorders: Sequence[Callable[[str, Mapping[str, object]], None]] = ()
     ) -> None:
         self._recorders = recorders
         self._metrics = metrics

@@ -6,11 +6,11 @@ Only `raftcache status` decides whether something is wrong. It looks the time up
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-ONSETS_MAX = 8_192
+PROBLEMS_MAX = 8_192
 """Several for each of a thousand shards. Beyond it the oldest is forgotten."""
 
 
-class Trouble(NamedTuple):
+class ProblemEvents(NamedTuple):
     """The events around one kind of finding."""
 
     code: str
@@ -21,24 +21,28 @@ class Trouble(NamedTuple):
     """An event that also begins it starts the time anew."""
 
 
-TROUBLES = (
-    Trouble("node_down", "peer", ("peer_disconnected", "peer_unreachable", "peer_displaced"), ("peer_connected",)),
-    Trouble("node_refused", "peer", ("peer_refused",), ("peer_connected",)),
-    Trouble("disk_full", "", ("disk_low",), ("disk_low", "disk_recovered")),
-    Trouble("memory_full", "", ("memory_low",), ("memory_recovered",)),
-    Trouble("disk_slow", "", ("disk_slow",), ("disk_fast",)),
-    Trouble("log_damaged", "", ("log_damaged",), ("log_repaired",)),
-    Trouble("damage_found", "", ("damage_found", "log_damaged"), ()),
-    Trouble("old_data", "", ("directory_set_aside",), ()),
-    Trouble("no_leader", "shard", ("leader_lost", "replica_opened"), ("leader_changed", "replica_removed")),
-    Trouble("replica_stopped", "shard", ("replica_stopped", "state_lost"), ("replica_opened", "replica_removed")),
-    Trouble("replica_in_limbo", "shard", ("limbo_entered",), ("limbo_left", "replica_removed")),
-    Trouble("shard_full", "shard", ("state_full",), ("state_has_room", "replica_removed")),
-    Trouble("replicas_differ", "shard", ("replicas_differ",), ("replicas_agree", "leader_changed", "replica_removed")),
+PROBLEM_EVENTS = (
+    ProblemEvents(
+        "node_down", "peer", ("peer_disconnected", "peer_unreachable", "peer_displaced"), ("peer_connected",)
+    ),
+    ProblemEvents("node_refused", "peer", ("peer_refused",), ("peer_connected",)),
+    ProblemEvents("disk_full", "", ("disk_low",), ("disk_low", "disk_recovered")),
+    ProblemEvents("memory_full", "", ("memory_low",), ("memory_recovered",)),
+    ProblemEvents("disk_slow", "", ("disk_slow",), ("disk_fast",)),
+    ProblemEvents("log_damaged", "", ("log_damaged",), ("log_repaired",)),
+    ProblemEvents("damage_found", "", ("damage_found", "log_damaged"), ()),
+    ProblemEvents("old_data", "", ("directory_set_aside",), ()),
+    ProblemEvents("no_leader", "shard", ("leader_lost", "replica_opened"), ("leader_changed", "replica_removed")),
+    ProblemEvents("replica_stopped", "shard", ("replica_stopped", "state_lost"), ("replica_opened", "replica_removed")),
+    ProblemEvents("replica_in_limbo", "shard", ("limbo_entered",), ("limbo_left", "replica_removed")),
+    ProblemEvents("shard_full", "shard", ("state_full",), ("state_has_room", "replica_removed")),
+    ProblemEvents(
+        "replicas_differ", "shard", ("replicas_differ",), ("replicas_agree", "leader_changed", "replica_removed")
+    ),
 )
 
 
-class Onsets:
+class ProblemTimes:
     """See the module."""
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
@@ -50,12 +54,12 @@ class Onsets:
         """Something happened at this node."""
         if name == "leader_changed" and not fields.get("leader"):
             name = "leader_lost"
-        for code, subject, begins, ends in TROUBLES:
+        for code, subject, begins, ends in PROBLEM_EVENTS:
             if name in begins or name in ends:
                 key = f"{code}/{fields.get(subject)}" if subject else code
                 if name in ends:
                     self.since_ms.pop(key, None)
                 if name in begins:
                     self.since_ms.setdefault(key, self._wall_ms())
-        while len(self.since_ms) > ONSETS_MAX:
+        while len(self.since_ms) > PROBLEMS_MAX:
             del self.since_ms[next(iter(self.since_ms))]

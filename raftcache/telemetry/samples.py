@@ -77,12 +77,12 @@ class NodeSample:
     in_flight_requests: int = 0
     in_flight_bytes: int = 0
     leases: int = 0
-    replicas_asleep: int = 0
+    replicas_quiesced: int = 0
     locks: int = 0
     lock_waits: int = 0
     shards_without_quorum: int = 0
-    ops_open: int = 0
-    ops_stalled: int = 0
+    jobs_open: int = 0
+    jobs_stalled: int = 0
     forwarded: int = 0
     overloaded: int = 0
     watchers: int = 0

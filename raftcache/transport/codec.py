@@ -24,11 +24,11 @@ from raftcache.raft.configuration import decode_configuration, encode_configurat
 from raftcache.raft.messages import (
     Append,
     AppendReply,
-    Entry,
     EntryKind,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LogEntry,
     Message,
     ReadIndexReply,
     ReadIndexRequest,
@@ -91,7 +91,7 @@ assert len(_ENTRY_KINDS) == len(EntryKind)
 
 
 def encode_heartbeat(shard: ShardId, m: Heartbeat) -> bytes:
-    return _HEARTBEAT.pack(shard, m.to, m.from_, m.term, m.commit, m.read_position, m.level)
+    return _HEARTBEAT.pack(shard, m.to, m.from_, m.term, m.commit, m.read_position, m.caught_up)
 
 
 def encode_heartbeat_reply(shard: ShardId, m: HeartbeatReply) -> bytes:
@@ -269,7 +269,7 @@ def _decode_message(payload: Payload, position: int) -> tuple[ShardId, Message, 
 def _decode_append(payload: Payload, position: int) -> tuple[ShardId, Append, int]:
     _, shard, to, from_, term, previous_index, previous_term, commit, count = _APPEND.unpack_from(payload, position)
     position += _APPEND.size
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
     size, length = _ENTRY.size, len(payload)
     index = previous_index
     for _ in range(count):
@@ -279,7 +279,7 @@ def _decode_append(payload: Payload, position: int) -> tuple[ShardId, Append, in
         if position > length:
             raise ProtocolError(f"an entry of {data_bytes} bytes ends at byte {position} of {length}")
         index += 1
-        entries.append(Entry(entry_term, index, _ENTRY_KINDS[kind], bytes(payload[start:position])))
+        entries.append(LogEntry(entry_term, index, _ENTRY_KINDS[kind], bytes(payload[start:position])))
     return shard, Append(to, from_, term, previous_index, previous_term, commit, entries), position
 
 

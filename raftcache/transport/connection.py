@@ -34,7 +34,7 @@ KEEPALIVE_PROBES = 3
 
 
 @dataclass(slots=True)
-class Traffic:
+class PeerTraffic:
     """Counters of one peer, over all its connections; they only grow."""
 
     bytes_sent: int = 0
@@ -44,24 +44,30 @@ class Traffic:
     dial_failures: int = 0
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """Who decides what happens on a connection."""
 
-    def on_made(self, connection: "Connection") -> None: ...
-    def on_frame(self, connection: "Connection", kind: FrameType, payload: memoryview) -> None:
+    def on_connected(self, connection: "PeerConnection") -> None: ...
+    def on_frame(self, connection: "PeerConnection", kind: FrameType, payload: memoryview) -> None:
         """`payload` is valid during the call. Raises: `ProtocolError`, `UnsupportedVersion`; the connection is then closed."""
         ...
 
-    def on_closed(self, connection: "Connection", error: RaftCacheError | OSError | None) -> None:
+    def on_closed(self, connection: "PeerConnection", error: RaftCacheError | OSError | None) -> None:
         """The end. `error`: None where this side closed it on purpose."""
         ...
 
 
-class Connection(asyncio.Protocol):
+class PeerConnection(asyncio.Protocol):
     """See the module. One instance per socket."""
 
     def __init__(
-        self, owner: Owner, outbox: Outbox, traffic: Traffic, budget: SharedBudget, *, idle_timeout_ms: int
+        self,
+        owner: ConnectionOwner,
+        outbox: Outbox,
+        traffic: PeerTraffic,
+        budget: SharedBudget,
+        *,
+        idle_timeout_ms: int,
     ) -> None:
         self.outbox = outbox
         self.traffic = traffic
@@ -70,7 +76,7 @@ class Connection(asyncio.Protocol):
         """The handshake is done. Before it only the owner writes, and the outbox waits."""
         self.ended = False
         """Closed or closing: nothing more is read or written."""
-        self.gone = asyncio.Event()
+        self.closed = asyncio.Event()
         """Set after `on_closed`."""
         self.silent_rounds = 0
         """Housekeeping rounds since the peer last sent a byte. Reset here, counted by the owner."""
@@ -100,7 +106,7 @@ class Connection(asyncio.Protocol):
             except RaftCacheError as error:
                 self.abort(error)
                 return
-        self._owner.on_made(self)
+        self._owner.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
         if self.ended:
@@ -114,7 +120,7 @@ class Connection(asyncio.Protocol):
     def _handle_frames(self) -> None:
         parser = self.parser
         try:
-            while not (self.ended or parser.starved):
+            while not (self.ended or parser.needs_data):
                 if self._budget.spent() and self._transport is not None:
                     self._deferred = True
                     self._transport.pause_reading()
@@ -138,14 +144,14 @@ class Connection(asyncio.Protocol):
             self._error = exc
         self._transport = None
         self._owner.on_closed(self, self._error)
-        self.gone.set()
+        self.closed.set()
 
     def pause_writing(self) -> None:
         self.paused = True
 
     def resume_writing(self) -> None:
         self.paused = False
-        self.pump()
+        self.write_pending()
 
     # --- Called by the owner ----------------------------------------------------------------------------------------------
 
@@ -159,7 +165,7 @@ class Connection(asyncio.Protocol):
         if self._transport is not None and not self.ended:
             self._write(encode_frame(kind, payload))
 
-    def pump(self) -> None:
+    def write_pending(self) -> None:
         """Hands the next part of the outbox to the transport, if that takes any."""
         outbox = self.outbox
         if not self._writable() or outbox.is_empty():
@@ -177,7 +183,7 @@ class Connection(asyncio.Protocol):
 
     def _continue(self) -> None:
         self._continuing = False
-        self.pump()
+        self.write_pending()
 
     def _write(self, data: bytearray) -> None:
         assert self._transport is not None

@@ -130,7 +130,7 @@ class FrameParser:
         self._available += len(data)
 
     @property
-    def starved(self) -> bool:
+    def needs_data(self) -> bool:
         """Whether more bytes must arrive before `next_frame` can return a frame."""
         return self._available < self._need
 

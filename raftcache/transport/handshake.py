@@ -46,24 +46,24 @@ EXPLANATION_BYTES_MAX = 1024
 Address = tuple[str, int]
 
 
-Met = tuple[int, int, int]
+BootPosition = tuple[int, int, int]
 """A life of a data directory: its number, how far its log was durable, how many saves of its votes were."""
-NEVER: Met = (0, 0, 0)
+NEVER_SEEN: BootPosition = (0, 0, 0)
 """The value for a peer that this node has never met."""
 
 
-class Purpose(IntEnum):
+class ConnectionPurpose(IntEnum):
     """What a connection is for. The values are part of the wire format."""
 
     LINK = 0
     """The one connection of this direction: Raft messages and requests. A newer one replaces it."""
     SNAPSHOT = 1
     """One snapshot, then the end."""
-    ERRAND = 2
+    ONE_SHOT = 2
     """One request to an address, whoever lives there, then the end."""
 
 
-class Refused(IntEnum):
+class HelloRefusalReason(IntEnum):
     """Why an acceptor refuses. The values are part of the wire format."""
 
     VERSION = 1
@@ -73,14 +73,14 @@ class Refused(IntEnum):
     INCARNATION = 4
     SELF = 5
     BUSY = 6
-    LIFE = 7
+    STALE_COPY = 7
     """One of the two runs on a copy of a data directory."""
-    TWIN = 8
+    DUPLICATE_NODE = 8
     """The same node is heard in another life at this moment."""
 
 
 @dataclass(slots=True, frozen=True)
-class Identity:
+class PeerIdentity:
     """Who a node is, and where it wants to be dialed."""
 
     cluster: ClusterId
@@ -93,7 +93,7 @@ class Identity:
     """The largest payload that it accepts."""
     feature_level: int = BASE
     """The newest that its release knows."""
-    life: Met = NEVER
+    boot_position: BootPosition = NEVER_SEEN
     """Its present life, and how far its disk is."""
 
 
@@ -101,10 +101,10 @@ class Identity:
 class Hello:
     """The dialer's introduction."""
 
-    identity: Identity
+    identity: PeerIdentity
     target: NodeId
-    purpose: Purpose
-    met: Met = NEVER
+    purpose: ConnectionPurpose
+    last_seen: BootPosition = NEVER_SEEN
     """When the dialer met the target last."""
     version_min: int = PROTOCOL_VERSION_MIN
     version_max: int = PROTOCOL_VERSION_MAX
@@ -114,9 +114,9 @@ class Hello:
 class HelloReply:
     """The acceptor's consent."""
 
-    identity: Identity
+    identity: PeerIdentity
     version: int
-    met: Met = NEVER
+    last_seen: BootPosition = NEVER_SEEN
     """When the acceptor met the dialer last."""
 
 
@@ -124,70 +124,72 @@ class HelloReply:
 class HelloRefusal:
     """The acceptor's refusal, in words for the dialer's log."""
 
-    why: Refused
+    reason: HelloRefusalReason
     explanation: str
-    met: Met = NEVER
+    last_seen: BootPosition = NEVER_SEEN
     """When the acceptor met the dialer last, where that matters: the dialer knows then what it is."""
 
     def as_error(self) -> RaftCacheError:
-        match self.why:
-            case Refused.VERSION:
+        match self.reason:
+            case HelloRefusalReason.VERSION:
                 return UnsupportedVersion(self.explanation)
-            case Refused.BUSY:
+            case HelloRefusalReason.BUSY:
                 return Overloaded(self.explanation)
             case _:
-                return IdentityMismatch(self.explanation, metadata={"refused": self.why.name})
+                return IdentityMismatch(self.explanation, metadata={"refused": self.reason.name})
 
 
 # --- The decisions ------------------------------------------------------------------------------------------------
 
 
-def judge_hello(
+def check_hello(
     hello: Hello,
-    mine: Identity,
+    mine: PeerIdentity,
     newest_incarnation: int,
     *,
-    met: Met = NEVER,
-    lived: Callable[[Met], bool] = lambda met: True,
+    met: BootPosition = NEVER_SEEN,
+    lived: Callable[[BootPosition], bool] = lambda met: True,
     level: int = BASE,
 ) -> HelloReply | HelloRefusal:
-    """The acceptor's answer. `newest_incarnation` and `met`: how that node was seen last; `lived`: whether this node was there;
+    """The acceptor's answer. `newest_incarnation` and `last_seen`: how that node was seen last; `lived`: whether this node was there;
     `level`: the cluster's feature level."""
     theirs = hello.identity
     version = min(hello.version_max, PROTOCOL_VERSION_MAX)
     if version < max(hello.version_min, PROTOCOL_VERSION_MIN):
         return HelloRefusal(
-            Refused.VERSION,
+            HelloRefusalReason.VERSION,
             f"node {mine.node} speaks the peer protocol {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}, "
             f"node {theirs.node} speaks {hello.version_min} to {hello.version_max}: upgrade the older one by single steps",
         )
     if hello.target not in (ANY_NODE, mine.node):
         # This comes before the check for a copy: a successor dials the node that had its address, and reaches itself.
-        return HelloRefusal(Refused.TARGET, f"this address belongs to node {mine.node}, not to node {hello.target}")
-    if theirs.node == mine.node and hello.purpose is not Purpose.ERRAND:
+        return HelloRefusal(
+            HelloRefusalReason.TARGET, f"this address belongs to node {mine.node}, not to node {hello.target}"
+        )
+    if theirs.node == mine.node and hello.purpose is not ConnectionPurpose.ONE_SHOT:
         # An errand goes to whoever lives at an address, and that may be oneself: `init` asks every first member.
         return HelloRefusal(
-            Refused.SELF,
+            HelloRefusalReason.SELF,
             f"node {mine.node} was dialed by its own id: either the address is its own, or a data directory was copied",
         )
     if theirs.cluster != mine.cluster and NO_CLUSTER not in (theirs.cluster, mine.cluster):
         return HelloRefusal(
-            Refused.CLUSTER,
+            HelloRefusalReason.CLUSTER,
             f"node {mine.node} belongs to cluster {mine.cluster}, node {theirs.node} to cluster {theirs.cluster}",
         )
     if theirs.incarnation < newest_incarnation:
         return HelloRefusal(
-            Refused.INCARNATION,
+            HelloRefusalReason.INCARNATION,
             f"node {theirs.node} is in its life {theirs.incarnation}, and was seen in its life {newest_incarnation}: "
             "its data directory was restored from a copy; remove the node and add it as a new one",
             met,
         )
     if theirs.feature_level < level and same_cluster(mine, theirs):
-        return HelloRefusal(Refused.VERSION, _too_old(theirs, level))
-    if hello.met != NEVER and not lived(hello.met):
+        return HelloRefusal(HelloRefusalReason.VERSION, _release_too_old_message(theirs, level))
+    if hello.last_seen != NEVER_SEEN and not lived(hello.last_seen):
         # Which of the two, only somebody else could tell: this node learns it when it dials.
         return HelloRefusal(
-            Refused.LIFE,
+            HelloRefusalReason.STALE_COPY,
             f"node {theirs.node} has met node {mine.node} in a life that is not in its data directory here: one of the two "
             "nodes runs on an old copy of its directory",
             met,
@@ -195,8 +197,8 @@ def judge_hello(
     return HelloReply(mine, version, met)
 
 
-def judge_reply(
-    reply: HelloReply, mine: Identity, expected: NodeId, newest_incarnation: int, *, level: int = BASE
+def check_hello_reply(
+    reply: HelloReply, mine: PeerIdentity, expected: NodeId, newest_incarnation: int, *, level: int = BASE
 ) -> RaftCacheError | None:
     """The dialer's check of the answer: it does not trust the acceptor to have checked. None: all is well."""
     theirs = reply.identity
@@ -214,18 +216,18 @@ def judge_reply(
             "its data directory was restored from a copy; remove the node and add it as a new one"
         )
     if theirs.feature_level < level and same_cluster(mine, theirs):
-        return UnsupportedVersion(_too_old(theirs, level))
+        return UnsupportedVersion(_release_too_old_message(theirs, level))
     return None
 
 
-def _too_old(theirs: Identity, level: int) -> str:
+def _release_too_old_message(theirs: PeerIdentity, level: int) -> str:
     return (
         f"the cluster has feature level {level}, and the release of node {theirs.node} knows up to {theirs.feature_level}: "
         "start the newer release on that node again"
     )
 
 
-def copy_found(node: NodeId, by: NodeId) -> str:
+def stale_copy_message(node: NodeId, by: NodeId) -> str:
     """What an operator reads on a node that runs on a copy of its directory."""
     return (
         f"this data directory is an old copy of node {node}'s: node {by} has met the node later than the copy was made, and what "
@@ -236,7 +238,7 @@ def copy_found(node: NodeId, by: NodeId) -> str:
     )
 
 
-def same_cluster(mine: Identity, theirs: Identity) -> bool:
+def same_cluster(mine: PeerIdentity, theirs: PeerIdentity) -> bool:
     """Whether both are initialised, in one cluster; otherwise only bootstrap requests pass."""
     return mine.cluster == theirs.cluster != NO_CLUSTER
 
@@ -252,7 +254,7 @@ _TARGET = struct.Struct("<QB")
 
 def encode_hello(hello: Hello) -> bytes:
     head = _VERSIONS.pack(hello.version_min, hello.version_max) + _TARGET.pack(hello.target, hello.purpose)
-    return head + _encode_identity(hello.identity, hello.met)
+    return head + _encode_identity(hello.identity, hello.last_seen)
 
 
 def decode_hello(payload: bytes) -> Hello:
@@ -266,14 +268,14 @@ def decode_hello(payload: bytes) -> Hello:
             )
         target, number = _TARGET.unpack_from(payload, _VERSIONS.size)
         identity, met = _decode_identity(payload, _VERSIONS.size + _TARGET.size)
-        purpose = Purpose(number)
+        purpose = ConnectionPurpose(number)
     except (struct.error, ValueError, TypeError, KeyError) as error:
         raise ProtocolError(f"a peer's introduction is malformed: {error}") from None
     return Hello(identity, NodeId(target), purpose, met, version_min, version_max)
 
 
 def encode_hello_reply(reply: HelloReply) -> bytes:
-    return _VERSIONS.pack(reply.version, 0) + _encode_identity(reply.identity, reply.met)
+    return _VERSIONS.pack(reply.version, 0) + _encode_identity(reply.identity, reply.last_seen)
 
 
 def decode_hello_reply(payload: bytes) -> HelloReply:
@@ -287,32 +289,34 @@ def decode_hello_reply(payload: bytes) -> HelloReply:
 
 
 def encode_refusal(refusal: HelloRefusal) -> bytes:
-    met = b"\0" + json.dumps(refusal.met).encode() if refusal.met != NEVER else b""
-    return bytes([refusal.why]) + refusal.explanation.encode()[:EXPLANATION_BYTES_MAX] + met
+    met = b"\0" + json.dumps(refusal.last_seen).encode() if refusal.last_seen != NEVER_SEEN else b""
+    return bytes([refusal.reason]) + refusal.explanation.encode()[:EXPLANATION_BYTES_MAX] + met
 
 
 def decode_refusal(payload: bytes) -> HelloRefusal:
     """Raises: `ProtocolError`."""
     try:
-        why = Refused(payload[0])
+        why = HelloRefusalReason(payload[0])
         explanation, _, met = payload[1:].partition(b"\0")
         return HelloRefusal(
-            why, explanation.decode(errors="replace"), _met({"met": json.loads(met)}, "met") if met else NEVER
+            why,
+            explanation.decode(errors="replace"),
+            _boot_position({"met": json.loads(met)}, "met") if met else NEVER_SEEN,
         )
     except (IndexError, ValueError, TypeError):
         raise ProtocolError("a peer refused for no reason that is known here") from None
 
 
-def _encode_identity(identity: Identity, met: Met) -> bytes:
+def _encode_identity(identity: PeerIdentity, met: BootPosition) -> bytes:
     host, port = identity.address
     name = host.encode()
     assert len(name) <= HOST_BYTES_MAX, f"a host name of {len(name)} bytes; the configuration allows {HOST_BYTES_MAX}"
     numbers = (identity.cluster, identity.node, identity.incarnation, identity.frame_bytes_max, port, len(name))
-    facts = {"feature_level": identity.feature_level, "life": identity.life, "met": met}
+    facts = {"feature_level": identity.feature_level, "life": identity.boot_position, "met": met}
     return _IDENTITY.pack(*numbers) + name + json.dumps(facts).encode()
 
 
-def _decode_identity(payload: bytes, start: int) -> tuple[Identity, Met]:
+def _decode_identity(payload: bytes, start: int) -> tuple[PeerIdentity, BootPosition]:
     cluster, node, incarnation, frame_bytes_max, port, size = _IDENTITY.unpack_from(payload, start)
     start += _IDENTITY.size
     end = start + size
@@ -321,13 +325,15 @@ def _decode_identity(payload: bytes, start: int) -> tuple[Identity, Met]:
     if node == ANY_NODE:
         raise ValueError("a node has the id 0")
     host = payload[start:end].decode()
-    identity = Identity(ClusterId(cluster), NodeId(node), incarnation, (host, port), frame_bytes_max)
+    identity = PeerIdentity(ClusterId(cluster), NodeId(node), incarnation, (host, port), frame_bytes_max)
     facts: dict[str, Any] = json.loads(payload[end:])
     level = int(facts["feature_level"])
-    return replace(identity, feature_level=level, life=_met(facts, "life")), _met(facts, "met")
+    return replace(identity, feature_level=level, boot_position=_boot_position(facts, "life")), _boot_position(
+        facts, "met"
+    )
 
 
-def _met(facts: dict[str, Any], key: str) -> Met:
+def _boot_position(facts: dict[str, Any], key: str) -> BootPosition:
     number, log, votes = facts[key]
     return int(number), int(log), int(votes)
 

@@ -19,16 +19,16 @@ from raftcache.net.addresses import format_address
 from raftcache.net.tls import PeerTls
 from raftcache.net.tls_server import TlsServer
 from raftcache.transport.codec import decode_section
-from raftcache.transport.connection import Connection, Traffic
+from raftcache.transport.connection import PeerConnection, PeerTraffic
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
     DURABLE,
-    NEVER,
+    NEVER_SEEN,
     Address,
+    ConnectionPurpose,
     Hello,
     HelloRefusal,
-    Purpose,
-    Refused,
+    HelloRefusalReason,
     decode_hello,
     encode_hello_reply,
     encode_refusal,
@@ -38,34 +38,36 @@ from raftcache.transport.local_node import LocalNode
 from raftcache.transport.outbound import PING
 from raftcache.transport.outbox import Outbox
 from raftcache.transport.requests import (
-    ANSWER_BYTES_MAX,
-    CALL_OVERHEAD_BYTES,
-    Status,
+    RESPONSE_BYTES_MAX,
+    RPC_HEADER_BYTES,
+    ResponseStatus,
     decode_request,
     encode_goodbye,
     encode_response,
 )
-from raftcache.transport.snapshots import IncomingSnapshots, SnapshotStream
+from raftcache.transport.snapshots import IncomingSnapshots, SnapshotReceiver
 
-ANSWER_BYTES_WAITING_FACTOR = 4
-"""Past so many times `call_bytes_max` a large answer is dropped, so that the link, which is Raft's too, goes on."""
-SMALL_ANSWER_BYTES = 16 << 10
+RESPONSE_BYTES_WAITING_FACTOR = 4
+"""Past so many times `rpc_bytes_max` a large answer is dropped, so that the link, which is Raft's too, goes on."""
+SMALL_RESPONSE_BYTES = 16 << 10
 """An answer that passes all the same: the outcome of a write is worth it, and the requests in flight bound how many there are."""
 LISTEN_BACKLOG = 128
 TLS_HANDSHAKES_MAX = 16
 """In progress at once: nodes are few, and connect seldom."""
 
 
-class Listener:
+class PeerListener:
     """The listening socket and everything accepted on it."""
 
-    def __init__(self, local: LocalNode, snapshots: IncomingSnapshots, *, heard_from: Callable[[NodeId], None]) -> None:
+    def __init__(
+        self, local: LocalNode, snapshots: IncomingSnapshots, *, on_inbound_link: Callable[[NodeId], None]
+    ) -> None:
         self.refusals = 0
         """Connections that ended in, or before, the handshake."""
         self._local = local
         self._snapshots = snapshots
-        self._heard_from = heard_from
-        self._accepted: dict[Accepted, None] = {}
+        self._on_inbound_link = on_inbound_link
+        self._accepted: dict[InboundConnection, None] = {}
         """In the order in which they came."""
         self._server: asyncio.Server | TlsServer | None = None
         self._stopped = False
@@ -98,8 +100,8 @@ class Listener:
             )
         return bound[0], bound[1]
 
-    def _accept(self) -> Connection:
-        return Accepted(self, self._local, self._snapshots).connection
+    def _accept(self) -> PeerConnection:
+        return InboundConnection(self, self._local, self._snapshots).connection
 
     def _on_tls_refused(self, address: str, certificate: str, reason: str) -> None:
         self.refusals += 1
@@ -119,7 +121,7 @@ class Listener:
         """This node has become a member: whoever called before must introduce itself anew."""
         for accepted in list(self._accepted):
             # Whoever told this node to become a member is still owed the answer; an errand ends with it by itself.
-            if accepted.bootstrap_only and accepted.purpose is not Purpose.ERRAND:
+            if accepted.bootstrap_only and accepted.purpose is not ConnectionPurpose.ONE_SHOT:
                 accepted.say_goodbye()
 
     def stop(self) -> None:
@@ -131,17 +133,17 @@ class Listener:
             accepted.say_goodbye()
 
     @property
-    def connections(self) -> list[Connection]:
+    def connections(self) -> list[PeerConnection]:
         return [accepted.connection for accepted in self._accepted]
 
-    def answer_bytes_waiting(self, node: NodeId) -> int:
+    def response_bytes_waiting(self, node: NodeId) -> int:
         """Answers on the node's link that it has not taken."""
-        accepted = self._local.heard.get(node)
-        return accepted.answer_bytes_waiting if isinstance(accepted, Accepted) else 0
+        accepted = self._local.inbound_links.get(node)
+        return accepted.response_bytes_waiting if isinstance(accepted, InboundConnection) else 0
 
     # --- Called by what was accepted --------------------------------------------------------------------------------------
 
-    def made(self, accepted: "Accepted") -> bool:
+    def admit(self, accepted: "InboundConnection") -> bool:
         """False: there are too many, or the end has begun while it shook hands with TLS."""
         if self._stopped:
             return False
@@ -157,76 +159,76 @@ class Listener:
         self._accepted[accepted] = None
         return True
 
-    def proved(self, accepted: "Accepted", hello: Hello) -> None:
+    def on_handshake_done(self, accepted: "InboundConnection", hello: Hello) -> None:
         """The handshake went well, in one cluster."""
         node = hello.identity.node
-        if hello.purpose is Purpose.LINK:
-            self._local.seen(hello.identity)
-            older = self._local.heard.get(node)
-            self._local.heard[node] = accepted
-            if isinstance(older, Accepted):
+        if hello.purpose is ConnectionPurpose.LINK:
+            self._local.record_peer(hello.identity)
+            older = self._local.inbound_links.get(node)
+            self._local.inbound_links[node] = accepted
+            if isinstance(older, InboundConnection):
                 older.connection.abort(Unavailable(f"node {node} opened a newer link"))
-            self._heard_from(node)
+            self._on_inbound_link(node)
             self._local.handler.on_connected(node, hello.identity.address)
 
-    def ended(self, accepted: "Accepted") -> None:
+    def on_closed(self, accepted: "InboundConnection") -> None:
         self._accepted.pop(accepted, None)
         node = accepted.node
         if node is None:
             self.refusals += 1
-        elif self._local.heard.get(node) is accepted:
-            del self._local.heard[node]
+        elif self._local.inbound_links.get(node) is accepted:
+            del self._local.inbound_links[node]
 
 
-class Accepted:
+class InboundConnection:
     """One accepted connection: its handshake, and what its frames mean."""
 
-    def __init__(self, listener: Listener, local: LocalNode, snapshots: IncomingSnapshots) -> None:
+    def __init__(self, listener: PeerListener, local: LocalNode, snapshots: IncomingSnapshots) -> None:
         settings = local.settings
         self.node: NodeId | None = None
         """Who is at the other end; None before the handshake."""
         self.bootstrap_only = False
-        self.life = 0
-        self.asked_at_bytes = -1
-        self._unproved: Hello | None = None
+        self.boot_id = 0
+        self.received_bytes_at_conflict = -1
+        self._unconfirmed_hello: Hello | None = None
         """What a node said that has not looked at our answer yet. Only links, from version 2 on."""
         self._listener = listener
         self._local = local
         self._snapshots = snapshots
-        self.purpose = Purpose.LINK
-        self._answer_bytes_max = settings.call_bytes_max * ANSWER_BYTES_WAITING_FACTOR
-        small = settings.requests_in_flight_max * (SMALL_ANSWER_BYTES + CALL_OVERHEAD_BYTES)
-        self._outbox = Outbox(bulk_bytes_max=0, call_bytes_max=self._answer_bytes_max + small)
-        self._stream: SnapshotStream | None = None
+        self.purpose = ConnectionPurpose.LINK
+        self._response_bytes_max = settings.rpc_bytes_max * RESPONSE_BYTES_WAITING_FACTOR
+        small = settings.requests_in_flight_max * (SMALL_RESPONSE_BYTES + RPC_HEADER_BYTES)
+        self._outbox = Outbox(bulk_bytes_max=0, rpc_bytes_max=self._response_bytes_max + small)
+        self._snapshot: SnapshotReceiver | None = None
         self._last_request_id = 0
         self._unanswered = 0
         self._dirty = False
         self._leaving = False
-        self._greeting_rounds = 0
+        self._handshake_rounds = 0
         """Housekeeping rounds without a handshake; bytes that trickle in do not prolong it."""
         self._bytes_sent = 0
         """At the last round, to tell a slow reader from one that does not read at all."""
-        self.connection = Connection(
-            self, self._outbox, Traffic(), local.budget, idle_timeout_ms=settings.idle_timeout_ms
+        self.connection = PeerConnection(
+            self, self._outbox, PeerTraffic(), local.budget, idle_timeout_ms=settings.idle_timeout_ms
         )
 
     # --- Called by the connection -----------------------------------------------------------------------------------------
 
-    def on_made(self, connection: Connection) -> None:
-        if not self._listener.made(self):
+    def on_connected(self, connection: PeerConnection) -> None:
+        if not self._listener.admit(self):
             connection.abort(Overloaded("too many connections of other nodes"))
 
-    def on_frame(self, connection: Connection, kind: FrameType, payload: memoryview) -> None:
+    def on_frame(self, connection: PeerConnection, kind: FrameType, payload: memoryview) -> None:
         node = self.node
         if node is None:
             self._on_hello(connection, kind, bytes(payload))
             return
-        if self._unproved is not None:
-            self._on_proof(node, self._unproved, kind, bytes(payload))
+        if self._unconfirmed_hello is not None:
+            self._on_confirmation(node, self._unconfirmed_hello, kind, bytes(payload))
             return
         match kind:
             case FrameType.RAFT:
-                if self.bootstrap_only or self.purpose is not Purpose.LINK:
+                if self.bootstrap_only or self.purpose is not ConnectionPurpose.LINK:
                     raise ProtocolError(f"node {node} sent Raft messages on a connection that is not for them")
                 self._local.handler.on_messages(node, decode_section(payload))
             case FrameType.REQUEST:
@@ -235,13 +237,13 @@ class Accepted:
                 if len(payload) != PING.size:
                     raise ProtocolError(f"node {node} sent a ping of {len(payload)} bytes")
                 self._outbox.add_control(FrameType.PONG, bytes(payload))
-                connection.pump()
+                connection.write_pending()
             case FrameType.SNAPSHOT_BEGIN | FrameType.SNAPSHOT_CHUNK | FrameType.SNAPSHOT_END:
-                if self._stream is None:
+                if self._snapshot is None:
                     raise ProtocolError(
                         f"node {node} sent a {kind.name} frame on a connection that is not for snapshots"
                     )
-                self._stream.on_frame(kind, bytes(payload))
+                self._snapshot.on_frame(kind, bytes(payload))
             case FrameType.DURABLE:
                 self._on_durable(node, payload)
             case FrameType.GOODBYE:
@@ -249,43 +251,55 @@ class Accepted:
             case _:
                 raise ProtocolError(f"node {node} sent a {kind.name} frame on a connection that it dialed")
 
-    def on_closed(self, connection: Connection, error: RaftCacheError | OSError | None) -> None:
-        if self._stream is not None:
-            self._stream.cut(error)
+    def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
+        if self._snapshot is not None:
+            self._snapshot.on_disconnected(error)
         if error is not None and not isinstance(error, OSError | Unavailable | Overloaded):
             self._local.report("peer_refused", peer=self.node or 0, error=str(error))
-        if self._unproved is not None and self._local.met.get(self._unproved.identity.node, NEVER)[0] not in (
+        if self._unconfirmed_hello is not None and self._local.last_seen.get(
+            self._unconfirmed_hello.identity.node, NEVER_SEEN
+        )[0] not in (
             0,
-            self.life,
+            self.boot_id,
         ):
-            self._local.refused(
-                self._unproved.identity.node,
+            self._local.record_refusal(
+                self._unconfirmed_hello.identity.node,
                 f"node {self.node} left when it heard how far it had been: it runs on an old copy of its data directory, and its "
                 "log says what to do",
             )
-        self._listener.ended(self)
+        self._listener.on_closed(self)
 
     # --- The handshake ------------------------------------------------------------------------------------------------
 
-    def _on_hello(self, connection: Connection, kind: FrameType, payload: bytes) -> None:
+    def _on_hello(self, connection: PeerConnection, kind: FrameType, payload: bytes) -> None:
         if kind is not FrameType.HELLO:
             raise ProtocolError(f"a connection began with a {kind.name} frame")
         local = self._local
         hello = decode_hello(payload)
         theirs = hello.identity
-        verdict = local.judge_hello(hello)
-        if not isinstance(verdict, HelloRefusal) and hello.purpose is Purpose.SNAPSHOT and not self._snapshots.has_room:
-            verdict = HelloRefusal(Refused.BUSY, f"node {local.identity.node} receives as many snapshots as it may")
-        if not isinstance(verdict, HelloRefusal) and hello.purpose is Purpose.LINK:
-            verdict = local.twin_of(theirs) or verdict
+        verdict = local.check_hello(hello)
+        if (
+            not isinstance(verdict, HelloRefusal)
+            and hello.purpose is ConnectionPurpose.SNAPSHOT
+            and not self._snapshots.has_capacity
+        ):
+            verdict = HelloRefusal(
+                HelloRefusalReason.BUSY, f"node {local.identity.node} receives as many snapshots as it may"
+            )
+        if not isinstance(verdict, HelloRefusal) and hello.purpose is ConnectionPurpose.LINK:
+            verdict = local.check_duplicate_node(theirs) or verdict
         if isinstance(verdict, HelloRefusal):
-            if verdict.why is not Refused.BUSY or hello.purpose is Purpose.SNAPSHOT:
-                local.refused(theirs.node, verdict.explanation, blameless=verdict.why in (Refused.TARGET, Refused.BUSY))
+            if verdict.reason is not HelloRefusalReason.BUSY or hello.purpose is ConnectionPurpose.SNAPSHOT:
+                local.record_refusal(
+                    theirs.node,
+                    verdict.explanation,
+                    blameless=verdict.reason in (HelloRefusalReason.TARGET, HelloRefusalReason.BUSY),
+                )
             connection.write_frame(FrameType.REFUSE, encode_refusal(verdict))
             connection.close()
             return
         self.node = theirs.node
-        self.purpose, self.life = hello.purpose, theirs.life[0]
+        self.purpose, self.boot_id = hello.purpose, theirs.boot_position[0]
         self._outbox.frame_bytes_max = min(theirs.frame_bytes_max, local.settings.frame_bytes_max)
         connection.traffic = local.traffic_of(theirs.node)
         connection.write_frame(FrameType.HELLO_REPLY, encode_hello_reply(verdict))
@@ -293,28 +307,28 @@ class Accepted:
         self.bootstrap_only = not same_cluster(local.identity, theirs)
         if self.bootstrap_only:
             return
-        if hello.purpose is Purpose.SNAPSHOT:
-            self._stream = SnapshotStream(self._snapshots, theirs.node, connection)
-        if hello.purpose is Purpose.LINK:
-            self._unproved = hello
+        if hello.purpose is ConnectionPurpose.SNAPSHOT:
+            self._snapshot = SnapshotReceiver(self._snapshots, theirs.node, connection)
+        if hello.purpose is ConnectionPurpose.LINK:
+            self._unconfirmed_hello = hello
         else:
-            self._listener.proved(self, hello)
+            self._listener.on_handshake_done(self, hello)
 
-    def _on_proof(self, node: NodeId, hello: Hello, kind: FrameType, payload: bytes) -> None:
+    def _on_confirmation(self, node: NodeId, hello: Hello, kind: FrameType, payload: bytes) -> None:
         """The dialer has compared our answer with its own past, and is the node that we met before."""
         if kind is not FrameType.DURABLE:
             raise ProtocolError(f"node {node} sent a {kind.name} frame before it had agreed")
-        self._unproved = None
-        self._listener.proved(self, hello)
+        self._unconfirmed_hello = None
+        self._listener.on_handshake_done(self, hello)
         self._on_durable(node, payload)
 
     def _on_durable(self, node: NodeId, payload: bytes | memoryview) -> None:
         if len(payload) != DURABLE.size:
             raise ProtocolError(f"node {node} said in {len(payload)} bytes how far its disk is")
         log, votes = DURABLE.unpack(payload)
-        self._local.remember(node, (self.life, log, votes))
-        if node in self._local.met:
-            self._local.handler.on_met(node)
+        self._local.record_position(node, (self.boot_id, log, votes))
+        if node in self._local.last_seen:
+            self._local.handler.on_durable_position(node)
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
@@ -326,30 +340,34 @@ class Accepted:
             return  # past our goodbye, which told the last request that counts
         self._last_request_id = request_id
         self._unanswered += 1
-        if self.bootstrap_only and kind not in self._local.bootstrap_kinds:
-            self._answer(request_id, Status.NOT_INITIALISED, b"")
+        if self.bootstrap_only and kind not in self._local.bootstrap_rpcs:
+            self._respond(request_id, ResponseStatus.NOT_INITIALISED, b"")
         elif self._unanswered > self._local.settings.requests_in_flight_max:
-            self._answer(request_id, Status.OVERLOADED, b"")
+            self._respond(request_id, ResponseStatus.OVERLOADED, b"")
         else:
-            self._local.handler.on_request(node, kind, body, partial(self._answer, request_id, Status.ANSWER))
+            self._local.handler.on_request(node, kind, body, partial(self._respond, request_id, ResponseStatus.OK))
 
-    def _answer(self, request_id: int, status: Status, payload: bytes) -> None:
+    def _respond(self, request_id: int, status: ResponseStatus, payload: bytes) -> None:
         if self.connection.ended:
             return
         self._unanswered -= 1
         assert self._unanswered >= 0, f"request {request_id} of node {self.node} was answered twice"
-        waiting = self._outbox.call_bytes_waiting
-        crowded = waiting > 0 and waiting + len(payload) > self._answer_bytes_max and len(payload) > SMALL_ANSWER_BYTES
-        if crowded or len(payload) > min(ANSWER_BYTES_MAX, self._answer_bytes_max):
-            status, payload = Status.ANSWER_TOO_LARGE, b""
-        room = self._outbox.frame_bytes_max - CALL_OVERHEAD_BYTES
+        waiting = self._outbox.rpc_bytes_waiting
+        crowded = (
+            waiting > 0 and waiting + len(payload) > self._response_bytes_max and len(payload) > SMALL_RESPONSE_BYTES
+        )
+        if crowded or len(payload) > min(RESPONSE_BYTES_MAX, self._response_bytes_max):
+            status, payload = ResponseStatus.TOO_LARGE, b""
+        room = self._outbox.frame_bytes_max - RPC_HEADER_BYTES
         last = max(0, len(payload) - 1) // room * room
-        parts = [encode_response(request_id, Status.PART, payload[at : at + room]) for at in range(0, last, room)]
+        parts = [
+            encode_response(request_id, ResponseStatus.PART, payload[at : at + room]) for at in range(0, last, room)
+        ]
         for call in (*parts, encode_response(request_id, status, payload[last:])):
-            if not self._outbox.add_call(call):
+            if not self._outbox.add_rpc_frame(call):
                 self.connection.abort(Overloaded(f"node {self.node} does not read the answers to its requests"))
                 return
-        if self._outbox.call_bytes_waiting > self._answer_bytes_max:
+        if self._outbox.rpc_bytes_waiting > self._response_bytes_max:
             self.connection.pause_reading()
         if not self._dirty:
             self._dirty = True
@@ -357,8 +375,8 @@ class Accepted:
             self._local.flush_soon()
 
     @property
-    def answer_bytes_waiting(self) -> int:
-        return self._outbox.call_bytes_waiting
+    def response_bytes_waiting(self) -> int:
+        return self._outbox.rpc_bytes_waiting
 
     @property
     def silent_ms(self) -> int:
@@ -366,38 +384,38 @@ class Accepted:
 
     def flush(self) -> None:
         self._dirty = False
-        self.connection.pump()
+        self.connection.write_pending()
 
     # --- Housekeeping -------------------------------------------------------------------------------------------------
 
     def say_goodbye(self) -> None:
         """Requests that came so far are still answered, later ones are not taken."""
-        if self.node is None or self._stream is not None:
+        if self.node is None or self._snapshot is not None:
             self.connection.close()
             return
         self._leaving = True
         self._outbox.add_control(FrameType.GOODBYE, encode_goodbye(self._last_request_id))
-        self.connection.pump()
+        self.connection.write_pending()
 
     def housekeep(self) -> None:
         settings, connection = self._local.settings, self.connection
         if self.node is None:
-            self._greeting_rounds += 1
-            if self._greeting_rounds * settings.housekeeping_ms >= settings.dial_timeout_ms:
+            self._handshake_rounds += 1
+            if self._handshake_rounds * settings.housekeeping_ms >= settings.dial_timeout_ms:
                 connection.abort(Unavailable("a connection did not introduce itself"))
             return
         connection.silent_rounds += 1
-        if connection.reading_paused and self._stream is None:
+        if connection.reading_paused and self._snapshot is None:
             # We do not read, so its silence says nothing; whether it takes our answers does.
-            if self._outbox.call_bytes_waiting <= self._answer_bytes_max // 2:
+            if self._outbox.rpc_bytes_waiting <= self._response_bytes_max // 2:
                 connection.resume_reading()
             if connection.traffic.bytes_sent != self._bytes_sent:
                 self._bytes_sent = connection.traffic.bytes_sent
                 connection.silent_rounds = 0
-        if self._stream is not None and not connection.ended:
-            patience_ms = self._stream.patience_ms(settings)
+        if self._snapshot is not None and not connection.ended:
+            timeout_ms = self._snapshot.timeout_ms(settings)
         else:
-            patience_ms = settings.idle_timeout_ms
+            timeout_ms = settings.idle_timeout_ms
         silent_ms = connection.silent_rounds * settings.housekeeping_ms
-        if silent_ms >= patience_ms:
+        if silent_ms >= timeout_ms:
             connection.abort(Unavailable(f"node {self.node} was silent for {silent_ms} ms"))

@@ -15,30 +15,30 @@ from typing import Protocol
 from raftcache.clock import Clock
 from raftcache.errors import IdentityMismatch, RaftCacheError
 from raftcache.feature_level import BASE, NEWEST
-from raftcache.ids import ClusterId, NodeId, ShardId, in_realm
+from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.net.tls import PeerTls
 from raftcache.raft.messages import Message
 from raftcache.time_budget import SharedBudget
-from raftcache.transport.connection import Traffic
+from raftcache.transport.connection import PeerTraffic
 from raftcache.transport.handshake import (
-    NEVER,
+    NEVER_SEEN,
     NO_CLUSTER,
     Address,
+    BootPosition,
+    ConnectionPurpose,
     Hello,
     HelloRefusal,
+    HelloRefusalReason,
     HelloReply,
-    Identity,
-    Met,
-    Purpose,
-    Refused,
-    copy_found,
-    judge_hello,
-    judge_reply,
+    PeerIdentity,
+    check_hello,
+    check_hello_reply,
     same_cluster,
+    stale_copy_message,
 )
-from raftcache.transport.outbox import BULK_BYTES_MAX, CALL_BYTES_MAX
+from raftcache.transport.outbox import BULK_BYTES_MAX, RPC_BYTES_MAX
 
-PINGS_MISSED = 3
+MISSED_PINGS_MAX = 3
 """After which a connection counts as dead where another life of its node wants to come in."""
 
 Respond = Callable[[bytes], None]
@@ -57,7 +57,7 @@ class PeerSettings:
     frame_bytes_max: int = 8 << 20
     """A full Append (1 MiB), a request of 4 MiB, and headers. The handshake takes the lesser of both ends."""
     bulk_bytes_max: int = BULK_BYTES_MAX
-    call_bytes_max: int = CALL_BYTES_MAX
+    rpc_bytes_max: int = RPC_BYTES_MAX
     requests_in_flight_max: int = 1024
     """Per peer. Each is a batch; `limits.in_flight_requests_max` counts what is inside."""
     dial_timeout_ms: int = 3000
@@ -102,11 +102,11 @@ class PeerHandler(Protocol):
         """The link *to* `node` is up, or `node` has linked to us; `address` is where it wants to be dialed."""
         ...
 
-    def is_early(self, node: NodeId, address: Address) -> bool:
+    def must_wait_for_original(self, node: NodeId, address: Address) -> bool:
         """Whether a node at an unknown address has to wait, as its original may still be starting where it always was."""
         ...
 
-    def on_found(self, node: NodeId, address: Address) -> None:
+    def on_address_learned(self, node: NodeId, address: Address) -> None:
         """Somebody asked a bare address, and a node of this cluster answered: it wants to be dialed at `address`."""
         ...
 
@@ -118,7 +118,7 @@ class PeerHandler(Protocol):
         """Raft messages to `node` were dropped (at most one call per flush)."""
         ...
 
-    def on_met(self, node: NodeId) -> None:
+    def on_durable_position(self, node: NodeId) -> None:
         """Tells the handler that `node` has reported a new durable log position, now in `met[node]`. It is called
         before the messages that rely on that position are delivered.
         """
@@ -128,26 +128,26 @@ class PeerHandler(Protocol):
         """Lets the handler do periodic work. It is called every `housekeeping_ms` milliseconds."""
         ...
 
-    def on_copy(self, reason: str, by: NodeId, life: int) -> None:
-        """This node runs on an old copy of its data directory, as `by` can tell, which has met it in this `life` (0: hears it now).
+    def on_stale_copy(self, reason: str, by: NodeId, life: int) -> None:
+        """This node runs on an old copy of its data directory, as `by` can tell, which has met it in this `boot_id` (0: hears it now).
 
         It must end before it promises anything; unless the majority that it works with knows better: then `by` is the copy.
         """
         ...
 
 
-class OwnLives(Protocol):
+class OwnBootIds(Protocol):
     """What the data directory knows of its own past (`storage.lives`)."""
 
-    number: int
+    boot_id: int
     """Of the present life."""
 
-    def lived(self, met: Met) -> bool:
+    def has_reached(self, met: BootPosition) -> bool:
         """Whether the directory has been where a peer met it."""
         ...
 
 
-class Report(Protocol):
+class ReportEvent(Protocol):
     """Where noteworthy events go: a constant `snake_case` name, values as fields."""
 
     def __call__(self, name: str, **fields: object) -> None: ...
@@ -157,12 +157,12 @@ def ignore_report(name: str, **fields: object) -> None:
     """Reports nothing."""
 
 
-class Heard(Protocol):
+class InboundLink(Protocol):
     """A connection on which a node speaks to this one."""
 
-    life: int
+    boot_id: int
     """The random number that identifies the node's current start (its life), or 0 if it has none yet."""
-    asked_at_bytes: int
+    received_bytes_at_conflict: int
     """How much the node had said when another life of it asked to be let in; -1: none has."""
 
     @property
@@ -177,10 +177,12 @@ class Flushable(Protocol):
     def flush(self) -> None: ...
 
 
-def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> Identity:
+def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> PeerIdentity:
     """How a node of this release introduces itself."""
     address = settings.advertise or settings.listen
-    return Identity(in_realm(cluster, realm), node, incarnation, address, settings.frame_bytes_max, NEWEST)
+    return PeerIdentity(
+        cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.frame_bytes_max, NEWEST
+    )
 
 
 def _call_soon(function: Callable[[], None]) -> None:
@@ -191,7 +193,7 @@ def _call_soon(function: Callable[[], None]) -> None:
 class LocalNode:
     """See the module."""
 
-    identity: Identity
+    identity: PeerIdentity
     settings: PeerSettings
     handler: PeerHandler
     clock: Clock
@@ -199,29 +201,29 @@ class LocalNode:
     incarnations: dict[NodeId, int]
     """The newest life of each node seen, in this cluster only. Kept up to date in place, so that the owner can save it.
     Invariant: values only grow."""
-    met: dict[NodeId, Met]
+    last_seen: dict[NodeId, BootPosition]
     """The last life in which each node of this cluster was met, and how far it said that its disk was. In place, too."""
     realm: str = ""
-    """See `in_realm`."""
+    """See `cluster_id_in_realm`."""
     tls: PeerTls | None = None
-    report: Report = ignore_report
-    bootstrap_kinds: frozenset[int] = frozenset()
+    report: ReportEvent = ignore_report
+    bootstrap_rpcs: frozenset[int] = frozenset()
     """Requests that pass before both ends are initialised."""
     tasks: asyncio.TaskGroup = field(init=False)
     """Of dials and outgoing snapshots; set when the network starts."""
-    heard: dict[NodeId, Heard] = field(default_factory=dict)
+    inbound_links: dict[NodeId, InboundLink] = field(default_factory=dict)
     """The link of each node that speaks to this one now."""
     refusals: dict[NodeId, str] = field(default_factory=dict)
     """Why the last one who called itself so was not let in; until one is."""
-    blameless: set[NodeId] = field(default_factory=set)
+    harmless_refusals: set[NodeId] = field(default_factory=set)
     """Those of `refusals` with which nothing is wrong: they wanted another node, or this one was busy."""
-    lives: OwnLives | None = None
+    boot_ids: OwnBootIds | None = None
     """None before the log is open, and in no cluster: until then no node of the cluster is let in."""
     durable: Callable[[], tuple[int, int]] = lambda: (0, 0)
     """How far the log and the votes of this node are on the disk."""
     feature_level: Callable[[], int] = lambda: BASE
     """The cluster's: nodes that do not know it are not spoken to."""
-    traffic: dict[NodeId, Traffic] = field(default_factory=dict)
+    traffic: dict[NodeId, PeerTraffic] = field(default_factory=dict)
     dirty: list[Flushable] = field(default_factory=list)
     """Who has something to write. Emptied by `flush`."""
     budget: SharedBudget = field(init=False)
@@ -231,119 +233,127 @@ class LocalNode:
     def __post_init__(self) -> None:
         self.budget = SharedBudget(self.clock, _call_soon)
 
-    def traffic_of(self, node: NodeId) -> Traffic:
-        return self.traffic.setdefault(node, Traffic())
+    def traffic_of(self, node: NodeId) -> PeerTraffic:
+        return self.traffic.setdefault(node, PeerTraffic())
 
-    def seen(self, theirs: Identity) -> None:
+    def record_peer(self, theirs: PeerIdentity) -> None:
         """Takes note of a node of this cluster that proved itself."""
         node = theirs.node
         self.refusals.pop(node, None)
-        self.blameless.discard(node)
+        self.harmless_refusals.discard(node)
         self.incarnations[node] = max(theirs.incarnation, self.incarnations.get(node, 0))
-        self.remember(node, theirs.life)
+        self.record_position(node, theirs.boot_position)
 
-    def refused(self, node: NodeId, why: str, *, blameless: bool = False) -> None:
+    def record_refusal(self, node: NodeId, why: str, *, blameless: bool = False) -> None:
         """Records that a connection from a peer that claims to be `node` was refused, and logs each new reason once. A
-        `blameless` refusal is not logged here; the peer reports it.
+        `harmless_refusals` refusal is not logged here; the peer reports it.
         """
         if blameless:
-            self.blameless.add(node)
+            self.harmless_refusals.add(node)
         else:
-            self.blameless.discard(node)
+            self.harmless_refusals.discard(node)
         if self.refusals.get(node) != why:
             self.refusals[node] = why
             if not blameless:
                 self.report("peer_refused", peer=node, error=why)
 
-    def remember(self, node: NodeId, life: Met) -> None:
+    def record_position(self, node: NodeId, life: BootPosition) -> None:
         """The node is in this life, and its disk is so far."""
-        if life != NEVER:
-            number, log, votes = self.met.get(node, NEVER)
-            self.met[node] = (life[0], max(log, life[1]), max(votes, life[2])) if number == life[0] else life
+        if life != NEVER_SEEN:
+            number, log, votes = self.last_seen.get(node, NEVER_SEEN)
+            self.last_seen[node] = (life[0], max(log, life[1]), max(votes, life[2])) if number == life[0] else life
 
     # --- The handshake ------------------------------------------------------------------------------------------------
 
-    def introduction(self) -> Identity:
+    def current_identity(self) -> PeerIdentity:
         """Who this node is now."""
         return (
-            self.identity if self.lives is None else replace(self.identity, life=(self.lives.number, *self.durable()))
+            self.identity
+            if self.boot_ids is None
+            else replace(self.identity, boot_position=(self.boot_ids.boot_id, *self.durable()))
         )
 
-    def hello(self, target: NodeId, purpose: Purpose) -> Hello:
+    def hello(self, target: NodeId, purpose: ConnectionPurpose) -> Hello:
         """What this node says first where it dials."""
-        return Hello(self.introduction(), target, purpose, self.met.get(target, NEVER))
+        return Hello(self.current_identity(), target, purpose, self.last_seen.get(target, NEVER_SEEN))
 
-    def judge_hello(self, hello: Hello) -> HelloReply | HelloRefusal:
+    def check_hello(self, hello: Hello) -> HelloReply | HelloRefusal:
         """The answer to a node that has dialed this one."""
         theirs = hello.identity
-        member = self.identity.cluster != NO_CLUSTER and hello.purpose is not Purpose.ERRAND
-        if member and self.lives is None:
-            return HelloRefusal(Refused.BUSY, f"node {self.identity.node} is starting")
-        lived = self.lived if member else lambda met: True
-        newest, met = self.incarnations.get(theirs.node, 0), self.met.get(theirs.node, NEVER)
-        if member and theirs.life[0] != met[0] and self.handler.is_early(theirs.node, theirs.address):
+        member = self.identity.cluster != NO_CLUSTER and hello.purpose is not ConnectionPurpose.ONE_SHOT
+        if member and self.boot_ids is None:
+            return HelloRefusal(HelloRefusalReason.BUSY, f"node {self.identity.node} is starting")
+        lived = self.has_reached if member else lambda met: True
+        newest, met = self.incarnations.get(theirs.node, 0), self.last_seen.get(theirs.node, NEVER_SEEN)
+        if (
+            member
+            and theirs.boot_position[0] != met[0]
+            and self.handler.must_wait_for_original(theirs.node, theirs.address)
+        ):
             why = f"node {theirs.node} has a new address, and this node has just started: wait, it may be a copy of one that starts"
-            return HelloRefusal(Refused.BUSY, why)
-        verdict = judge_hello(hello, self.introduction(), newest, met=met, lived=lived, level=self.feature_level())
-        mistaken = isinstance(verdict, HelloRefusal) and verdict.why is Refused.TARGET
+            return HelloRefusal(HelloRefusalReason.BUSY, why)
+        verdict = check_hello(hello, self.current_identity(), newest, met=met, lived=lived, level=self.feature_level())
+        mistaken = isinstance(verdict, HelloRefusal) and verdict.reason is HelloRefusalReason.TARGET
         if mistaken and theirs.node in self.incarnations and same_cluster(self.identity, theirs):
             # It took this address for another node's. Nodes that have exchanged their addresses find each other so.
-            self.handler.on_found(theirs.node, theirs.address)
+            self.handler.on_address_learned(theirs.node, theirs.address)
         return verdict
 
-    def twin_of(self, theirs: Identity) -> HelloRefusal | None:
+    def check_duplicate_node(self, theirs: PeerIdentity) -> HelloRefusal | None:
         """Whether the node is heard in another life at this moment: then two processes run on copies of its directory.
 
         An older life whose machine lost its power leaves an open connection behind; it is dead when it misses its pings.
         """
-        node, heard = theirs.node, self.heard.get(theirs.node)
-        if heard is None or heard.life in (0, theirs.life[0]) or NEVER == theirs.life:
+        node, heard = theirs.node, self.inbound_links.get(theirs.node)
+        if heard is None or heard.boot_id in (0, theirs.boot_position[0]) or NEVER_SEEN == theirs.boot_position:
             return None
-        if heard.silent_ms >= PINGS_MISSED * self.settings.ping_interval_ms:
+        if heard.silent_ms >= MISSED_PINGS_MAX * self.settings.ping_interval_ms:
             return None
         received = self.traffic_of(node).bytes_received
-        if heard.asked_at_bytes < 0:
-            heard.asked_at_bytes = received
-        if received == heard.asked_at_bytes:
-            return HelloRefusal(Refused.BUSY, f"node {node} has an older connection, which may be dead: wait")
+        if heard.received_bytes_at_conflict < 0:
+            heard.received_bytes_at_conflict = received
+        if received == heard.received_bytes_at_conflict:
+            return HelloRefusal(
+                HelloRefusalReason.BUSY, f"node {node} has an older connection, which may be dead: wait"
+            )
         return HelloRefusal(
-            Refused.TWIN,
+            HelloRefusalReason.DUPLICATE_NODE,
             f"node {node} is running elsewhere, and heard at this moment: this data directory is a copy of its own. Stop this "
             "one; another node needs an empty directory",
-            self.met.get(node, NEVER),
+            self.last_seen.get(node, NEVER_SEEN),
         )
 
-    def judge_reply(self, reply: HelloReply, expected: NodeId) -> RaftCacheError | None:
+    def check_hello_reply(self, reply: HelloReply, expected: NodeId) -> RaftCacheError | None:
         """What is wrong with the answer of a node that this one has dialed; None: all is well."""
         newest = self.incarnations.get(reply.identity.node, 0)
-        return judge_reply(reply, self.identity, expected, newest, level=self.feature_level())
+        return check_hello_reply(reply, self.identity, expected, newest, level=self.feature_level())
 
-    def lived(self, met: Met) -> bool:
+    def has_reached(self, met: BootPosition) -> bool:
         """Whether this node has been where a peer met it."""
-        if self.lives is None:
+        if self.boot_ids is None:
             return True
         number, log, votes = met
-        if number != self.lives.number:
-            return self.lives.lived(met)
+        if number != self.boot_ids.boot_id:
+            return self.boot_ids.has_reached(met)
         # A snapshot of a virtual machine may hold the running process: it goes on in the same life, with less on its disk.
         log_now, votes_now = self.durable()
         return log <= log_now and votes <= votes_now
 
-    def runs_on_copy(self, met: Met, by: NodeId) -> RaftCacheError | None:
+    def check_stale_copy(self, met: BootPosition, by: NodeId) -> RaftCacheError | None:
         """Ends this node where a peer has met it and its directory has never been. None: all is well."""
-        if met == NEVER or self.lived(met):
+        if met == NEVER_SEEN or self.has_reached(met):
             return None
-        self.handler.on_copy(copy_found(self.identity.node, by), by, met[0])
+        self.handler.on_stale_copy(stale_copy_message(self.identity.node, by), by, met[0])
         # Still here: the others know better.
         why = (
             f"node {by} has met a copy of node {self.identity.node}, so it is a copy itself that ran elsewhere: stop it, and start a "
             "new member on an empty directory in its place (docs/operating/data-directories.md)"
         )
-        self.refused(by, why)
+        self.record_refusal(by, why)
         return IdentityMismatch(why)
 
     def set_cluster(self, cluster: ClusterId) -> None:
-        self.identity = replace(self.identity, cluster=in_realm(cluster, self.realm))
+        self.identity = replace(self.identity, cluster=cluster_id_in_realm(cluster, self.realm))
 
     def set_address(self, address: Address) -> None:
         self.identity = replace(self.identity, address=address)

@@ -23,18 +23,18 @@ from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId
 from raftcache.net.tls import PeerTls
 from raftcache.raft.messages import InstallSnapshot, Message
-from raftcache.transport.connection import Traffic
+from raftcache.transport.connection import PeerTraffic
 from raftcache.transport.handshake import ANY_NODE, Address
-from raftcache.transport.inbound import Listener
+from raftcache.transport.inbound import PeerListener
 from raftcache.transport.local_node import (
     LocalNode,
     OnReply,
-    OwnLives,
+    OwnBootIds,
 )
-from raftcache.transport.outbound import Link, LinkState
-from raftcache.transport.snapshots import BeginSnapshot, IncomingSnapshots, OutgoingSnapshots, Pace, SnapshotSource
+from raftcache.transport.outbound import LinkState, OutboundLink
+from raftcache.transport.snapshots import BeginSnapshot, IncomingSnapshots, OutgoingSnapshots, RateLimit, SnapshotSource
 
-ERRANDS_MAX = 64
+ONE_SHOT_LINKS_MAX = 64
 """Requests to bare addresses at once: `init` asks each first member, a joining node each seed."""
 
 
@@ -51,7 +51,7 @@ class PeerStatus:
     queued_bytes: int
     error: str
     """Why the last attempt or connection failed; empty while up."""
-    traffic: Traffic
+    traffic: PeerTraffic
     """Both directions; live counters, not a copy."""
 
 
@@ -61,14 +61,14 @@ class PeerNetwork:
     def __init__(
         self, local: LocalNode, *, address_of: Callable[[NodeId], Address | None], begin_snapshot: BeginSnapshot
     ) -> None:
-        """`address_of` is asked at each dial. A member of a cluster lets nobody in before `begin_life`."""
+        """`address_of` is asked at each dial. A member of a cluster lets nobody in before `enable_membership`."""
         self._local = local
         self._address_of = address_of
-        self._links: dict[NodeId, Link] = {}
-        self._errands: set[Link] = set()
-        self._outgoing = OutgoingSnapshots(local, address_of)
+        self._links: dict[NodeId, OutboundLink] = {}
+        self._one_shot_links: set[OutboundLink] = set()
+        self._outgoing_snapshots = OutgoingSnapshots(local, address_of)
         incoming = IncomingSnapshots(begin_snapshot, count_max=local.settings.snapshots_in_max)
-        self._listener = Listener(local, incoming, heard_from=self._heard_from)
+        self._listener = PeerListener(local, incoming, on_inbound_link=self._on_inbound_link)
         self._housekeeping: asyncio.TimerHandle | None = None
 
     async def start(self, tasks: asyncio.TaskGroup) -> Address:
@@ -80,29 +80,29 @@ class PeerNetwork:
         self._schedule_housekeeping()
         return bound
 
-    async def aclose(self, *, patience_ms: int = 1000) -> None:
-        """Says goodbye, lets what was written leave and what others asked be answered, for at most `patience_ms`.
+    async def aclose(self, *, timeout_ms: int = 1000) -> None:
+        """Says goodbye, lets what was written leave and what others asked be answered, for at most `timeout_ms`.
 
         Requests of this node that are not answered by then end as `OutcomeUnknown`, or `Unavailable` if they never left.
         """
         why = "this node is shutting down"
-        links = [*self._links.values(), *self._errands]
+        links = [*self._links.values(), *self._one_shot_links]
         dialed = (link.connection for link in links)
-        self._outgoing.stop()
+        self._outgoing_snapshots.stop()
         self._listener.stop()
         for link in links:
             link.close(why)
         ending = [connection for connection in dialed if connection is not None] + self._listener.connections
         try:
-            async with asyncio.timeout(patience_ms / 1000):
+            async with asyncio.timeout(timeout_ms / 1000):
                 for connection in ending:
-                    await connection.gone.wait()
+                    await connection.closed.wait()
         except TimeoutError:
             pass
         for connection in ending:
             connection.abort(Unavailable(why))
         for connection in ending:
-            await connection.gone.wait()
+            await connection.closed.wait()
         if self._housekeeping is not None:
             self._housekeeping.cancel()
 
@@ -112,7 +112,7 @@ class PeerNetwork:
         """Queues a Raft message until `flush`. At its bound, or with no connection, it is dropped and counted."""
         link = self._links.get(node)
         if link is None:
-            link = self._link(node)
+            link = self._create_link(node)
         link.send(shard, message)
 
     def flush(self) -> None:
@@ -125,15 +125,15 @@ class PeerNetwork:
         request may have arrived (`definite`). `deadline_ns` is of the clock given; its precision is `housekeeping_ms`."""
         link = self._links.get(node)
         if link is None:
-            link = self._link(node)
+            link = self._create_link(node)
         link.request(kind, payload, on_reply, deadline_ns)
 
     def request_address(self, address: Address, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
         """Asks whoever lives at `address`, on a connection for this one request: `init`, `join`, `identify`."""
-        link = Link(self._local, ANY_NODE, lambda: address, on_idle=lambda: self._end_errand(link))
-        if len(self._errands) >= ERRANDS_MAX:
+        link = OutboundLink(self._local, ANY_NODE, lambda: address, on_idle=lambda: self._end_one_shot(link))
+        if len(self._one_shot_links) >= ONE_SHOT_LINKS_MAX:
             link.close("too many errands to bare addresses are on their way")
-        self._errands.add(link)
+        self._one_shot_links.add(link)
         link.request(kind, payload, on_reply, deadline_ns)
 
     def send_snapshot(
@@ -143,10 +143,10 @@ class PeerNetwork:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
-        pace: Pace | None = None,
+        pace: RateLimit | None = None,
     ) -> None:
         """Streams a checkpoint to a follower. `on_done` is called once, later: did the receiver verify it and keep it?"""
-        self._outgoing.send(node, shard, message, source, on_done, pace)
+        self._outgoing_snapshots.send(node, shard, message, source, on_done, pace)
 
     def connected(self, node: NodeId) -> bool:
         """Whether the link to `node` is up."""
@@ -155,29 +155,29 @@ class PeerNetwork:
 
     def drops_connections(self, node: NodeId) -> bool:
         """Whether new connections to `node` fail, as a recent snapshot's did. A firewall may still let an older link pass."""
-        return self._outgoing.unanswered(node)
+        return self._outgoing_snapshots.connect_failed_recently(node)
 
-    def resting(self, node: NodeId) -> bool:
+    def is_backing_off(self, node: NodeId) -> bool:
         """Whether a dial failed a moment ago, so that requests are refused at once."""
         link = self._links.get(node)
-        return link is not None and link.state is LinkState.RESTING
+        return link is not None and link.state is LinkState.BACKOFF
 
-    def stranger_at(self, node: NodeId) -> bool:
+    def is_address_taken(self, node: NodeId) -> bool:
         """Whether the last dial of `node` was answered by another node, or by one without a cluster."""
         link = self._links.get(node)
-        return link is not None and (link.displaced or link.bootstrap_only)
+        return link is not None and (link.address_taken or link.bootstrap_only)
 
     def refusals(self) -> dict[NodeId, str]:
         """Why those who call themselves so were not let in last. Not while the node itself is heard: it has no problem.
 
         Nor this node: it dialed itself, at the address of a dead node whose place it takes.
         """
-        fine = {*self._local.heard, *self._local.blameless, self._local.identity.node}
+        fine = {*self._local.inbound_links, *self._local.harmless_refusals, self._local.identity.node}
         return {node: why for node, why in self._local.refusals.items() if node not in fine}
 
-    def answer_bytes_waiting(self, node: NodeId) -> int:
+    def response_bytes_waiting(self, node: NodeId) -> int:
         """Answers to requests of `node` that it has not taken yet."""
-        return self._listener.answer_bytes_waiting(node)
+        return self._listener.response_bytes_waiting(node)
 
     def status(self) -> list[PeerStatus]:
         """All peers ever dialed since the start, in order of their ids."""
@@ -185,7 +185,7 @@ class PeerNetwork:
             PeerStatus(
                 node=node,
                 state=link.state,
-                address=link.dialed,
+                address=link.dialed_address,
                 round_trip_ns=link.round_trip_ns,
                 queued_bytes=link.outbox.bytes_waiting,
                 error=link.error,
@@ -196,17 +196,17 @@ class PeerNetwork:
 
     # --- Called by the composition root -------------------------------------------------------------------------------
 
-    def begin_life(
-        self, lives: OwnLives, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+    def enable_membership(
+        self, lives: OwnBootIds, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
         """The log is open: other nodes may be met. Asked again and again: how far log and votes are on the disk, and the cluster's
         feature level."""
-        self._local.lives, self._local.durable, self._local.feature_level = lives, durable, feature_level
+        self._local.boot_ids, self._local.durable, self._local.feature_level = lives, durable, feature_level
 
-    def greet(self, nodes: Iterable[NodeId]) -> None:
+    def connect_to(self, nodes: Iterable[NodeId]) -> None:
         """Dials those that there is no connection to: who has met this life is not taken in by a copy of an older one."""
         for node in nodes:
-            link = self._links.get(node) or self._link(node)
+            link = self._links.get(node) or self._create_link(node)
             if link.state is LinkState.IDLE:
                 link.flush()
 
@@ -232,21 +232,21 @@ class PeerNetwork:
 
     # --- Inside -------------------------------------------------------------------------------------------------------
 
-    def _link(self, node: NodeId) -> Link:
+    def _create_link(self, node: NodeId) -> OutboundLink:
         assert node not in (ANY_NODE, self._local.identity.node), (
             f"node {node} does not talk to itself over the network"
         )
-        link = self._links[node] = Link(self._local, node, lambda: self._address_of(node), on_idle=None)
+        link = self._links[node] = OutboundLink(self._local, node, lambda: self._address_of(node), on_idle=None)
         return link
 
-    def _end_errand(self, link: Link) -> None:
+    def _end_one_shot(self, link: OutboundLink) -> None:
         link.close("the errand is done")
-        self._errands.discard(link)
+        self._one_shot_links.discard(link)
 
-    def _heard_from(self, node: NodeId) -> None:
+    def _on_inbound_link(self, node: NodeId) -> None:
         link = self._links.get(node)
         if link is not None:
-            link.heard_from()
+            link.reset_backoff()
 
     def _schedule_housekeeping(self) -> None:
         loop = asyncio.get_running_loop()
@@ -254,7 +254,7 @@ class PeerNetwork:
 
     def _housekeep(self) -> None:
         now_ns = self._local.clock.monotonic_ns()
-        for link in (*self._links.values(), *self._errands):
+        for link in (*self._links.values(), *self._one_shot_links):
             link.housekeep(now_ns)
         self._listener.housekeep()
         self._local.handler.on_housekeeping()

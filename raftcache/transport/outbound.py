@@ -29,19 +29,19 @@ from raftcache.errors import (
 )
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import format_address
-from raftcache.net.dial import connected_socket
-from raftcache.net.tls import reason_of
-from raftcache.net.tls_alerts import telling_why
+from raftcache.net.dial import dial
+from raftcache.net.tls import describe_peer_error
+from raftcache.net.tls_alerts import sending_alert
 from raftcache.raft.messages import Append, Message
-from raftcache.transport.connection import Connection
+from raftcache.transport.connection import PeerConnection
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
     ANY_NODE,
     DURABLE,
     Address,
+    ConnectionPurpose,
+    HelloRefusalReason,
     HelloReply,
-    Purpose,
-    Refused,
     decode_hello_reply,
     decode_refusal,
     encode_hello,
@@ -50,14 +50,14 @@ from raftcache.transport.handshake import (
 from raftcache.transport.local_node import LocalNode, OnReply
 from raftcache.transport.outbox import Outbox
 from raftcache.transport.requests import (
-    CALL_OVERHEAD_BYTES,
-    WaitingRequests,
+    RPC_HEADER_BYTES,
+    InFlightRequests,
     decode_goodbye,
     encode_goodbye,
-    too_large,
+    request_too_large,
 )
 
-TWIN_PATIENCE_TIMEOUTS = 3
+DUPLICATE_NODE_IDLE_TIMEOUTS = 3
 """Idle timeouts (9 s) for which a peer may go on hearing a process of this node that has ended; after that, it is another one."""
 PING = struct.Struct("<Q")
 """The sender's monotonic nanoseconds; echoed."""
@@ -71,11 +71,11 @@ class LinkState(IntEnum):
     UP = 2
     LEAVING = 3
     """The peer said goodbye: it answers what it took, and takes nothing more."""
-    RESTING = 4
+    BACKOFF = 4
     """Waiting before the next dial."""
 
 
-class Link:
+class OutboundLink:
     """See the module. `node` is `ANY_NODE` for an errand to a bare address."""
 
     def __init__(
@@ -90,40 +90,40 @@ class Link:
         self.state = LinkState.IDLE
         self.bootstrap_only = False
         """The handshake found that the two nodes are not (yet) in one cluster."""
-        self.displaced = False
+        self.address_taken = False
         """The last dial found another node at the address."""
         self.round_trip_ns = 0
         """Smoothed over the last eight pings or so; 0 = not known yet."""
         self.error = ""
         """Why the last dial or connection failed."""
-        self._reported = ""
+        self._reported_error = ""
         """The last failure that was told; another is told again."""
-        self.outbox = Outbox(bulk_bytes_max=local.settings.bulk_bytes_max, call_bytes_max=local.settings.call_bytes_max)
+        self.outbox = Outbox(bulk_bytes_max=local.settings.bulk_bytes_max, rpc_bytes_max=local.settings.rpc_bytes_max)
         self.traffic = local.traffic_of(node)
         self._local = local
         self._address = address
-        self._dialed: Address | None = None
+        self._dialed_address: Address | None = None
         self._on_idle = on_idle
         """Errands only: called when the last request ended."""
         self._peer = (
             f"node {node}" if node != ANY_NODE else f"the node at {format_address(address() or ('nowhere', 0))}"
         )
-        self._waiting = WaitingRequests(self._peer, count_max=local.settings.requests_in_flight_max)
-        self._connection: Connection | None = None
-        self._dialing: asyncio.Task[None] | None = None
-        self._greeted: asyncio.Future[None] | None = None
+        self._in_flight = InFlightRequests(self._peer, count_max=local.settings.requests_in_flight_max)
+        self._connection: PeerConnection | None = None
+        self._dial_task: asyncio.Task[None] | None = None
+        self._handshake: asyncio.Future[None] | None = None
         """Resolved when the handshake ends, well or badly. Only while dialing."""
         self._failures = 0
         """Dials in a row that failed; sets the back-off."""
-        self._rest: asyncio.TimerHandle | None = None
+        self._backoff_timer: asyncio.TimerHandle | None = None
         self._dirty = False
         self._dropped = False
         self._ping_sent_ns = 0
         self._ping_pending = False
         self._too_large_reported = 0
-        self._told: tuple[int, int] | None = None
+        self._sent_durable: tuple[int, int] | None = None
         """The durable position of this node that was last sent to the peer, or None if none was sent yet."""
-        self._twin_since_ns = 0
+        self._duplicate_since_ns = 0
         """Since when the peer refuses this node because it hears another of its name; 0: it does not."""
         self._closed = False
 
@@ -142,36 +142,36 @@ class Link:
             self._mark_dirty()
 
     def request(self, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
-        refused = self._refuse(kind, payload)
+        refused = self._refusal(kind, payload)
         if refused is None:
             try:
-                call = self._waiting.add(kind, payload, on_reply, deadline_ns)
+                call = self._in_flight.add(kind, payload, on_reply, deadline_ns)
             except Overloaded as error:
                 refused = error
             else:
-                if self.outbox.add_call(call):
+                if self.outbox.add_rpc_frame(call):
                     self._mark_dirty()
                     self._local.flush_soon()
                     return
-                self._waiting.forget_last()
-                waiting_bytes = self.outbox.call_bytes_waiting
+                self._in_flight.forget_last()
+                waiting_bytes = self.outbox.rpc_bytes_waiting
                 refused = Overloaded(f"{waiting_bytes} bytes of requests wait for {self._peer} already")
         asyncio.get_running_loop().call_soon(on_reply, refused)
 
-    def _refuse(self, kind: int, payload: bytes) -> RaftCacheError | None:
+    def _refusal(self, kind: int, payload: bytes) -> RaftCacheError | None:
         if self._closed:
             return Unavailable("this node is shutting down")
-        if self.state is LinkState.RESTING:
+        if self.state is LinkState.BACKOFF:
             return Unavailable(f"{self._peer} is not reachable: {self.error}")
         if self.state is LinkState.LEAVING:
             return Unavailable(f"{self._peer} is shutting down")
-        if self.bootstrap_only and self.state is LinkState.UP and kind not in self._local.bootstrap_kinds:
+        if self.bootstrap_only and self.state is LinkState.UP and kind not in self._local.bootstrap_rpcs:
             return Unavailable(f"{self._peer} and this node are not in one initialised cluster")
         size, size_max = (
-            len(payload) + CALL_OVERHEAD_BYTES,
+            len(payload) + RPC_HEADER_BYTES,
             min(self.outbox.frame_bytes_max, self._local.settings.frame_bytes_max),
         )
-        return too_large(self._peer, size, size_max) if size > size_max else None
+        return request_too_large(self._peer, size, size_max) if size > size_max else None
 
     def flush(self) -> None:
         """Writes what waits; dials if there is a demand and no connection."""
@@ -181,22 +181,22 @@ class Link:
             self._local.handler.on_dropped(self.node)
         if self.state is LinkState.UP:
             assert self._connection is not None
-            self._tell_durable()
-            self._connection.pump()
+            self._queue_durable_position()
+            self._connection.write_pending()
         elif self.state is LinkState.IDLE and not self._closed:
             self.state = LinkState.DIALING
-            self._dialing = self._local.tasks.create_task(self._dial(), name=f"dial-{self.node}")
+            self._dial_task = self._local.tasks.create_task(self._dial(), name=f"dial-{self.node}")
 
-    def _tell_durable(self) -> bool:
+    def _queue_durable_position(self) -> bool:
         """Queues a DURABLE frame with this node's durable log position if that has changed since the last one. Returns
         whether it queued a frame.
 
         The frame is sent before all messages. A peer that gets a vote or an acknowledgement can therefore recognize a
         later copy of this data directory that lacks it.
         """
-        if self._told is None or (durable := self._local.durable()) == self._told:
+        if self._sent_durable is None or (durable := self._local.durable()) == self._sent_durable:
             return False
-        self._told = durable
+        self._sent_durable = durable
         self.outbox.add_control(FrameType.DURABLE, DURABLE.pack(*durable))
         return True
 
@@ -205,16 +205,16 @@ class Link:
             self._dirty = True
             self._local.dirty.append(self)
 
-    def heard_from(self) -> None:
+    def reset_backoff(self) -> None:
         """The node has dialed us: it is alive, so there is no point in resting any longer."""
         self._failures = 0
-        if self._rest is not None:
-            self._rest.cancel()
-            self._end_rest()
+        if self._backoff_timer is not None:
+            self._backoff_timer.cancel()
+            self._end_backoff()
 
     def housekeep(self, now_ns: int) -> None:
         """One round: deadlines, pings, silence."""
-        self._waiting.expire(now_ns)
+        self._in_flight.expire(now_ns)
         if self.outbox.messages_too_large != self._too_large_reported:
             self._too_large_reported = self.outbox.messages_too_large
             bytes_max = self.outbox.frame_bytes_max
@@ -230,30 +230,30 @@ class Link:
         if connection.silent_rounds * settings.housekeeping_ms >= settings.idle_timeout_ms:
             connection.abort(Unavailable(f"{self._peer} was silent for {settings.idle_timeout_ms} ms"))
             return
-        if self.state is LinkState.UP and self._tell_durable():
-            connection.pump()
+        if self.state is LinkState.UP and self._queue_durable_position():
+            connection.write_pending()
         if self.state is LinkState.UP and not self._ping_pending:
             if now_ns - self._ping_sent_ns >= settings.ping_interval_ms * NS_PER_MS:
                 self._ping_sent_ns, self._ping_pending = now_ns, True
                 self.outbox.add_control(FrameType.PING, PING.pack(now_ns))
-                connection.pump()
-        elif self.state is LinkState.LEAVING and not self._waiting:
+                connection.write_pending()
+        elif self.state is LinkState.LEAVING and not self._in_flight:
             connection.close()
         self._check_idle()
 
     def close(self, why: str) -> None:
         """Says goodbye and lets what was written leave; `abort` ends the wait."""
         self._closed = True
-        if self._rest is not None:
-            self._rest.cancel()
-            self._rest = None
+        if self._backoff_timer is not None:
+            self._backoff_timer.cancel()
+            self._backoff_timer = None
         connection = self._connection
         if connection is not None and self.state in (LinkState.UP, LinkState.LEAVING):
             connection.write_frame(FrameType.GOODBYE, encode_goodbye(0))
             connection.close()
-        elif self._dialing is not None:
-            self._dialing.cancel()
-        self._waiting.fail_unsent(why)
+        elif self._dial_task is not None:
+            self._dial_task.cancel()
+        self._in_flight.fail_unsent(why)
 
     def abort(self, why: str) -> None:
         """Ends the connection at once. The link itself may dial again, unless it was closed."""
@@ -261,13 +261,13 @@ class Link:
             self._connection.abort(Unavailable(why))
 
     @property
-    def connection(self) -> Connection | None:
+    def connection(self) -> PeerConnection | None:
         """The connection that is up; None otherwise."""
         return self._connection if self.state in (LinkState.UP, LinkState.LEAVING) else None
 
     @property
-    def dialed(self) -> Address | None:
-        return self._dialed
+    def dialed_address(self) -> Address | None:
+        return self._dialed_address
 
     # --- Dialing --------------------------------------------------------------------------------------------------------
 
@@ -275,29 +275,29 @@ class Link:
         """One attempt. Whatever becomes of it, the state says so afterwards."""
         local = self._local
         loop = asyncio.get_running_loop()
-        connection = Connection(
+        connection = PeerConnection(
             self, self.outbox, self.traffic, local.budget, idle_timeout_ms=local.settings.idle_timeout_ms
         )
-        greeted = self._greeted = loop.create_future()
+        handshake = self._handshake = loop.create_future()
         try:
             async with asyncio.timeout(local.settings.dial_timeout_ms / 1000):
-                address = self._dialed = self._address()
+                address = self._dialed_address = self._address()
                 if address is None:
                     raise Unavailable(f"no address of {self._peer} is known")
                 host, port = address
                 tls = local.tls.dial if local.tls is not None else None
                 self._connection = connection
-                connected = await connected_socket(loop, host, port, failed_before=self._failures)
+                connected = await dial(loop, host, port, failed_before=self._failures)
                 server_hostname = None if tls is None else host
-                with telling_why(connected):
+                with sending_alert(connected):
                     await loop.create_connection(
                         lambda: connection, sock=connected, ssl=tls, server_hostname=server_hostname
                     )
                 # Not earlier: uvloop closes the socket of a cancelled `create_connection` without telling its protocol, and a
                 # link that was up by then would write to it.
-                purpose = Purpose.LINK if self.node != ANY_NODE else Purpose.ERRAND
+                purpose = ConnectionPurpose.LINK if self.node != ANY_NODE else ConnectionPurpose.ONE_SHOT
                 connection.write_frame(FrameType.HELLO, encode_hello(local.hello(self.node, purpose)))
-                await greeted
+                await handshake
         except TimeoutError:
             self._dial_failed(connection, Unavailable(f"no answer within {local.settings.dial_timeout_ms} ms"))
         except (OSError, UnicodeError, RaftCacheError) as error:  # UnicodeError: a host name that is none (IDNA)
@@ -306,126 +306,131 @@ class Link:
             self._dial_failed(connection, Unavailable("this node is shutting down"))
             raise
         finally:
-            self._dialing = None
-            if greeted.done() and not greeted.cancelled():
-                greeted.exception()  # if it has one, it was reported by another way: asyncio need not warn
-            if self._greeted is greeted:
-                self._greeted = None
+            self._dial_task = None
+            if handshake.done() and not handshake.cancelled():
+                handshake.exception()  # if it has one, it was reported by another way: asyncio need not warn
+            if self._handshake is handshake:
+                self._handshake = None
 
-    def _dial_failed(self, connection: Connection, error: Exception) -> None:
+    def _dial_failed(self, connection: PeerConnection, error: Exception) -> None:
         if self.state is not LinkState.DIALING:
             return  # the handshake ended in the same instant as the patience
         connection.abort(None)
         self._connection = None
         self.traffic.dial_failures += 1
-        self.displaced = isinstance(error, IdentityMismatch) and error.metadata.get("refused") == Refused.TARGET.name
-        self.error = reason_of(error)
+        self.address_taken = (
+            isinstance(error, IdentityMismatch) and error.metadata.get("refused") == HelloRefusalReason.TARGET.name
+        )
+        self.error = describe_peer_error(error)
         # Once for each reason: after a lost connection it is refused first, and perhaps somebody else answers later.
         # An errand's caller gets the reason instead. Each retry has a new link, so one mistyped address would flood the events.
-        if self.error != self._reported and not self._closed and self.node != ANY_NODE:
-            self._reported = self.error
-            address = "unknown" if self._dialed is None else format_address(self._dialed)
+        if self.error != self._reported_error and not self._closed and self.node != ANY_NODE:
+            self._reported_error = self.error
+            address = "unknown" if self._dialed_address is None else format_address(self._dialed_address)
             # Another node at the address is the first step of a repair. The catalog's leader warns if it is not.
-            event = "peer_displaced" if self.displaced else "peer_unreachable"
+            event = "peer_displaced" if self.address_taken else "peer_unreachable"
             self._local.report(event, peer=self.node, address=address, error=self.error)
         # An errand asks one address, and nobody else can answer it: who refuses there is not merely out of reach.
         if self.node == ANY_NODE and isinstance(error, (IdentityMismatch, UnsupportedVersion)):
-            self._to_rest(error)
+            self._begin_backoff(error)
         else:
-            self._to_rest()
+            self._begin_backoff()
 
-    def _to_rest(self, refusal: RaftCacheError | None = None) -> None:
+    def _begin_backoff(self, refusal: RaftCacheError | None = None) -> None:
         """What waits is dropped or refused, and the next dial comes after a pause, drawn between half and all of it."""
         self.traffic.messages_dropped += self.outbox.clear()
         settings = self._local.settings
         pause_ms = min(settings.backoff_min_ms << min(self._failures, 16), settings.backoff_max_ms)
         self._failures += 1
-        self.state = LinkState.RESTING
+        self.state = LinkState.BACKOFF
         self.bootstrap_only = False
         if not self._closed:
             pause_s = pause_ms / 1000 * (0.5 + self._local.random.random() / 2)
-            self._rest = asyncio.get_running_loop().call_later(pause_s, self._end_rest)
-        self._waiting.fail_all(self.error, refusal)
+            self._backoff_timer = asyncio.get_running_loop().call_later(pause_s, self._end_backoff)
+        self._in_flight.fail_all(self.error, refusal)
         self._check_idle()
 
-    def _end_rest(self) -> None:
-        self._rest = None
+    def _end_backoff(self) -> None:
+        self._backoff_timer = None
         self.state = LinkState.IDLE
 
     def _check_idle(self) -> None:
-        if self._on_idle is not None and not self._waiting:
+        if self._on_idle is not None and not self._in_flight:
             on_idle, self._on_idle = self._on_idle, None
             on_idle()
 
     # --- Called by the connection -----------------------------------------------------------------------------------------
 
-    def on_made(self, connection: Connection) -> None:
+    def on_connected(self, connection: PeerConnection) -> None:
         """`_dial` greets."""
 
-    def on_frame(self, connection: Connection, kind: FrameType, payload: memoryview) -> None:
+    def on_frame(self, connection: PeerConnection, kind: FrameType, payload: memoryview) -> None:
         if self.state is LinkState.DIALING:
-            self._on_greeting(connection, kind, bytes(payload))
+            self._on_handshake_frame(connection, kind, bytes(payload))
             return
         match kind:
             case FrameType.RESPONSE:
-                self._waiting.on_response(payload)
+                self._in_flight.on_response(payload)
             case FrameType.PONG:
                 self._on_pong(payload)
             case FrameType.GOODBYE:
                 self.state = LinkState.LEAVING
                 self.traffic.messages_dropped += self.outbox.clear()
-                self._waiting.on_goodbye(decode_goodbye(payload))
+                self._in_flight.on_goodbye(decode_goodbye(payload))
             case _:
                 raise ProtocolError(f"{self._peer} sent a {kind.name} frame on a connection that it accepted")
-        if self.state is LinkState.LEAVING and not self._waiting:
+        if self.state is LinkState.LEAVING and not self._in_flight:
             self.error = f"{self._peer} is shutting down"
             connection.close()
         self._check_idle()
 
-    def _on_greeting(self, connection: Connection, kind: FrameType, payload: bytes) -> None:
-        greeted = self._greeted
-        assert greeted is not None, "dialing without anybody waiting for the greeting"
-        if greeted.done():
+    def _on_handshake_frame(self, connection: PeerConnection, kind: FrameType, payload: bytes) -> None:
+        handshake = self._handshake
+        assert handshake is not None, "dialing without anybody waiting for the greeting"
+        if handshake.done():
             return
         if kind is FrameType.REFUSE:
             refusal = decode_refusal(payload)
-            copy = self._local.runs_on_copy(refusal.met, self.node)
-            if copy is None and refusal.why is Refused.TWIN:
-                self._on_twin(refusal.explanation)
-            greeted.set_exception(copy or refusal.as_error())
+            copy = self._local.check_stale_copy(refusal.last_seen, self.node)
+            if copy is None and refusal.reason is HelloRefusalReason.DUPLICATE_NODE:
+                self._on_duplicate_node(refusal.explanation)
+            handshake.set_exception(copy or refusal.as_error())
             return
         if kind is not FrameType.HELLO_REPLY:
             raise ProtocolError(f"{self._peer} answered the introduction with a {kind.name} frame")
         reply = decode_hello_reply(payload)
         local = self._local
-        refused = local.judge_reply(reply, self.node)
+        refused = local.check_hello_reply(reply, self.node)
         if refused is None and self.node != ANY_NODE:
-            twin = local.twin_of(reply.identity)
-            refused = local.runs_on_copy(reply.met, self.node) or (None if twin is None else twin.as_error())
+            twin = local.check_duplicate_node(reply.identity)
+            refused = local.check_stale_copy(reply.last_seen, self.node) or (None if twin is None else twin.as_error())
         if refused is not None:
-            greeted.set_exception(refused)
+            handshake.set_exception(refused)
             return
-        greeted.set_result(None)
-        self._up(connection, reply)
+        handshake.set_result(None)
+        self._establish(connection, reply)
 
-    def _on_twin(self, explanation: str) -> None:
+    def _on_duplicate_node(self, explanation: str) -> None:
         """The peer hears another process of this node's name. One that has just ended is soon forgotten; one that stays is the node."""
         now_ns = self._local.clock.monotonic_ns()
-        self._twin_since_ns = self._twin_since_ns or now_ns
-        if now_ns - self._twin_since_ns >= TWIN_PATIENCE_TIMEOUTS * self._local.settings.idle_timeout_ms * NS_PER_MS:
-            self._local.handler.on_copy(explanation, self.node, 0)
+        self._duplicate_since_ns = self._duplicate_since_ns or now_ns
+        if (
+            now_ns - self._duplicate_since_ns
+            >= DUPLICATE_NODE_IDLE_TIMEOUTS * self._local.settings.idle_timeout_ms * NS_PER_MS
+        ):
+            self._local.handler.on_stale_copy(explanation, self.node, 0)
 
-    def _up(self, connection: Connection, reply: HelloReply) -> None:
+    def _establish(self, connection: PeerConnection, reply: HelloReply) -> None:
         local = self._local
         theirs = reply.identity
         self.bootstrap_only = not same_cluster(local.identity, theirs)
         self.state = LinkState.UP
-        self.displaced = False
+        self.address_taken = False
         self.error = ""
-        self._reported = ""
+        self._reported_error = ""
         self._failures = 0
-        self._twin_since_ns = 0
-        self._told = None
+        self._duplicate_since_ns = 0
+        self._sent_durable = None
         self._ping_pending, self._ping_sent_ns = False, 0
         self.outbox.frame_bytes_max = min(local.settings.frame_bytes_max, theirs.frame_bytes_max)
         if self.bootstrap_only:
@@ -433,20 +438,20 @@ class Link:
         connection.establish(local.settings.frame_bytes_max)
         member = self.node != ANY_NODE and not self.bootstrap_only
         if member:
-            local.seen(theirs)
+            local.record_peer(theirs)
         elif self.node == ANY_NODE and same_cluster(local.identity, theirs):
-            local.handler.on_found(theirs.node, theirs.address)
+            local.handler.on_address_learned(theirs.node, theirs.address)
         if member:
-            self._told = local.durable()
-            connection.write_frame(FrameType.DURABLE, DURABLE.pack(*self._told))
-        self._waiting.fail_unsendable(
+            self._sent_durable = local.durable()
+            connection.write_frame(FrameType.DURABLE, DURABLE.pack(*self._sent_durable))
+        self._in_flight.fail_unsendable(
             frame_bytes_max=self.outbox.frame_bytes_max,
-            kinds=local.bootstrap_kinds if self.bootstrap_only else None,
+            kinds=local.bootstrap_rpcs if self.bootstrap_only else None,
         )
         if member:
             local.report("peer_connected", peer=self.node)
             local.handler.on_connected(self.node, theirs.address)
-        connection.pump()
+        connection.write_pending()
 
     def _on_pong(self, payload: memoryview) -> None:
         if len(payload) != PING.size or PING.unpack(payload)[0] != self._ping_sent_ns or not self._ping_pending:
@@ -458,19 +463,19 @@ class Link:
             took_ns if not self.round_trip_ns else self.round_trip_ns + (took_ns - self.round_trip_ns) // 8
         )
 
-    def on_closed(self, connection: Connection, error: RaftCacheError | OSError | None) -> None:
+    def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
         if connection is not self._connection:
             return
-        greeted = self._greeted
-        if greeted is not None and self.state is LinkState.DIALING:
-            if not greeted.done():
-                greeted.set_exception(error or Unavailable("the connection was closed before the handshake was done"))
+        handshake = self._handshake
+        if handshake is not None and self.state is LinkState.DIALING:
+            if not handshake.done():
+                handshake.set_exception(error or Unavailable("the connection was closed before the handshake was done"))
             return
         self._connection = None
         if error is not None or not self.error:
-            self.error = reason_of(error) if error is not None else "the connection was closed"
+            self.error = describe_peer_error(error) if error is not None else "the connection was closed"
         was_connected = not self.bootstrap_only
-        self._to_rest()
+        self._begin_backoff()
         if self.node != ANY_NODE and was_connected:
             self._local.report("peer_disconnected", peer=self.node, error=self.error)
             self._local.handler.on_disconnected(self.node)

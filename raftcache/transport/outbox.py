@@ -36,9 +36,9 @@ URGENT_BYTES_MAX = 1 << 20
 """Votes, acknowledgements and read indexes: some 60 bytes each, so 17,000 of them; 16 for each of 1,024 shards."""
 BULK_BYTES_MAX = 32 << 20
 """The full windows (`raft.inflight_bytes_max` 8 MiB) of four shards that catch up at once."""
-CALL_BYTES_MAX = 32 << 20
+RPC_BYTES_MAX = 32 << 20
 """Requests, or responses, that wait for one peer: eight of `limits.batch_bytes_max`."""
-TURN_BYTES = 256 << 10
+QUANTUM_BYTES = 256 << 10
 """What calls, or bulk, may write before it is the other's turn: 2 ms at 1 Gbit/s."""
 SECTION_BYTES_MAX = 96 << 10
 """Everything that is urgent, and the Appends, share one frame up to here; beyond it, urgent messages must not wait for the
@@ -47,16 +47,16 @@ the smallest `limits.frame_bytes_max` (128 KiB)."""
 assert SECTION_HEAD_BYTES + 1025 * (HEARTBEAT_BYTES + HEARTBEAT_REPLY_BYTES) < SECTION_BYTES_MAX
 
 
-class Call:
+class RpcFrame:
     """A request or a response on its way out, as one frame."""
 
-    __slots__ = ("buffers", "cancelled", "handed_over", "kind", "size")
+    __slots__ = ("buffers", "cancelled", "kind", "sent", "size")
 
     def __init__(self, kind: FrameType, buffers: list[bytes]) -> None:
         self.kind = kind
         self.buffers = buffers
         self.size = sum(map(len, buffers))
-        self.handed_over = False
+        self.sent = False
         """Given to the socket: from here on the peer may have it. Set once, by `Outbox.take`."""
         self.cancelled = False
         """Its owner no longer wants it; it never leaves. Only while not handed over."""
@@ -69,19 +69,19 @@ class Outbox:
         "_bulk",
         "_bulk_bytes",
         "_bulk_bytes_max",
-        "_call_bytes",
-        "_call_bytes_max",
-        "_calls",
         "_control",
         "_heartbeat_replies",
         "_heartbeats",
+        "_rpc_bytes",
+        "_rpc_bytes_max",
+        "_rpc_frames",
         "_urgent",
         "_urgent_bytes",
         "frame_bytes_max",
         "messages_too_large",
     )
 
-    def __init__(self, *, bulk_bytes_max: int = BULK_BYTES_MAX, call_bytes_max: int = CALL_BYTES_MAX) -> None:
+    def __init__(self, *, bulk_bytes_max: int = BULK_BYTES_MAX, rpc_bytes_max: int = RPC_BYTES_MAX) -> None:
         self._heartbeats: dict[tuple[ShardId, ReplicaId], bytes] = {}
         self._heartbeat_replies: dict[tuple[ShardId, ReplicaId], bytes] = {}
         self._urgent: list[bytes] = []
@@ -89,13 +89,13 @@ class Outbox:
         self._urgent_bytes = 0
         self._control: list[tuple[FrameType, bytes]] = []
         """PING, PONG, GOODBYE: at most a few; their sender sees to that."""
-        self._calls: deque[Call] = deque()
-        self._call_bytes = 0
+        self._rpc_frames: deque[RpcFrame] = deque()
+        self._rpc_bytes = 0
         self._bulk: deque[tuple[int, list[bytes]]] = deque()
         """(bytes, buffers) of each Append."""
         self._bulk_bytes = 0
         self._bulk_bytes_max = bulk_bytes_max
-        self._call_bytes_max = call_bytes_max
+        self._rpc_bytes_max = rpc_bytes_max
         self.frame_bytes_max = FRAME_BYTES_MAX
         """The largest payload that both ends allow; set by the handshake. Nothing larger gets in."""
         self.messages_too_large = 0
@@ -136,13 +136,13 @@ class Outbox:
             self._control = [each for each in self._control if each[0] is not kind]
         self._control.append((kind, payload))
 
-    def add_call(self, call: Call) -> bool:
+    def add_rpc_frame(self, call: RpcFrame) -> bool:
         """Queues a request or response. False: the lane is full, and the caller refuses."""
         assert call.size <= self.frame_bytes_max, f"a call of {call.size} bytes, at most {self.frame_bytes_max}"
-        if self._calls and self._call_bytes + call.size > self._call_bytes_max:
+        if self._rpc_frames and self._rpc_bytes + call.size > self._rpc_bytes_max:
             return False
-        self._calls.append(call)
-        self._call_bytes += call.size
+        self._rpc_frames.append(call)
+        self._rpc_bytes += call.size
         return True
 
     def clear_messages(self) -> int:
@@ -158,25 +158,30 @@ class Outbox:
     def clear(self) -> int:
         """Forgets everything; calls are their owners' to answer for. Returns the number of Raft messages dropped."""
         self._control.clear()
-        self._calls.clear()
-        self._call_bytes = 0
+        self._rpc_frames.clear()
+        self._rpc_bytes = 0
         return self.clear_messages()
 
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def is_empty(self) -> bool:
         return not (
-            self._heartbeats or self._bulk or self._urgent or self._calls or self._heartbeat_replies or self._control
+            self._heartbeats
+            or self._bulk
+            or self._urgent
+            or self._rpc_frames
+            or self._heartbeat_replies
+            or self._control
         )
 
     @property
     def bytes_waiting(self) -> int:
         urgent = self._urgent_bytes + HEARTBEAT_BYTES * len(self._heartbeats)
-        return urgent + HEARTBEAT_REPLY_BYTES * len(self._heartbeat_replies) + self._call_bytes + self._bulk_bytes
+        return urgent + HEARTBEAT_REPLY_BYTES * len(self._heartbeat_replies) + self._rpc_bytes + self._bulk_bytes
 
     @property
-    def call_bytes_waiting(self) -> int:
-        return self._call_bytes
+    def rpc_bytes_waiting(self) -> int:
+        return self._rpc_bytes
 
     def take(self, bytes_wanted: int) -> bytearray:
         """The next bytes to write: all that is urgent, then calls and bulk by turns until `bytes_wanted` is reached."""
@@ -185,8 +190,8 @@ class Outbox:
             writer.add(kind, [payload], len(payload))
         self._control.clear()
         self._take_urgent(writer)
-        while writer.size < bytes_wanted and (self._calls or self._bulk):
-            self._take_calls(writer, min(bytes_wanted, writer.size + TURN_BYTES))
+        while writer.size < bytes_wanted and (self._rpc_frames or self._bulk):
+            self._take_rpc_frames(writer, min(bytes_wanted, writer.size + QUANTUM_BYTES))
             if self._bulk:
                 self._take_bulk(writer)
         return writer.finish()
@@ -228,22 +233,22 @@ class Outbox:
         heartbeats.clear()
         replies.clear()
 
-    def _take_calls(self, writer: FrameWriter, size_wanted: int) -> None:
-        calls = self._calls
+    def _take_rpc_frames(self, writer: FrameWriter, size_wanted: int) -> None:
+        calls = self._rpc_frames
         while calls and writer.size < size_wanted:
             call = calls.popleft()
-            self._call_bytes -= call.size
+            self._rpc_bytes -= call.size
             if call.cancelled:
                 continue
-            call.handed_over = True
+            call.sent = True
             writer.add(call.kind, call.buffers, call.size)
 
     def _take_bulk(self, writer: FrameWriter) -> None:
-        """One frame of Appends: at least one, and no more once `TURN_BYTES` are reached."""
+        """One frame of Appends: at least one, and no more once `QUANTUM_BYTES` are reached."""
         bulk = self._bulk
         messages: list[bytes] = []
         size, count = SECTION_HEAD_BYTES, 0
-        size_max = min(TURN_BYTES, self.frame_bytes_max)
+        size_max = min(QUANTUM_BYTES, self.frame_bytes_max)
         while bulk and (count == 0 or size + bulk[0][0] <= size_max):
             message_bytes, buffers = bulk.popleft()
             messages += buffers

@@ -26,21 +26,21 @@ from crc32c import crc32c
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import Overloaded, ProtocolError, RaftCacheError, Unavailable
 from raftcache.ids import NodeId, ReplicaId, ShardId
-from raftcache.net.dial import connected_socket, require_open
-from raftcache.net.tls import check_peer_certificate, reason_of
-from raftcache.net.tls_alerts import telling_why
+from raftcache.net.dial import dial, require_open
+from raftcache.net.tls import check_peer_certificate, describe_peer_error
+from raftcache.net.tls_alerts import sending_alert
 from raftcache.raft.messages import InstallSnapshot
 from raftcache.transport.codec import decode_message, encode_message
 from raftcache.transport.connection import (
     WRITE_BUFFER_HIGH_BYTES,
     WRITE_BUFFER_LOW_BYTES,
-    Connection,
+    PeerConnection,
     set_socket_options,
 )
 from raftcache.transport.frames import FrameParser, FrameType, encode_frame
 from raftcache.transport.handshake import (
     Address,
-    Purpose,
+    ConnectionPurpose,
     decode_hello_reply,
     decode_refusal,
     encode_hello,
@@ -56,7 +56,7 @@ READ_BYTES = 64 << 10
 T = TypeVar("T")
 
 
-Pace = Callable[[], int]
+RateLimit = Callable[[], int]
 """The bytes per second that a snapshot may send now, beside the node's own limit; 0: any. Asked for each chunk."""
 
 
@@ -135,14 +135,14 @@ class IncomingSnapshots:
     def __init__(self, begin: BeginSnapshot, *, count_max: int) -> None:
         self._begin = begin
         self._count_max = count_max
-        self._streams: dict[tuple[ShardId, ReplicaId], SnapshotStream] = {}
+        self._streams: dict[tuple[ShardId, ReplicaId], SnapshotReceiver] = {}
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return len(self._streams) < self._count_max
 
     def begin(
-        self, stream: "SnapshotStream", shard: ShardId, message: InstallSnapshot, size: int, digest: bytes
+        self, stream: "SnapshotReceiver", shard: ShardId, message: InstallSnapshot, size: int, digest: bytes
     ) -> SnapshotSink:
         """Raises: `RaftCacheError`."""
         key = shard, message.to
@@ -150,26 +150,26 @@ class IncomingSnapshots:
         if older is not None:
             # Its sender lost patience or leadership; were it alive, it would not have been replaced.
             older.fail(f"a newer snapshot of shard {shard} for replica {message.to} began")
-        if not self.has_room:
+        if not self.has_capacity:
             raise Overloaded("this node receives as many snapshots as it may")
         sink = self._begin(stream.node, shard, message, size=size, digest=digest)
         self._streams[key] = stream
         return sink
 
-    def ended(self, stream: "SnapshotStream") -> None:
+    def remove(self, stream: "SnapshotReceiver") -> None:
         self._streams = {key: other for key, other in self._streams.items() if other is not stream}
 
 
-class SnapshotStream:
+class SnapshotReceiver:
     """One snapshot connection, seen from the receiver."""
 
-    def __init__(self, owner: IncomingSnapshots, node: NodeId, connection: Connection) -> None:
+    def __init__(self, owner: IncomingSnapshots, node: NodeId, connection: PeerConnection) -> None:
         self.node = node
         self._owner = owner
         self._connection = connection
         self._sink: SnapshotSink | None = None
         """Set between BEGIN and END: whom to `abort`."""
-        self._left = 0
+        self._bytes_left = 0
         """Bytes that are still to come."""
         self._checksum = 0
         self._verifying = False
@@ -196,18 +196,20 @@ class SnapshotStream:
         except RaftCacheError as error:
             self.fail(error.message)
             return
-        self._left = size
+        self._bytes_left = size
 
-    def _sink_in_use(self) -> SnapshotSink:
+    def _require_sink(self) -> SnapshotSink:
         if self._sink is None:
             raise ProtocolError(f"node {self.node} sent a part of a snapshot that has not begun")
         return self._sink
 
     def _on_chunk(self, chunk: bytes) -> None:
-        sink = self._sink_in_use()
-        self._left -= len(chunk)
-        if self._left < 0:
-            raise ProtocolError(f"node {self.node} sent {-self._left} bytes more than the snapshot was said to have")
+        sink = self._require_sink()
+        self._bytes_left -= len(chunk)
+        if self._bytes_left < 0:
+            raise ProtocolError(
+                f"node {self.node} sent {-self._bytes_left} bytes more than the snapshot was said to have"
+            )
         self._checksum = crc32c(chunk, self._checksum)
         try:
             sink.add(chunk)
@@ -217,19 +219,19 @@ class SnapshotStream:
             self.fail(error.message)
 
     def _on_end(self, payload: bytes) -> None:
-        sink = self._sink_in_use()
-        if self._left or len(payload) != _CHECKSUM.size:
-            raise ProtocolError(f"node {self.node} ended a snapshot {self._left} bytes before its end")
+        sink = self._require_sink()
+        if self._bytes_left or len(payload) != _CHECKSUM.size:
+            raise ProtocolError(f"node {self.node} ended a snapshot {self._bytes_left} bytes before its end")
         announced = _CHECKSUM.unpack(payload)[0]
         if announced != self._checksum:
             self.fail(f"the snapshot's bytes have the checksum {self._checksum:#010x}, not {announced:#010x}")
             return
         self._verifying = True
         self._sink = None
-        sink.finish(self._finished)
+        sink.finish(self._on_verified)
 
-    def _finished(self, good: bool) -> None:
-        self._owner.ended(self)
+    def _on_verified(self, good: bool) -> None:
+        self._owner.remove(self)
         words = b"" if good else b"the receiver found the snapshot damaged, or could not keep it"
         self._connection.write_frame(FrameType.SNAPSHOT_RESULT, bytes([good]) + words)
         self._connection.close()
@@ -240,18 +242,18 @@ class SnapshotStream:
         self._connection.close()
         self._abort_sink()
 
-    def cut(self, error: RaftCacheError | OSError | None) -> None:
+    def on_disconnected(self, error: RaftCacheError | OSError | None) -> None:
         """The connection is gone. What is being verified goes on: it is all there."""
         self._abort_sink()
 
     def _abort_sink(self) -> None:
         sink, self._sink = self._sink, None
         if not self._verifying:
-            self._owner.ended(self)
+            self._owner.remove(self)
         if sink is not None:
             sink.abort()
 
-    def patience_ms(self, settings: PeerSettings) -> int:
+    def timeout_ms(self, settings: PeerSettings) -> int:
         """How long the sender may be silent: while we verify, it has nothing to say."""
         return settings.snapshot_verify_ms if self._verifying else settings.snapshot_stall_ms
 
@@ -259,7 +261,7 @@ class SnapshotStream:
 # --- Sending ------------------------------------------------------------------------------------------------------
 
 
-UNANSWERED_NS = 15_000_000_000
+CONNECT_FAILURE_MEMORY_NS = 15_000_000_000
 """For how long a connection that got no answer counts against its node. While a follower needs a snapshot, Raft tries far more often."""
 
 
@@ -270,13 +272,13 @@ class OutgoingSnapshots:
         self._local = local
         self._address_of = address_of
         self._tasks: dict[tuple[ShardId, ReplicaId], asyncio.Task[None]] = {}
-        self._unanswered_ns: dict[NodeId, int] = {}
+        self._connect_failed_ns: dict[NodeId, int] = {}
         """When the newest connection to each node failed, if the node never answered on it."""
 
-    def unanswered(self, node: NodeId) -> bool:
+    def connect_failed_recently(self, node: NodeId) -> bool:
         """Returns whether the newest connection for a snapshot to `node` has recently failed without any answer."""
-        failed_ns = self._unanswered_ns.get(node)
-        return failed_ns is not None and self._local.clock.monotonic_ns() - failed_ns < UNANSWERED_NS
+        failed_ns = self._connect_failed_ns.get(node)
+        return failed_ns is not None and self._local.clock.monotonic_ns() - failed_ns < CONNECT_FAILURE_MEMORY_NS
 
     def send(
         self,
@@ -285,7 +287,7 @@ class OutgoingSnapshots:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
-        pace: Pace | None,
+        pace: RateLimit | None,
     ) -> None:
         """Begins to send. `on_done` is called once, later, on the loop; the source is not used after that."""
         key = shard, message.to
@@ -309,14 +311,14 @@ class OutgoingSnapshots:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
-        pace: Pace | None,
+        pace: RateLimit | None,
     ) -> None:
         good = answered = False
 
         def on_answer() -> None:
             nonlocal answered
             answered = True
-            self._unanswered_ns.pop(node, None)
+            self._connect_failed_ns.pop(node, None)
 
         try:
             address = self._address_of(node)
@@ -329,11 +331,11 @@ class OutgoingSnapshots:
         except Overloaded as busy:
             self._local.report("snapshot_deferred", peer=node, shard=shard, error=busy.message)
         except (OSError, UnicodeError, RaftCacheError) as error:
-            self._local.report("snapshot_not_sent", peer=node, shard=shard, error=reason_of(error))
+            self._local.report("snapshot_not_sent", peer=node, shard=shard, error=describe_peer_error(error))
         finally:
             del self._tasks[shard, message.to]
             if not answered:
-                self._unanswered_ns[node] = self._local.clock.monotonic_ns()
+                self._connect_failed_ns[node] = self._local.clock.monotonic_ns()
             on_done(good)
 
 
@@ -344,7 +346,7 @@ async def send_snapshot(
     shard: ShardId,
     message: InstallSnapshot,
     source: SnapshotSource,
-    pace: Pace | None = None,
+    pace: RateLimit | None = None,
     on_answer: Callable[[], None] = lambda: None,
 ) -> None:
     """Sends one snapshot and waits for the receiver's word. Cancelling it cuts the connection.
@@ -355,28 +357,28 @@ async def send_snapshot(
     last byte was sent, it may have all of it.
     """
     settings = local.settings
-    patience_s = settings.dial_timeout_ms / 1000
-    async with asyncio.timeout(patience_s):
+    timeout_s = settings.dial_timeout_ms / 1000
+    async with asyncio.timeout(timeout_s):
         tls = local.tls.dial if local.tls is not None else None
-        connected = await connected_socket(asyncio.get_running_loop(), *address)
+        connected = await dial(asyncio.get_running_loop(), *address)
         server_hostname = None if tls is None else address[0]
-        with telling_why(connected):
+        with sending_alert(connected):
             reader, writer = await asyncio.open_connection(
                 sock=connected, ssl=tls, server_hostname=server_hostname, limit=READ_BYTES
             )
     try:
-        _prepare(writer, settings)
-        answers = _Answers(reader)
-        async with asyncio.timeout(patience_s):
-            _write(writer, FrameType.HELLO, encode_hello(local.hello(node, Purpose.SNAPSHOT)))
-            greeting = await answers.next_frame()
+        _configure_connection(writer, settings)
+        frames = _FrameReader(reader)
+        async with asyncio.timeout(timeout_s):
+            _write(writer, FrameType.HELLO, encode_hello(local.hello(node, ConnectionPurpose.SNAPSHOT)))
+            greeting = await frames.next_frame()
             on_answer()
-            frame_bytes_max = _check_greeting(local, node, *greeting)
+            frame_bytes_max = _check_handshake_frame(local, node, *greeting)
         _write(writer, FrameType.SNAPSHOT_BEGIN, encode_begin(shard, message, size=source.size, digest=source.digest))
         async with asyncio.TaskGroup() as group:
             # The receiver may say no at any time; whichever of the two fails, ends both.
-            result = group.create_task(_await_result(answers), name=f"snapshot-result-{shard}")
-            await _stream(local, writer, source, frame_bytes_max, pace)
+            result = group.create_task(_await_result(frames), name=f"snapshot-result-{shard}")
+            await _send_chunks(local, writer, source, frame_bytes_max, pace)
             async with asyncio.timeout(settings.snapshot_verify_ms / 1000):
                 await result
     except ExceptionGroup as failures:
@@ -385,7 +387,7 @@ async def send_snapshot(
         writer.transport.abort()
 
 
-def _prepare(writer: asyncio.StreamWriter, settings: PeerSettings) -> None:
+def _configure_connection(writer: asyncio.StreamWriter, settings: PeerSettings) -> None:
     require_open(writer)
     set_socket_options(writer.get_extra_info("socket"), settings.idle_timeout_ms)
     writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH_BYTES, low=WRITE_BUFFER_LOW_BYTES)
@@ -399,7 +401,7 @@ def _write(writer: asyncio.StreamWriter, kind: FrameType, payload: bytes) -> Non
     writer.write(encode_frame(kind, payload))
 
 
-class _Answers:
+class _FrameReader:
     """The receiver's frames, which are few."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
@@ -416,14 +418,14 @@ class _Answers:
         return frame[0], bytes(frame[1])
 
 
-def _check_greeting(local: LocalNode, node: NodeId, kind: FrameType, payload: bytes) -> int:
+def _check_handshake_frame(local: LocalNode, node: NodeId, kind: FrameType, payload: bytes) -> int:
     """Returns the largest payload that the receiver accepts. Raises: `RaftCacheError`."""
     if kind is FrameType.REFUSE:
         raise decode_refusal(payload).as_error()
     if kind is not FrameType.HELLO_REPLY:
         raise ProtocolError(f"node {node} answered the introduction with a {kind.name} frame")
     reply = decode_hello_reply(payload)
-    refused = local.judge_reply(reply, node)
+    refused = local.check_hello_reply(reply, node)
     if refused is not None:
         raise refused
     if not same_cluster(local.identity, reply.identity):
@@ -431,23 +433,23 @@ def _check_greeting(local: LocalNode, node: NodeId, kind: FrameType, payload: by
     return min(local.settings.frame_bytes_max, reply.identity.frame_bytes_max)
 
 
-async def _await_result(answers: _Answers) -> None:
-    kind, payload = await answers.next_frame()
+async def _await_result(frames: _FrameReader) -> None:
+    kind, payload = await frames.next_frame()
     if kind is not FrameType.SNAPSHOT_RESULT or not payload:
         raise ProtocolError(f"a {kind.name} frame came where the result of a snapshot was expected")
     if payload[0] != 1:
         raise Unavailable(f"the receiver refused the snapshot: {payload[1:].decode(errors='replace')}")
 
 
-async def _stream(
-    local: LocalNode, writer: asyncio.StreamWriter, source: SnapshotSource, frame_bytes_max: int, pace: Pace | None
+async def _send_chunks(
+    local: LocalNode, writer: asyncio.StreamWriter, source: SnapshotSource, frame_bytes_max: int, pace: RateLimit | None
 ) -> None:
     """All chunks, then the end."""
     loop = asyncio.get_running_loop()
     settings, clock = local.settings, local.clock
     due_ns = clock.monotonic_ns()
     sent, checksum = 0, 0
-    chunk = await _finish(loop.run_in_executor(None, source.chunk))
+    chunk = await _await_uninterrupted(loop.run_in_executor(None, source.chunk))
     while chunk:
         following = loop.run_in_executor(None, source.chunk)
         try:
@@ -466,11 +468,11 @@ async def _stream(
                     await asyncio.sleep((due_ns - now_ns) / NS_PER_SECOND)
         finally:
             # Whatever happens, the thread is done with the source before anybody closes it.
-            chunk = await _finish(following)
+            chunk = await _await_uninterrupted(following)
     _write(writer, FrameType.SNAPSHOT_END, _CHECKSUM.pack(checksum))
 
 
-async def _finish(future: "asyncio.Future[T]") -> T:
+async def _await_uninterrupted(future: "asyncio.Future[T]") -> T:
     """The future's result; a cancellation waits for the future's end first."""
     try:
         return await asyncio.shield(future)

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
-from raftcache.catalog.placement import Site
-from raftcache.controller.balancer.cluster_view import Move
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
+from raftcache.catalog.placement import Locality
+from raftcache.controller.balancer.cluster_view import MoveReplica
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.status import cluster_info
 from tests.framework.nodes.model_cluster import PaperCluster, in_three_zones
@@ -18,22 +18,22 @@ def test_the_first_labels_move_nothing(label: str, values: str) -> None:
     """The first one, two or three of six nodes get a label, and all replicas stay where they are."""
     cluster = PaperCluster(6, 15)
     cluster.settle()
-    cluster.site = lambda node: Site(**{label: values[node : node + 1]})
+    cluster.site = lambda node: Locality(**{label: values[node : node + 1]})
     assert [] == cluster.settle()
 
 
-@pytest.mark.parametrize("lone", [Site(zone="a"), Site()])
-def test_a_node_is_no_better_place_because_it_alone_has_or_lacks_a_zone(lone: Site) -> None:
+@pytest.mark.parametrize("lone", [Locality(zone="a"), Locality()])
+def test_a_node_is_no_better_place_because_it_alone_has_or_lacks_a_zone(lone: Locality) -> None:
     """A new cluster gives it the same number of replicas as the others."""
-    others = Site() if lone.zone else Site(zone="a")
+    others = Locality() if lone.zone else Locality(zone="a")
     assert [8] * 6 == PaperCluster(6, 15, lambda node: others if node else lone).carried()
 
 
 def test_a_node_without_a_zone_takes_no_replica_out_of_its_zone() -> None:
     """It may share the zone of another replica, so it gets its share only after it has a label."""
-    cluster = PaperCluster(6, 15, lambda node: in_three_zones(node) if node < 6 else Site())
+    cluster = PaperCluster(6, 15, lambda node: in_three_zones(node) if node < 6 else Locality())
     cluster.grow(1)
-    assert [] == [each for each in cluster.settle() if isinstance(each, Move)]
+    assert [] == [each for each in cluster.settle() if isinstance(each, MoveReplica)]
     cluster.site = in_three_zones
     cluster.settle()
     assert cluster.carried()[6] > 0
@@ -42,16 +42,16 @@ def test_a_node_without_a_zone_takes_no_replica_out_of_its_zone() -> None:
 def test_replicas_leave_a_shared_host_while_zones_are_missing() -> None:
     """A missing zone does not delay the rule that two replicas never share a host."""
     cluster = PaperCluster(6, 15)
-    cluster.site = lambda node: Site(zone="a", host="h") if node < 2 else Site()
+    cluster.site = lambda node: Locality(zone="a", host="h") if node < 2 else Locality()
     cluster.settle()
     assert [] == [voters for voters in cluster.voters.values() if {0, 1} <= set(voters)]
 
 
-def labelled(label: str, values: str) -> Directory:
+def labelled(label: str, values: str) -> ClusterMetadata:
     """Returns a cluster whose first three nodes hold both shards. Each node has one letter of `values` as its label, or none for `-`."""
-    entries = [DirectoryNode(NodeId(n), f"n{n}", "", "", "") for n in range(1, len(values) + 1)]
-    nodes = [entry.labelled({label: value.strip("-")}) for entry, value in zip(entries, values, strict=True)]
-    return replace(first_directory(ClusterId(1), entries[:3], 1), nodes={entry.node: entry for entry in nodes})
+    entries = [NodeMetadata(NodeId(n), f"n{n}", "", "", "") for n in range(1, len(values) + 1)]
+    nodes = [entry.with_labels({label: value.strip("-")}) for entry, value in zip(entries, values, strict=True)]
+    return replace(initial_metadata(ClusterId(1), entries[:3], 1), nodes={entry.node: entry for entry in nodes})
 
 
 @pytest.mark.parametrize("label", ["zone", "rack", "host"])

@@ -7,12 +7,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftcache.catalog.changes.membership import failure_tolerance, tolerance_of, with_members, with_replica_change
+from raftcache.catalog.changes.membership import (
+    failure_tolerance,
+    tolerance_of,
+    with_change_finished,
+    with_replica_change,
+)
 from raftcache.catalog.metadata import (
     VOTERS_MAX,
-    Directory,
-    DirectoryNode,
-    first_directory,
+    ClusterMetadata,
+    NodeMetadata,
+    initial_metadata,
     split_slots,
     with_node,
     without_node,
@@ -27,32 +32,34 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 ONE = ShardId(1)
 
 
-def node(number: int) -> DirectoryNode:
+def node(number: int) -> NodeMetadata:
     address = f"10.0.0.{number}:7401"
-    return DirectoryNode(NodeId(number), f"n{number}", address, address, address)
+    return NodeMetadata(NodeId(number), f"n{number}", address, address, address)
 
 
-def directory(nodes: int = 3, shards: int = 2, *, more: int = 2) -> Directory:
+def directory(nodes: int = 3, shards: int = 2, *, more: int = 2) -> ClusterMetadata:
     """A cluster of `nodes`, and `more` nodes that joined and hold nothing."""
-    made = first_directory(ClusterId(9), [node(n) for n in range(1, nodes + 1)], shards)
+    made = initial_metadata(ClusterId(9), [node(n) for n in range(1, nodes + 1)], shards)
     for number in range(nodes + 1, nodes + more + 1):
         made = with_node(made, node(number))
     return made
 
 
-def changed(of: Directory, action: str, at: int, target: int | None = None, shard: ShardId = ONE) -> Directory:
+def changed(
+    of: ClusterMetadata, action: str, at: int, target: int | None = None, shard: ShardId = ONE
+) -> ClusterMetadata:
     to = NodeId(target) if target is not None else None
     return with_replica_change(of, shard, action=action, node=NodeId(at), target=to)
 
 
-def finished(of: Directory, *, voters: set[int], learners: set[int] | None = None) -> Directory:
+def finished(of: ClusterMetadata, *, voters: set[int], learners: set[int] | None = None) -> ClusterMetadata:
     ids = {r.node: r.replica for r in of.shards[ONE].replicas}
     change = of.shards[ONE].change
     assert isinstance(change, ReplicaChange)
     members = Configuration(
         voters=tuple(ids[NodeId(n)] for n in voters), learners=tuple(ids[NodeId(n)] for n in learners or set())
     )
-    return with_members(of, shard_id=ONE, change=change, members=members)
+    return with_change_finished(of, shard_id=ONE, change=change, members=members)
 
 
 def test_first_directory_spreads_three_voters_of_each_shard_over_the_nodes() -> None:
@@ -80,14 +87,14 @@ def test_slots_are_shared_out_completely_and_evenly(shards: int) -> None:
 def test_impossible_numbers_of_shards_are_refused(shards: int) -> None:
     """With what is possible in the message."""
     with pytest.raises(InvalidRequest, match="1 to 1024"):
-        first_directory(ClusterId(9), [node(1)], shards)
+        initial_metadata(ClusterId(9), [node(1)], shards)
 
 
 def test_directory_of_a_newer_release_is_refused() -> None:
     """Not misread."""
     data = replace(directory(), feature_level=NEWEST + 1).encode()
     with pytest.raises(UnsupportedVersion, match="upgrade"):
-        Directory.decode(data, 1)
+        ClusterMetadata.decode(data, 1)
 
 
 @pytest.mark.parametrize(
@@ -115,7 +122,7 @@ def test_changes_that_must_not_be_are_refused() -> None:
         changed(made, "move", 4, 5)
     with pytest.raises(PreconditionFailed, match="move to a node without one"):
         changed(made, "move", 1, 2)
-    alone = first_directory(ClusterId(9), [node(1)], 1)
+    alone = initial_metadata(ClusterId(9), [node(1)], 1)
     with pytest.raises(PreconditionFailed, match="only voter"):
         changed(alone, "remove", 1)
     full = directory(more=6)
@@ -229,7 +236,7 @@ def test_tolerance_of_a_replacement_of_a_dead_voter_does_not_fall() -> None:
 
 def test_names_of_nodes_are_unique() -> None:
     """Commands know nodes by them. A node that comes back under a name that is taken keeps its own, and its new addresses count."""
-    made = with_node(with_node(Directory(ClusterId(1), 1), node(1)), node(2))
+    made = with_node(with_node(ClusterMetadata(ClusterId(1), 1), node(1)), node(2))
     with pytest.raises(PreconditionFailed, match="a node named n1 already: start this one with another --name"):
         with_node(made, replace(node(3), name="n1"))
     moved = replace(node(2), name="n1", peer_address="10.9.9.9:1")

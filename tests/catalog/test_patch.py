@@ -7,75 +7,75 @@ import pytest
 
 from raftcache.catalog.changes.membership import with_replica_change
 from raftcache.catalog.metadata import (
-    DIRECTORY_KEY,
-    Directory,
-    DirectoryNode,
-    DirectoryShard,
-    first_directory,
+    METADATA_KEY,
+    ClusterMetadata,
+    NodeMetadata,
+    ShardMetadata,
+    initial_metadata,
     with_node,
 )
-from raftcache.catalog.patch import patch_between, patched
+from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.errors import Corruption
 from raftcache.ids import ClusterId, NodeId, ShardId
-from raftcache.server.node_files import read_directory
+from raftcache.server.node_files import read_metadata
 from raftcache.shard.reconcile import document_store, replicated_document
 from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Scan, ScanResult
 from tests.framework.fakes.disk import SimulatedCrash
-from tests.framework.nodes.cluster import CATALOG, DATA, Call, Node, Nodes
+from tests.framework.nodes.cluster import CATALOG, DATA, InProcessCluster, InProcessNode, RecordedRpc
 
 SPREADING = (KIND_DIRECTORY, KIND_DIRECTORY_PUSH)
 
 
-def entry(number: int) -> DirectoryNode:
-    return DirectoryNode(NodeId(number), f"n{number}", "p:1", "c:1", "a:1")
+def entry(number: int) -> NodeMetadata:
+    return NodeMetadata(NodeId(number), f"n{number}", "p:1", "c:1", "a:1")
 
 
-def with_shards(directory: Directory, count: int) -> Directory:
+def with_shards(directory: ClusterMetadata, count: int) -> ClusterMetadata:
     """More shards, without replicas. Each call adds others, so a patch that is left out shows."""
     numbers = map(ShardId, range(len(directory.shards), len(directory.shards) + count))
-    return replace(directory, shards=directory.shards | {shard: DirectoryShard(shard, (), ()) for shard in numbers})
+    return replace(directory, shards=directory.shards | {shard: ShardMetadata(shard, (), ()) for shard in numbers})
 
 
-def grow(node: Node, count: int = 1) -> Directory:
+def grow(node: InProcessNode, count: int = 1) -> ClusterMetadata:
     outcomes: list[object] = []
-    node.engine.shared_directory.update(lambda directory: with_shards(directory, count), outcomes.append)
+    node.engine.replicated_metadata.update(lambda directory: with_shards(directory, count), outcomes.append)
     node.nodes.until(lambda: bool(outcomes), "the change")
-    assert isinstance(outcomes[0], Directory), outcomes
+    assert isinstance(outcomes[0], ClusterMetadata), outcomes
     return outcomes[0]
 
 
-def stored(node: Node) -> dict[bytes, bytes]:
-    result = node.nodes.ask(node, Scan(DIRECTORY_KEY, namespace=SYSTEM_NAMESPACE), shard=CATALOG).result
+def stored(node: InProcessNode) -> dict[bytes, bytes]:
+    result = node.nodes.ask(node, Scan(METADATA_KEY, namespace=SYSTEM_NAMESPACE), shard=CATALOG).result
     assert isinstance(result, ScanResult)
     return {each.key: each.value for each in result.entries}
 
 
 def test_patch_of_a_large_directory_is_small_and_exact() -> None:
     """Entries come, change and go among 1,000 shards and 100 nodes; the others stay the same objects."""
-    old = with_node(first_directory(ClusterId(7), [entry(n) for n in range(2, 102)], 1000), entry(200))
+    old = with_node(initial_metadata(ClusterId(7), [entry(n) for n in range(2, 102)], 1000), entry(200))
     new = with_replica_change(with_node(old, entry(1)), ShardId(5), action="add", node=NodeId(1))
     new = replace(new, nodes={node: each for node, each in new.nodes.items() if node != 200}, epoch=2)
     patch = patch_between(old, new)
-    found = patched(old, patch, 2)
+    found = apply_patch(old, patch, 2)
     assert len(patch) < 1500
     assert new == found
     assert sorted(found.nodes) == list(found.nodes)
     assert old.shards[ShardId(6)] is found.shards[ShardId(6)]
-    assert old == patched(new, patch_between(new, old), 1)
+    assert old == apply_patch(new, patch_between(new, old), 1)
     with pytest.raises(ValueError, match="of cluster 7"):
-        patched(replace(old, cluster=ClusterId(8)), patch, 2)
+        apply_patch(replace(old, cluster=ClusterId(8)), patch, 2)
 
 
 def test_change_moves_few_bytes() -> None:
     """Reading, writing, pushing and saving: none of them takes the whole document."""
-    nodes = Nodes(4)  # of which the last has no replica of the catalog
+    nodes = InProcessCluster(4)  # of which the last has no replica of the catalog
     nodes.make_leader(nodes[1], CATALOG)
     assert len(grow(nodes[4], 400).encode()) > 20_000
     nodes.tick(2)
     sizes: list[int] = []
 
-    def measure(call: Call) -> bool:
+    def measure(call: RecordedRpc) -> bool:
         sizes.append(len(call.payload))
         return False
 
@@ -85,7 +85,7 @@ def test_change_moves_few_bytes() -> None:
     nodes.tick(2)
     assert max(*sizes, nodes.answer_bytes_max) < 2000
     for node in nodes:
-        assert last == node.engine.directory == read_directory(node.disk, DATA)
+        assert last == node.engine.metadata == read_metadata(node.disk, DATA)
         assert b"2 " == node.disk.open(f"{DATA}/directory.json").pread(2, 0)
 
 
@@ -96,34 +96,34 @@ def test_node_that_missed_changes_catches_up(missed: int, way: str, monkeypatch:
     """By patches, or by the whole document where they are gone; the catalog keeps a bounded number."""
     monkeypatch.setattr(document_store, "PATCHES_KEPT", 4)
     monkeypatch.setattr(replicated_document, "RECENT_PATCHES_MAX", 4)
-    nodes = Nodes(4)
+    nodes = InProcessCluster(4)
     leader = nodes.make_leader(nodes[1], CATALOG)
     nodes.hold_calls = lambda call: call.kind in SPREADING
     for _ in range(missed):
         grow(leader)
     nodes.tick()
-    assert 1 == nodes[4].engine.directory.epoch
+    assert 1 == nodes[4].engine.metadata.epoch
     allowed = {"push": KIND_DIRECTORY_PUSH, "question": KIND_DIRECTORY}.get(way)
     nodes.hold_calls = lambda call: call.kind in SPREADING and call.kind != allowed
     last = grow(nodes[4] if way == "catalog" else leader)
-    nodes.until(lambda: all(last == node.engine.directory for node in nodes), "equal directories")
+    nodes.until(lambda: all(last == node.engine.metadata for node in nodes), "equal directories")
     assert 2 + missed + 1 == len(last.shards)
     assert 2 + min(4, missed + 1) == len(stored(leader))
 
 
 def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
     """A node that cannot use its file builds the directory from the catalog's base document and patches."""
-    node = Nodes(1).lead(CATALOG)
+    node = InProcessCluster(1).lead(CATALOG)
     grow(node, 400)
     grow(node)
     last = grow(node)
-    assert b"" == stored(node)[DIRECTORY_KEY]
+    assert b"" == stored(node)[METADATA_KEY]
     node.stop()
     node.disk.flip_bit(f"{DATA}/directory.patch", 40, 2)
     with pytest.raises(Corruption, match=r"directory\.patch"):
-        read_directory(node.disk, DATA)
+        read_metadata(node.disk, DATA)
     node.start()
-    assert last == node.engine.directory == read_directory(node.disk, DATA)
+    assert last == node.engine.metadata == read_metadata(node.disk, DATA)
 
 
 @pytest.mark.parametrize("count", [1, 400], ids=["patch", "whole"])
@@ -132,33 +132,33 @@ def test_power_cut_leaves_the_old_copy_or_the_new_one(count: int) -> None:
     steps, saved = 0, False
     while not saved:
         steps += 1
-        node = Nodes(1)[1]
+        node = InProcessCluster(1)[1]
         assert node.host is not None
-        home = node.host._home
-        base = replace(with_shards(node.engine.directory, 400), epoch=2)
+        home = node.host._files
+        base = replace(with_shards(node.engine.metadata, 400), epoch=2)
         old = replace(base, next_replica=50, epoch=3)
         new = replace(with_shards(old, count), next_replica=60, epoch=4)
-        home.save_directory(base)
-        home.save_directory(old)
+        home.save_metadata(base)
+        home.save_metadata(old)
         node.disk.crash_at = node.disk.operations + steps
         with suppress(SimulatedCrash):
-            saved = home.save_directory(new)
+            saved = home.save_metadata(new)
         node.crash()
-        assert read_directory(node.disk, DATA) in ([new] if saved else [old, new])
+        assert read_metadata(node.disk, DATA) in ([new] if saved else [old, new])
     assert steps > 3
 
 
 def test_patches_from_before_a_whole_document_are_not_passed_on() -> None:
     """They would be applied to the wrong epoch."""
-    nodes = Nodes(5)
-    relay, asking = nodes[4].engine.shared_directory, nodes[5].engine.shared_directory
+    nodes = InProcessCluster(5)
+    relay, asking = nodes[4].engine.replicated_metadata, nodes[5].engine.replicated_metadata
     nodes.lead(CATALOG)
     nodes.hold_calls = lambda call: call.kind in SPREADING
     second = grow(nodes[4])
-    asking.on_pushed(replicated_document.pack(second))
-    whole, question = replicated_document.pack(grow(nodes[1])), document_store.EPOCH.pack(second.epoch)
+    asking.on_pushed(replicated_document.pack_document(second))
+    whole, question = replicated_document.pack_document(grow(nodes[1])), document_store.EPOCH.pack(second.epoch)
     relay.on_pushed(whole)
     assert whole == relay.on_asked(question)
     last = grow(nodes[4])
     asking.on_pushed(relay.on_asked(question))
-    assert last == nodes[5].engine.directory
+    assert last == nodes[5].engine.metadata

@@ -5,19 +5,19 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.metadata import DirectoryNode, first_directory
-from raftcache.catalog.node_identity import Identified
+from raftcache.catalog.metadata import NodeMetadata, initial_metadata
+from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.admin.bootstrap import pick_shards
 from raftcache.shard.rpc.kinds import KIND_INIT
-from tests.framework.nodes.cluster import DATA, Call, Nodes, administer
+from tests.framework.nodes.cluster import DATA, InProcessCluster, RecordedRpc, administer
 
 
-def entries(hosts: int, processes: int) -> list[DirectoryNode]:
+def entries(hosts: int, processes: int) -> list[NodeMetadata]:
     """Neighbouring ids share a host, and neighbouring hosts a zone."""
     return [
-        DirectoryNode(
+        NodeMetadata(
             NodeId(n + 1), f"n{n}", "", "", "", host=f"h{n // processes}", zone=f"z{n // processes * 3 // hosts}"
         )
         for n in range(hosts * processes)
@@ -30,13 +30,13 @@ def entries(hosts: int, processes: int) -> list[DirectoryNode]:
 )
 def test_shards_follow_nodes_and_cores(hosts: int, processes: int, cores: int, shards: int) -> None:
     """The cores of a host count once."""
-    assert shards == pick_shards([Identified("", each, None, 3, cores=cores) for each in entries(hosts, processes)])
+    assert shards == pick_shards([NodeIdentity("", each, None, 3, cores=cores) for each in entries(hosts, processes)])
 
 
 @pytest.mark.parametrize("hosts", [1, 2, 3, 6])
 def test_replicas_share_neither_host_nor_zone(hosts: int) -> None:
     """Fewer than three hosts mean fewer replicas. Every node leads as many shards."""
-    plan = first_directory(ClusterId(1), entries(hosts, 4), 47)
+    plan = initial_metadata(ClusterId(1), entries(hosts, 4), 47)
     for shard in plan.shards.values():
         nodes = [plan.nodes[placed.node] for placed in shard.replicas]
         assert min(3, hosts) == len(nodes) == len({n.host for n in nodes}) == len({n.zone for n in nodes})
@@ -45,11 +45,11 @@ def test_replicas_share_neither_host_nor_zone(hosts: int) -> None:
 
 def test_nodes_of_one_host_serve_every_key() -> None:
     """Labels and cores come from the nodes themselves."""
-    nodes = Nodes(2, init=False)
+    nodes = InProcessCluster(2, init=False)
     for node in nodes:
         assert node.host is not None
         node.host.entry = replace(node.host.entry, host="only")
-        node.host.surroundings = replace(node.host.surroundings, cores=16)
+        node.host.env = replace(node.host.env, cores=16)
     addresses = [node.address for node in nodes]
     cluster = administer(nodes, nodes[1].administration.init(addresses, 0))
     assert cluster == administer(nodes, nodes[2].administration.init(addresses, 0))
@@ -62,11 +62,11 @@ def test_nodes_of_one_host_serve_every_key() -> None:
 
 def test_asked_node_works_beside_the_others_and_enters_last() -> None:
     """If another one fails, it is no member, and can be asked again."""
-    nodes = Nodes(2, init=False)
+    nodes = InProcessCluster(2, init=False)
     asked, addresses = nodes[1], [node.address for node in nodes]
     assert asked.host is not None
 
-    def cut_at_init(call: Call) -> bool:
+    def cut_at_init(call: RecordedRpc) -> bool:
         if call.kind == KIND_INIT:
             nodes.isolate(asked)
         return False

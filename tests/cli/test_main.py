@@ -12,8 +12,8 @@ import click
 import pytest
 
 from raftcache.cli import main
-from raftcache.cli.main import COMMANDS, MEANT
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.main import COMMANDS, SYNONYMS
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import SHARED_OPTIONS, target_options
 from raftcache.errors import error_classes
 from raftcache.version import BUILD, VERSION
@@ -48,7 +48,7 @@ def test_the_list_of_commands_says_what_their_own_help_says() -> None:
 def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run) -> None:
     """Help is read by people who do not know yet what to type."""
     result = run(*path, "--help")
-    assert Exit.OK == result.exit_code
+    assert ExitCode.OK == result.exit_code
     command = ALL[path]
     if path not in (("leader",), ("dev", "resume")):
         assert "raftcache " in result.output.partition("\n")[2], "no example"
@@ -88,7 +88,7 @@ def test_the_version_is_the_release(run: Run) -> None:
 def test_a_misspelt_command_is_named_with_the_near_one(run: Run) -> None:
     """Exit code 2, and what was meant."""
     result = run("statsu")
-    assert (Exit.USAGE, True) == (result.exit_code, "Did you mean status?" in result.stderr)
+    assert (ExitCode.USAGE, True) == (result.exit_code, "Did you mean status?" in result.stderr)
 
 
 @pytest.mark.parametrize(("word", "meant"), [("set", "put"), ("delete", "del"), ("LS", "scan"), ("repl", "shell")])
@@ -99,8 +99,8 @@ def test_a_command_of_other_stores_is_named_with_ours(word: str, meant: str, run
 
 def test_what_other_stores_say_means_a_command_that_there_is() -> None:
     """And hides none."""
-    assert set(MEANT.values()) <= {path[0] for path in ALL}
-    assert not set(MEANT) & {path[0] for path in ALL}
+    assert set(SYNONYMS.values()) <= {path[0] for path in ALL}
+    assert not set(SYNONYMS) & {path[0] for path in ALL}
 
 
 def test_options_for_all_commands_may_stand_first(run: Run, admin: FakeAdmin) -> None:
@@ -129,7 +129,7 @@ def test_the_options_that_may_stand_first_are_those_that_commands_share() -> Non
 def test_an_argument_that_is_no_text_is_refused_with_another_way(argument: str, run: Run) -> None:
     """The shell hands any bytes over; stored as something else they would be lost."""
     result = run("get", argument)
-    assert Exit.USAGE == result.exit_code
+    assert ExitCode.USAGE == result.exit_code
     assert "argument 2 is not UTF-8 text: '" in result.stderr
     assert "--key-b64" in result.stderr
 
@@ -140,8 +140,8 @@ def test_ctrl_c_ends_with_the_shells_code(run: Run, monkeypatch: pytest.MonkeyPa
     def interrupted(*_: object) -> Any:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("raftcache.cli.cluster.status._ask", interrupted)
-    assert Exit.INTERRUPTED == run("status", "--endpoint", "127.0.0.1:9").exit_code
+    monkeypatch.setattr("raftcache.cli.cluster.status._fetch_cluster", interrupted)
+    assert ExitCode.INTERRUPTED == run("status", "--endpoint", "127.0.0.1:9").exit_code
 
 
 @pytest.mark.slow
@@ -151,7 +151,7 @@ def test_an_answer_that_cannot_be_written_is_a_failure_in_one_line(arguments: li
     with open("/dev/full", "w") as full:
         command = [sys.executable, "-m", "raftcache.cli", *arguments]
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
-    assert Exit.FAILURE == done.returncode, done.stderr
+    assert ExitCode.FAILURE == done.returncode, done.stderr
     assert done.stderr.startswith("raftcache: standard output cannot be written: No space left on device")
     assert 1 == done.stderr.count("\n"), done.stderr
 
@@ -169,7 +169,7 @@ def test_no_cluster_anywhere_says_how_to_get_one(command: str, run: Run, monkeyp
     monkeypatch.setattr("raftcache.cli.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
     monkeypatch.setattr("raftcache.client.sync_driver.SyncDriver.run", None)
     result = run(*command.split())
-    assert Exit.UNAVAILABLE == result.exit_code
+    assert ExitCode.UNAVAILABLE == result.exit_code
     assert "`raftcache dev` starts a cluster" in result.stderr
     assert "--endpoints" in result.stderr
     assert "" == result.stdout
@@ -206,7 +206,7 @@ def test_the_documented_exit_codes_are_those_there_are() -> None:
     """docs/using/command-line.md is what people write scripts by."""
     text = (TOP / "docs" / "using" / "command-line.md").read_text()
     rows = re.findall(r"^\| (\d+) \|", text.partition("## Exit codes")[2].partition("\n## ")[0], re.MULTILINE)
-    assert [str(int(code)) for code in Exit] == rows
+    assert [str(int(code)) for code in ExitCode] == rows
 
 
 def test_every_command_is_documented() -> None:
@@ -217,12 +217,12 @@ def test_every_command_is_documented() -> None:
 
 def test_every_error_has_an_exit_code_and_an_unknown_outcome_its_own() -> None:
     """A write whose error is not definite must never look like one that certainly failed."""
-    from raftcache.cli.toolkit.failures import exit_of
+    from raftcache.cli.toolkit.failures import exit_code_of
 
     for cls in error_classes().values():
         error = cls.__new__(cls)
-        assert (Exit.UNKNOWN == exit_of(error, writes=True)) == (not cls.definite), cls
-        assert Exit.OK != exit_of(error)
+        assert (ExitCode.UNKNOWN == exit_code_of(error, writes=True)) == (not cls.definite), cls
+        assert ExitCode.OK != exit_code_of(error)
 
 
 def test_options_that_name_the_cluster_do_not_change_a_commands_own() -> None:

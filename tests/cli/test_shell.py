@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.cli import shell
 from raftcache.cli.data import keys
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model.results import Entry
 from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import CLUSTER, FakeAdmin
@@ -31,12 +31,12 @@ def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:
         status
     """
     result = run("shell", "--endpoint", admin.address, input=lines)
-    assert Exit.NOT_FOUND == result.exit_code
+    assert ExitCode.NOT_FOUND == result.exit_code
     assert 2 == result.stdout.count(f"cluster {CLUSTER}: healthy")
     assert "slot 2780, shard 1" in result.stdout
     for text in ("Did you mean put?", "Missing argument 'VALUE'", "no closing quotation", "has no node 'nobody'"):
         assert text in result.stderr, text
-    assert keys.kept_clients is None, "the next command has its own"
+    assert keys.shell_clients is None, "the next command has its own"
 
 
 @pytest.fixture
@@ -60,9 +60,9 @@ def test_ctrl_c_clears_the_line_and_ctrl_d_or_exit_ends_the_shell(
 ) -> None:
     """What was typed is remembered for the next time, and for nobody else."""
     typed += ["status", KeyboardInterrupt(), "get k"]
-    assert ["status", "get k"] == list(shell._typed([]))
+    assert ["status", "get k"] == list(shell._read_lines([]))
     typed += ["exit", "never seen"]
-    assert [] == list(shell._typed([]))
+    assert [] == list(shell._read_lines([]))
     assert 0o600 == (state_home / "raftcache" / "history").stat().st_mode & 0o777
 
 

@@ -258,7 +258,7 @@ def test_closing_says_goodbye_to_the_shards(cluster: Cluster, name: str, transpo
         theirs = other._driver.core.sessions
         assert theirs is not None
         assert theirs.take(session.shard) is None
-        theirs.opened(session.shard, session.id)
+        theirs.on_opened(session.shard, session.id)
         other.put(name, b"w")
         assert session.id not in [one.id for one in theirs.idle()], "the old session was taken as expired"
 

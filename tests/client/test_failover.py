@@ -154,7 +154,7 @@ class Storm:
         with rc.pipeline(window=50) as pipeline:
             state = pipeline._state
             assert state is not None
-            self.pipeline_is_full = lambda: not (state.has_room() or state._queue)
+            self.pipeline_is_full = lambda: not (state.can_enqueue() or state._queue)
             try:
                 while not self.stopping:
                     futures.append(pipeline.incr(tally.key))

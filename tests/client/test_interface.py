@@ -16,7 +16,7 @@ import pytest
 
 import raftcache
 from raftcache import AsyncClient, Client, ops, when
-from raftcache.client.model.keys import after_prefix, bounds_of, encode_key, encode_value
+from raftcache.client.model.keys import encode_key, encode_value, prefix_end, range_bounds
 from raftcache.client.model.options import Tls, parse_endpoints
 from raftcache.client.pipelines import AsyncPipeline, Pipeline
 from raftcache.errors import ConfigError, InvalidRequest
@@ -203,11 +203,11 @@ def test_a_client_keeps_its_cluster_in_another_process_and_on_another_loop() -> 
     client = Client("a:1")
     client._driver.core.routes.cluster = "7"
     client._driver.process_id = -1  # as after a fork
-    assert "7" == client._here().core.routes.cluster
+    assert "7" == client._current_driver().core.routes.cluster
     client_of_loops = AsyncClient("a:1")
 
     async def cluster(learned: str = "") -> str:
-        routes = client_of_loops._here().core.routes
+        routes = client_of_loops._current_driver().core.routes
         routes.cluster = learned or routes.cluster
         return routes.cluster
 
@@ -308,16 +308,16 @@ def test_keys_may_be_text_and_values_may_not() -> None:
 )
 def test_a_prefix_ends_where_its_keys_end(prefix: bytes, end: bytes) -> None:
     """Also where the last byte cannot be raised."""
-    assert end == after_prefix(prefix)
-    assert (prefix, end) == bounds_of(prefix, None, None)
+    assert end == prefix_end(prefix)
+    assert (prefix, end) == range_bounds(prefix, None, None)
 
 
 def test_a_range_is_given_in_one_way() -> None:
     """A prefix, or two bounds, either of which may be open."""
-    assert (b"a", b"") == bounds_of(None, "a", None)
-    assert (b"", b"z") == bounds_of(None, None, b"z")
+    assert (b"a", b"") == range_bounds(None, "a", None)
+    assert (b"", b"z") == range_bounds(None, None, b"z")
     with pytest.raises(TypeError):
-        bounds_of("p", "a", None)
+        range_bounds("p", "a", None)
 
 
 def test_conditions_are_written_as_comparisons() -> None:

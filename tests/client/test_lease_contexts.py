@@ -181,7 +181,7 @@ async def test_a_task_does_not_wait_for_its_own_lock(rc: AsyncClient, name: str)
 
 async def test_a_decorated_leader_learns_that_it_was_deposed(rc: AsyncClient, name: str) -> None:
     """It has no `lost` to look at, so its call raises."""
-    clock = rc._here().core.clock
+    clock = rc._current_driver().core.clock
 
     class Later:
         def monotonic_ns(self) -> int:
@@ -189,7 +189,7 @@ async def test_a_decorated_leader_learns_that_it_was_deposed(rc: AsyncClient, na
 
     @exclusive(rc, "campaign", name)
     async def lead() -> None:
-        rc._here().core.clock = Later()
+        rc._current_driver().core.clock = Later()
 
     with pytest.raises(LockLost):
         await lead()

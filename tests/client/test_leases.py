@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 
 from raftcache import AsyncClient, Client, CrossSlot, Fenced, InvalidRequest, LeaseExpired, LockHeld, LockLost, ops
 from raftcache.cli.main import main
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 
@@ -160,9 +160,9 @@ def typed(cluster: Cluster, *words: str) -> Result:
 def test_the_commands_of_a_lease(cluster: Cluster, name: str) -> None:
     """A lease that is gone is exit code 3."""
     lease = typed(cluster, "lease", "grant", name, "--ttl", "10m").output.strip()
-    assert Exit.OK == typed(cluster, "put", name, "v", "--lease", lease).exit_code
+    assert ExitCode.OK == typed(cluster, "put", name, "v", "--lease", lease).exit_code
     assert name == json.loads(typed(cluster, "lease", "show", lease, "-o", "json").output)["keys"][0]["text"]
-    for expected in (Exit.OK, Exit.NOT_FOUND):
+    for expected in (ExitCode.OK, ExitCode.NOT_FOUND):
         for words in (["keep-alive", "--once"], ["show"], ["revoke"]):
             assert expected == typed(cluster, "lease", *words, lease).exit_code
 
@@ -172,12 +172,12 @@ def test_a_program_runs_under_a_lock(cluster: Cluster, client: Client, name: str
     assert (
         42 == typed(cluster, "lock", name, "--", "sh", "-c", '[ "$RAFTCACHE_LOCK_TOKEN" -gt 0 ] && exit 42').exit_code
     )
-    assert Exit.USAGE == typed(cluster, "lock", name, "--", "no-such-program").exit_code
-    assert Exit.NOT_FOUND == typed(cluster, "lock", name).exit_code
+    assert ExitCode.USAGE == typed(cluster, "lock", name, "--", "no-such-program").exit_code
+    assert ExitCode.NOT_FOUND == typed(cluster, "lock", name).exit_code
     with client.lock(name, ttl=LONG) as lock:
         assert str(lock.token) == json.loads(typed(cluster, "lock", name, "-o", "json").output)["token"]
-        assert Exit.PRECONDITION == typed(cluster, "lock", name, "--no-wait", "--", "true").exit_code
-        for expected, token in ((Exit.OK, lock.token), (Exit.PRECONDITION, lock.token - 1)):
+        assert ExitCode.PRECONDITION == typed(cluster, "lock", name, "--no-wait", "--", "true").exit_code
+        for expected, token in ((ExitCode.OK, lock.token), (ExitCode.PRECONDITION, lock.token - 1)):
             assert expected == typed(cluster, "put", name, "v", "--guard", f"{name}:{token}").exit_code
 
 
@@ -188,7 +188,9 @@ def test_a_program_is_killed_when_its_lock_is_lost(cluster: Cluster, name: str) 
         f"rc = raftcache.Client({cluster.endpoints!r}, timeout=60); "
         f"rc.revoke_lease(rc.lock_holder({name!r}).lease); signal.pause()"
     )
-    assert Exit.UNKNOWN == typed(cluster, "lock", name, "--ttl", "2s", "--", sys.executable, "-c", program).exit_code
+    assert (
+        ExitCode.UNKNOWN == typed(cluster, "lock", name, "--ttl", "2s", "--", sys.executable, "-c", program).exit_code
+    )
 
 
 @pytest.mark.slow
@@ -212,7 +214,7 @@ async def test_a_task_that_is_cancelled_while_it_claims_leaves_the_lock_free(
     rc: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The cluster has granted it, and the answer is on its way."""
-    transport = rc._here().transport
+    transport = rc._current_driver().transport
     call = transport.call
 
     async def cancelling(step: object) -> object:

@@ -172,14 +172,14 @@ async def test_what_is_meant_for_another_cluster_is_not_taken(
     """Single requests and pipelines say which one they mean, by both clients and either transport."""
     with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
         rc.put(name, b"before")
-        routes = rc._here().core.routes
+        routes = rc._current_driver().core.routes
         own, routes.cluster = routes.cluster, "8"
         with pytest.raises(RaftCacheError):
             rc.put(name, b"after", timeout=0.5)
         routes.cluster = own
         assert b"before" == rc.get(name).value  # type: ignore[union-attr]
         meant: list[str] = []
-        channels: Any = rc._here().transport
+        channels: Any = rc._current_driver().transport
         open_stream = channels.open_stream
         monkeypatch.setattr(
             channels, "open_stream", lambda at, path, which: meant.append(which) or open_stream(at, path, which)
@@ -187,7 +187,7 @@ async def test_what_is_meant_for_another_cluster_is_not_taken(
         with rc.pipeline() as pipeline:
             pipeline.get(name).result()
     async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc_of_loop:
-        found_of_loop = rc_of_loop._here().transport
+        found_of_loop = rc_of_loop._current_driver().transport
         open_async = found_of_loop.open_stream
         monkeypatch.setattr(
             found_of_loop, "open_stream", lambda at, method, which: meant.append(which) or open_async(at, method, which)

@@ -4,16 +4,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftcache.catalog.jobs import Decommission, OpState
+from raftcache.catalog.jobs import DecommissionSpec, JobState
 from raftcache.errors import PreconditionFailed
-from raftcache.server.metric_samples import sample
+from raftcache.server.metric_samples import sample_node
 from raftcache.statemachine.operations import GetResult
 from tests.controller.balancer.test_balancer import cluster, configure, planned
 from tests.framework.nodes.cluster import (
     CATALOG,
     SHARD,
-    Node,
-    Nodes,
+    InProcessCluster,
+    InProcessNode,
     administer,
     change,
     join,
@@ -36,14 +36,14 @@ def test_a_shard_without_a_living_replica_is_exported_by_the_other_nodes() -> No
     exported = []
     for holder in (4, 5, 6):
         nodes[holder].crash()
-        exported.append(sample(nodes[1].host, Mock(status=list), 0).shards_without_quorum)
+        exported.append(sample_node(nodes[1].host, Mock(status=list), 0).shards_without_quorum)
     assert [0, 1, 1] == exported
 
 
 # --- Broken links -------------------------------------------------------------------------------------------------
 
 
-def with_broken_link(*settings: str, spares: int) -> Nodes:
+def with_broken_link(*settings: str, spares: int) -> InProcessCluster:
     """Returns a cluster in which node 2 leads the shard and cannot reach the spare node 4. Node 1 leads the catalog."""
     nodes = cluster("balance off", "balance.leaders off", *settings, spares=spares)
     nodes.make_leader(nodes[2])
@@ -56,11 +56,11 @@ def with_broken_link(*settings: str, spares: int) -> Nodes:
 def test_a_decommission_leaves_a_target_that_the_shards_leader_cannot_reach(heal: str) -> None:
     """The op names the link while it waits, and ends on a spare that joins later, whether or not the planner is on."""
     nodes = with_broken_link(f"heal {heal}", spares=1)
-    op = administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,)))).op
+    op = administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,)))).job
     link = "a connection between node n4 and the shard's leader n2"
-    nodes.until(lambda: link == nodes[1].engine.directory.ops[op.id].note, "the note to name the link")
+    nodes.until(lambda: link == nodes[1].engine.metadata.ops[op.id].note, "the note to name the link")
     join(nodes, nodes.add(), nodes[1])
-    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the op to end", GIVE_UP_TICKS)
     assert {1, 2, 5} == voters(nodes[2])
 
 
@@ -69,9 +69,9 @@ def test_an_operators_move_over_a_broken_link_ends_with_the_reason() -> None:
     """The shard keeps its voters, and is free for other changes."""
     nodes = with_broken_link(spares=1)
     change(nodes, nodes[1], "move", nodes[3], nodes[4])
-    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
-    [op] = nodes[1].engine.directory.ops.values()
-    assert OpState.CANCELLED is op.state
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the op to end", GIVE_UP_TICKS)
+    [op] = nodes[1].engine.metadata.ops.values()
+    assert JobState.CANCELLED is op.state
     assert "it waited in vain for a connection between node n4 and the shard's leader n2" == op.note
     assert {1, 2, 3} == set(replica_ids(nodes))
 
@@ -83,8 +83,8 @@ def test_a_move_ends_if_the_link_works_and_new_connections_fail() -> None:
     nodes.make_leader(nodes[2])
     change(nodes, nodes[1], "move", nodes[3], nodes[4])
     nodes.no_new_connections.add((nodes[2].node, nodes[4].node))
-    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
-    [op] = nodes[1].engine.directory.ops.values()
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the op to end", GIVE_UP_TICKS)
+    [op] = nodes[1].engine.metadata.ops.values()
     assert "it waited in vain for a connection between node n4 and the shard's leader n2" == op.note
 
 
@@ -92,7 +92,7 @@ def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:
     """`status` names the link until a node joins that the leader reaches."""
     nodes = with_broken_link("heal.after 1s", spares=1)
     nodes[3].crash()
-    nodes.until(lambda: any("between node n4 and" in each for each in nodes[1].engine.planning.notices()), "a notice")
+    nodes.until(lambda: any("between node n4 and" in each for each in nodes[1].engine.balancer.notices()), "a notice")
     join(nodes, nodes.add(), nodes[1])
     nodes.until(lambda: {1, 2, 5} == voters(nodes[2]), "healing")
 
@@ -100,17 +100,17 @@ def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:
 # --- Stopped replicas ---------------------------------------------------------------------------------------------
 
 
-def stop_replica(node: Node) -> None:
+def stop_replica(node: InProcessNode) -> None:
     """Stops the node's replica of the shard, as a bug in its code does."""
     node.engine.lifecycle.stop(node.replica(), AssertionError("a bug"))
 
 
-def until_healed(nodes: Nodes, *members: int) -> None:
+def until_healed(nodes: InProcessCluster, *members: int) -> None:
     """Waits until the shard has working voters on exactly these nodes."""
 
     def healed() -> bool:
         info = administer(nodes, nodes[1].administration.cluster())
-        return not info.ops and 1 == info.failure_tolerance
+        return not info.jobs and 1 == info.failure_tolerance
 
     nodes.until(healed, "three working voters")
     assert set(members) == voters(nodes.lead()) == set(replica_ids(nodes))
@@ -145,7 +145,7 @@ def test_a_stopped_replica_is_kept_if_it_must_not_be_replaced(setting: str, stop
         stop_replica(nodes[node])
     nodes.tick(80)
     assert [] == planned(nodes)
-    notice = nodes[1].engine.planning.notices()[0]
+    notice = nodes[1].engine.balancer.notices()[0]
     assert notice.startswith("the stopped replicas of node")
     assert reason in notice
 
@@ -155,14 +155,14 @@ def test_a_move_whose_new_replica_stops_goes_elsewhere() -> None:
     """The target answers and has room, so the decommission would wait for it for ever, or choose it again."""
     nodes = cluster("balance off", spares=1)
     nodes.hold_snapshots = True
-    administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
+    administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,))))
     nodes.until(lambda: nodes[4].engine.local(SHARD) is not None, "the new replica")
     stop_replica(nodes[4])
     join(nodes, nodes.add(), nodes[1])
     nodes.hold_snapshots = False
     while nodes.held_snapshots:
         nodes.held_snapshots.pop()()
-    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "the op to end", GIVE_UP_TICKS)
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the op to end", GIVE_UP_TICKS)
     assert ({1, 2, 5}, {1, 2, 4}) == (voters(nodes[1]), voters(nodes[1], CATALOG))
 
 
@@ -175,7 +175,7 @@ def test_a_rebuild_whose_node_dies_goes_on_elsewhere() -> None:
     stop_replica(nodes[3])
     nodes.until(lambda: bool(nodes.held_snapshots), "the rebuild to begin")
     with pytest.raises(PreconditionFailed, match="a voter short"):
-        administer(nodes, nodes[1].administration.ops.cancel(planned(nodes)[0].id))
+        administer(nodes, nodes[1].administration.jobs.cancel(planned(nodes)[0].id))
     nodes[3].crash()
     nodes.hold_snapshots = False
     configure(nodes, "heal.after 20s")

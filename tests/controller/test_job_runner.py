@@ -9,62 +9,72 @@ from unittest.mock import patch
 
 import pytest
 
-from raftcache.catalog.changes.job_submit import with_cancel
-from raftcache.catalog.jobs import STALLED_MS, Decommission, Drain, Goal, Label, Op, Origin, Replicas, Undrain
-from raftcache.controller.job_runner import GONE_NS, SILENT_ELECTIONS, STEP_EVERY_TICKS
+from raftcache.catalog.changes.job_submit import cancel_job
+from raftcache.catalog.jobs import (
+    STALLED_MS,
+    DecommissionSpec,
+    DrainSpec,
+    Job,
+    JobOrigin,
+    JobSpec,
+    LabelSpec,
+    ReplicaChangeSpec,
+    UndrainSpec,
+)
+from raftcache.controller.job_runner import GIVE_UP_AFTER_NS, SILENT_ELECTIONS, STEP_EVERY_TICKS
 from raftcache.errors import NotLeader, OutcomeUnknown, PreconditionFailed, Unavailable
 from raftcache.ids import NodeId, ShardId
-from raftcache.node.admin.cluster import Administrator
-from raftcache.server.http.readiness import checks
+from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
 from raftcache.statemachine.operations.internal.restore import SavedKey
-from tests.framework.nodes.cluster import CATALOG, SHARD, Node, Nodes, administer, join, voters
+from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, administer, join, voters
 from tests.simulation.zoo import broken
 
 FIRST, SPARE, ASKED = NodeId(1), NodeId(4), NodeId(5)
-MINE = Origin(key="mine")
-MOVE = Replicas(SHARD, "move", FIRST, SPARE)
+MINE = JobOrigin(key="mine")
+MOVE = ReplicaChangeSpec(SHARD, "move", FIRST, SPARE)
 DOWN_TICKS = 25
 
 
-def cluster(*, empty: bool = False) -> Nodes:
+def cluster(*, empty: bool = False) -> InProcessCluster:
     """The first of three nodes leads everything. The fourth is spare. Operators ask the fifth, which shares the second's host."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     for shard in (CATALOG, SHARD):
         nodes.make_leader(nodes[FIRST], shard)
     if not empty:
         nodes.put(nodes[FIRST], b"k")
     for _ in (SPARE, ASKED):
         join(nodes, nodes.add(), nodes[FIRST])
-    file(nodes, Label((NodeId(2), ASKED), {"host": "h"}))
+    file(nodes, LabelSpec((NodeId(2), ASKED), {"host": "h"}))
     return nodes
 
 
-def file(nodes: Nodes, goal: Goal) -> None:
-    administer(nodes, nodes[ASKED].administration.ops.file(goal))
+def file(nodes: InProcessCluster, goal: JobSpec) -> None:
+    administer(nodes, nodes[ASKED].administration.jobs.submit(goal))
 
 
-def ended(nodes: Nodes) -> Op:
+def ended(nodes: InProcessCluster) -> Job:
     """The newest op, once none is open."""
-    nodes.until(lambda: not nodes[ASKED].engine.directory.open_ops(), "the op to end", ticks=600)
-    ops = nodes[ASKED].engine.directory.ops
+    nodes.until(lambda: not nodes[ASKED].engine.metadata.open_jobs(), "the op to end", ticks=600)
+    ops = nodes[ASKED].engine.metadata.ops
     return ops[max(ops)]
 
 
 class Tripwire:
     """Calls `act` with the leader that takes step `number`, before anybody hears of it. Each append and each commit is a step."""
 
-    def __init__(self, nodes: Nodes, number: int, act: Callable[[Node], None]) -> None:
+    def __init__(self, nodes: InProcessCluster, number: int, act: Callable[[InProcessNode], None]) -> None:
         self.left = number + 1
         self._act, self._post = act, nodes.post
         self._seen = {shard: self._position(nodes[FIRST], shard) for shard in (CATALOG, SHARD)}
         nodes.post = self._on_post
 
     @staticmethod
-    def _position(node: Node, shard: ShardId) -> tuple[int, int]:
+    def _position(node: InProcessNode, shard: ShardId) -> tuple[int, int]:
         return node.replica(shard).raft.last_index, node.replica(shard).raft.commit
 
-    def _on_post(self, origin: Node, *rest: Any) -> None:
+    def _on_post(self, origin: InProcessNode, *rest: Any) -> None:
         for shard, seen in self._seen.items():
             if origin.leads(shard) and (position := self._position(origin, shard)) != seen:
                 self._seen[shard] = position
@@ -74,7 +84,7 @@ class Tripwire:
         self._post(origin, *rest)
 
 
-def cut_power(nodes: Nodes, victim: Node) -> None:
+def cut_power(nodes: InProcessCluster, victim: InProcessNode) -> None:
     """Nothing leaves the node any more. It returns after an election."""
     nodes.isolate(victim)
     tick, ticks = nodes.tick, count()
@@ -92,7 +102,7 @@ def cut_power(nodes: Nodes, victim: Node) -> None:
     nodes.tick = tick_without_it
 
 
-async def restore(asked: Administrator) -> None:
+async def restore(asked: ClusterAdmin) -> None:
     with suppress(PreconditionFailed):  # An earlier attempt got further.
         await asked.backups.begin_restore(7, revision=1, saved_ms=1)
         await asked.backups.restore(7, "default", [SavedKey(b"k", b"v", 1, 0, 0)])
@@ -100,19 +110,19 @@ async def restore(asked: Administrator) -> None:
 
 
 CHANGES = {
-    "add": (lambda asked, _: asked.change_replicas(Replicas(SHARD, "add", SPARE), MINE), {1, 2, 3, 4}),
-    "remove": (lambda asked, _: asked.change_replicas(Replicas(SHARD, "remove", FIRST), MINE), {2, 3, 4}),
+    "add": (lambda asked, _: asked.change_replicas(ReplicaChangeSpec(SHARD, "add", SPARE), MINE), {1, 2, 3, 4}),
+    "remove": (lambda asked, _: asked.change_replicas(ReplicaChangeSpec(SHARD, "remove", FIRST), MINE), {2, 3, 4}),
     "move": (lambda asked, _: asked.change_replicas(MOVE, MINE), {2, 3, 4}),
     "cancel": (lambda asked, _: asked.ops.cancel(2), {1, 2, 3}),
-    "drain": (lambda asked, _: asked.ops.file(Drain((FIRST,)), MINE), {1, 2, 3}),
-    "undrain": (lambda asked, _: asked.ops.file(Undrain((SPARE,)), MINE), {1, 2, 3}),
-    "label": (lambda asked, _: asked.ops.file(Label((FIRST,), {"zone": "z"}), MINE), {1, 2, 3}),
-    "decommission": (lambda asked, _: asked.ops.file(Decommission((FIRST,)), MINE), {2, 3, 4}),
+    "drain": (lambda asked, _: asked.ops.file(DrainSpec((FIRST,)), MINE), {1, 2, 3}),
+    "undrain": (lambda asked, _: asked.ops.file(UndrainSpec((SPARE,)), MINE), {1, 2, 3}),
+    "label": (lambda asked, _: asked.ops.file(LabelSpec((FIRST,), {"zone": "z"}), MINE), {1, 2, 3}),
+    "decommission": (lambda asked, _: asked.ops.file(DecommissionSpec((FIRST,)), MINE), {2, 3, 4}),
     "replace": (lambda asked, nodes: asked.node_replace([FIRST], nodes[SPARE].address, MINE, force=True), {2, 3, 4}),
     "restore": (lambda asked, _: restore(asked), {1, 2, 3}),
 }
 """The call, and the nodes that vote in the shard afterwards."""
-BEFORE = {"undrain": Drain((SPARE,)), "remove": Replicas(SHARD, "add", SPARE)}
+BEFORE = {"undrain": DrainSpec((SPARE,)), "remove": ReplicaChangeSpec(SHARD, "add", SPARE)}
 
 
 def survives(kind: str, step: int) -> bool:
@@ -121,7 +131,7 @@ def survives(kind: str, step: int) -> bool:
     if kind in BEFORE:
         file(nodes, BEFORE[kind])
         ended(nodes)
-    op_id = nodes[ASKED].engine.directory.next_change
+    op_id = nodes[ASKED].engine.metadata.next_change
     if kind == "cancel":
         nodes.hold_snapshots = True
         file(nodes, MOVE)
@@ -138,13 +148,13 @@ def survives(kind: str, step: int) -> bool:
     op = ended(nodes)
     tripped, wire.left = wire.left <= 0, 0
     nodes.until(lambda: not nodes.cuts, "the leader to return")
-    directory, leader = nodes[ASKED].engine.directory, nodes.lead()
+    directory, leader = nodes[ASKED].engine.metadata, nodes.lead()
     assert (op_id, "cancelled" if kind == "cancel" else "done") == (op.id, op.state), f"step {step}"
     assert wanted == voters(leader) == {placed.node for placed in directory.shards[SHARD].replicas}
     assert not leader.replica().raft.configuration.learners
     assert (kind in ("decommission", "replace")) == (FIRST not in directory.nodes)
     assert kind != "drain" or leader is not nodes[FIRST]
-    nodes.until(lambda: not leader.engine.directory.restoring, "the leader to hear of the end")
+    nodes.until(lambda: not leader.engine.metadata.restoring, "the leader to hear of the end")
     assert b"v" == nodes.get(leader, b"k").result.entry.value
     return tripped
 
@@ -171,7 +181,9 @@ def test_a_cancel_at_any_step_tells_the_truth() -> None:
     for step in count(1):
         nodes = cluster()
         asked = nodes[ASKED]
-        cancel = partial(asked.engine.shared_directory.update, partial(with_cancel, op_id=2, now_ms=1), lambda _: None)
+        cancel = partial(
+            asked.engine.replicated_metadata.update, partial(cancel_job, job_id=2, now_ms=1), lambda _: None
+        )
         wire = Tripwire(nodes, step, lambda _: asked.scheduler.call_soon(cancel))  # noqa: B023 - called in this round
         administer(nodes, asked.administration.change_replicas(MOVE))
         op = ended(nodes)
@@ -187,29 +199,29 @@ def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
     """The node is the catalog's preferred leader, and would get it back."""
     nodes = cluster()
     first = nodes[FIRST]
-    file(nodes, Drain((FIRST,)))
+    file(nodes, DrainSpec((FIRST,)))
     assert ("done", False, False) == (ended(nodes).state, first.leads(), first.leads(CATALOG))
     first.stop()
     first.labels = {"zone": "z"}
     first.start()
     term = nodes.lead(CATALOG).replica(CATALOG).raft.term
     nodes.tick(170)
-    listed = first.engine.directory.nodes[FIRST]
+    listed = first.engine.metadata.nodes[FIRST]
     assert ("drained", "z", term) == (listed.state, listed.zone, first.replica(CATALOG).raft.term)
     with pytest.raises(PreconditionFailed, match="in its settings"):
-        file(nodes, Label((FIRST,), {"zone": "y"}))
-    file(nodes, Undrain((FIRST,)))
+        file(nodes, LabelSpec((FIRST,), {"zone": "y"}))
+    file(nodes, UndrainSpec((FIRST,)))
     nodes.until(lambda: first.leads(CATALOG), "the leadership to come home")
 
 
 def test_a_drain_spreads_the_leaderships() -> None:
     """One neighbour that took them all would have twice the load of the other."""
-    nodes = Nodes(3, shards=12)
+    nodes = InProcessCluster(3, shards=12)
     shards = [ShardId(number) for number in range(1, 13)]
     for shard in shards:
         nodes.make_leader(nodes[FIRST], shard)
-    administer(nodes, nodes[2].administration.ops.file(Drain((FIRST,))))
-    nodes.until(lambda: not nodes[2].engine.directory.open_ops(), "the drain")
+    administer(nodes, nodes[2].administration.jobs.submit(DrainSpec((FIRST,))))
+    nodes.until(lambda: not nodes[2].engine.metadata.open_jobs(), "the drain")
     assert [0, 6, 6] == [sum(nodes[node].leads(shard) for shard in shards) for node in (1, 2, 3)]
 
 
@@ -217,8 +229,8 @@ def test_a_drain_spreads_the_leaderships() -> None:
 def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, taker: int) -> None:
     """Whichever is asked first."""
     nodes = cluster()
-    nodes[unwilling].engine.leaderships.draining = True
-    file(nodes, Drain((FIRST,)))
+    nodes[unwilling].engine.leader_transfers.draining = True
+    file(nodes, DrainSpec((FIRST,)))
     assert ("done", True, True) == (ended(nodes).state, nodes[taker].leads(), nodes[taker].leads(CATALOG))
 
 
@@ -227,20 +239,20 @@ def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
     nodes = cluster()
     nodes.make_leader(nodes[2], CATALOG)
     for other in (2, 3):
-        nodes[other].engine.leaderships.draining = True
-    file(nodes, Drain((FIRST,)))
+        nodes[other].engine.leader_transfers.draining = True
+    file(nodes, DrainSpec((FIRST,)))
     nodes.tick(10)
-    assert ["n1 to hand leaderships over"] == [op.note for op in nodes[ASKED].engine.directory.open_ops()]
+    assert ["n1 to hand leaderships over"] == [op.note for op in nodes[ASKED].engine.metadata.open_jobs()]
     for codes in (["node_drained"], ["op_stalled", "node_drained"]):
         assert codes == [found.code for found in administer(nodes, nodes[ASKED].administration.cluster()).findings]
         nodes[3].clock.advance_ns(STALLED_MS * 1_000_000)
 
 
-@pytest.mark.parametrize("goal", [Drain((FIRST,)), Decommission((NodeId(3),))])
-def test_an_op_wakes_the_groups_that_it_needs(goal: Goal) -> None:
+@pytest.mark.parametrize("goal", [DrainSpec((FIRST,)), DecommissionSpec((NodeId(3),))])
+def test_an_op_wakes_the_groups_that_it_needs(goal: JobSpec) -> None:
     """No client would."""
     nodes = cluster()
-    nodes.until(lambda: nodes[FIRST].replica().asleep, "the shard to sleep")
+    nodes.until(lambda: nodes[FIRST].replica().is_quiesced, "the shard to sleep")
     file(nodes, goal)
     assert "done" == ended(nodes).state
 
@@ -249,13 +261,13 @@ def test_a_dead_node_is_drained_and_decommissioned() -> None:
     """Neither op waits for its answer."""
     nodes = cluster()
     nodes[3].crash()
-    for goal in (Drain((NodeId(3),)), Decommission((NodeId(3),))):
+    for goal in (DrainSpec((NodeId(3),)), DecommissionSpec((NodeId(3),))):
         file(nodes, goal)
         assert "done" == ended(nodes).state
     assert {1, 2, 4} == voters(nodes.lead())
 
 
-def file_and_fill(nodes: Nodes, goal: Goal) -> None:
+def file_and_fill(nodes: InProcessCluster, goal: JobSpec) -> None:
     """Files the op, and fills the spare node's disk before the op may begin."""
     administer(nodes, nodes[ASKED].administration.change_setting("ops.moves-max", "0"))
     file(nodes, goal)
@@ -269,9 +281,9 @@ def test_a_full_node_gets_no_replicas_until_it_has_room() -> None:
     """Moves to it would never end, and keep all others in the queue."""
     nodes = cluster()
     room = nodes[SPARE].disk_free
-    file_and_fill(nodes, Decommission((NodeId(3),)))
+    file_and_fill(nodes, DecommissionSpec((NodeId(3),)))
     nodes.tick(6)
-    assert [] == nodes[ASKED].engine.directory.shards_on((SPARE,))
+    assert [] == nodes[ASKED].engine.metadata.shards_on((SPARE,))
     nodes[SPARE].disk_free = room
     assert "done" == ended(nodes).state
 
@@ -285,7 +297,7 @@ def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int,
     for number in full:
         nodes[number].disk_free = 0
     nodes.tick(22)
-    file(nodes, Replicas(SHARD, "move", leader.node, SPARE))
+    file(nodes, ReplicaChangeSpec(SHARD, "move", leader.node, SPARE))
     assert "done" == ended(nodes).state
 
 
@@ -293,14 +305,14 @@ def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
     """The two that would stay are no majority without the dead one, and a configuration counts as soon as it is appended."""
     nodes = cluster()
     with patch.object(nodes[FIRST].engine.reconciler, "tick"):
-        file(nodes, Replicas(SHARD, "remove", NodeId(2)))
-        nodes.until(lambda: nodes[2].engine.directory.shards[SHARD].change is not None, "the removal to begin")
+        file(nodes, ReplicaChangeSpec(SHARD, "remove", NodeId(2)))
+        nodes.until(lambda: nodes[2].engine.metadata.shards[SHARD].change is not None, "the removal to begin")
         nodes[3].crash()
         nodes.tick(DOWN_TICKS)
     assert ("failed", "shard 1 would be left without a quorum") == (ended(nodes).state, ended(nodes).note)
     assert {1, 2, 3} == voters(nodes[FIRST])
     nodes.put(nodes[FIRST], b"still served")
-    file(nodes, Replicas(SHARD, "move", NodeId(3), SPARE))
+    file(nodes, ReplicaChangeSpec(SHARD, "move", NodeId(3), SPARE))
     assert ("done", {1, 2, 4}) == (ended(nodes).state, voters(nodes[FIRST]))
 
 
@@ -309,14 +321,14 @@ def test_no_voter_leaves_before_its_successor_is_filled() -> None:
     nodes = cluster()
     asked = nodes[ASKED].administration
     nodes.hold_snapshots = True
-    file(nodes, Decommission((NodeId(3),)))
+    file(nodes, DecommissionSpec((NodeId(3),)))
     nodes.tick(20)
     assert {1, 2, 3} == voters(nodes.lead())
     assert [0, 0] == [pace() for pace in nodes.paces]
     administer(nodes, asked.change_setting("ops.bytes-per-second", "8MiB"))
     assert [4 << 20, 4 << 20] == [pace() for pace in nodes.paces]
-    (op,) = administer(nodes, asked.ops.listed())
-    assert [True, True] == ["first snapshot" in step for step in administer(nodes, asked.ops.steps(op))]
+    (op,) = administer(nodes, asked.jobs.list_jobs())
+    assert [True, True] == ["first snapshot" in step for step in administer(nodes, asked.jobs.steps(op))]
 
 
 @pytest.mark.interpreted
@@ -331,7 +343,7 @@ def test_a_cancelled_restore_keeps_the_cluster_closed_until_it_is_resumed() -> N
     nodes = cluster(empty=True)
     asked = nodes[ASKED].administration
     administer(nodes, asked.backups.begin_restore(7, revision=1, saved_ms=1))
-    administer(nodes, asked.ops.cancel(2))
+    administer(nodes, asked.jobs.cancel(2))
     with pytest.raises(PreconditionFailed, match="was cancelled"):
         administer(nodes, asked.backups.finish_restore(7))
     assert "until a backup is restored" in nodes.get(nodes[FIRST], b"k").result.message
@@ -351,12 +363,12 @@ def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest
     async def delayed(transform: Callable[..., Any]) -> None:
         transforms.append(transform)
 
-    monkeypatch.setattr(Administrator, "_update", staticmethod(delayed))
-    administer(nodes, asked.administration.change_replicas(Replicas(SHARD, "remove", SPARE)))
+    monkeypatch.setattr(ClusterAdmin, "_update", staticmethod(delayed))
+    administer(nodes, asked.administration.change_replicas(ReplicaChangeSpec(SHARD, "remove", SPARE)))
     nodes.held_snapshots.pop()()
     assert "done" == ended(nodes).state
     with pytest.raises(PreconditionFailed, match="meanwhile"):
-        transforms[-1](asked.engine.directory)
+        transforms[-1](asked.engine.metadata)
 
 
 def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
@@ -365,9 +377,9 @@ def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
     nodes.hold_calls = lambda call: (
         call.kind in (KIND_DIRECTORY, KIND_DIRECTORY_PUSH) and SPARE in (call.origin.node, call.target)
     )
-    file(nodes, Drain((SPARE,)))
+    file(nodes, DrainSpec((SPARE,)))
     nodes.tick(10)
-    assert nodes[ASKED].engine.directory.open_ops()
+    assert nodes[ASKED].engine.metadata.open_jobs()
     nodes.hold_calls = lambda _: False
     assert "done" == ended(nodes).state
 
@@ -381,9 +393,9 @@ def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
     nodes.heal()
     nodes.tick(STEP_EVERY_TICKS)
     nodes.isolate(nodes[SPARE])
-    file(nodes, Drain((SPARE,)))
+    file(nodes, DrainSpec((SPARE,)))
     nodes.tick(silent_ticks // 2)
-    assert nodes[ASKED].engine.directory.open_ops()
+    assert nodes[ASKED].engine.metadata.open_jobs()
     assert "done" == ended(nodes).state
 
 
@@ -392,8 +404,8 @@ def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     """Its shard could get no other change."""
     nodes = cluster()
     file_and_fill(nodes, MOVE)
-    nodes.tick(GONE_NS // nodes.settings.tick_ns // 2)
-    assert ["node n4 to have room"] == [op.note for op in nodes[ASKED].engine.directory.open_ops()]
+    nodes.tick(GIVE_UP_AFTER_NS // nodes.settings.tick_ns // 2)
+    assert ["node n4 to have room"] == [op.note for op in nodes[ASKED].engine.metadata.open_jobs()]
     assert "node n4 is down, full or stuck" == ended(nodes).note
 
 
@@ -403,11 +415,11 @@ def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
     spare = nodes[SPARE]
     nodes.make_leader(nodes[2], CATALOG)
     nodes.cut(nodes[FIRST], spare)
-    file(nodes, Replicas(SHARD, "move", NodeId(3), SPARE))
+    file(nodes, ReplicaChangeSpec(SHARD, "move", NodeId(3), SPARE))
     nodes.until(lambda: bool(spare.engine.replicas), "the empty replica")
     nodes.heal()
     for _ in range(20):
-        assert [] == [check.name for check in checks(spare.host, draining=False) if not check.ok]
+        assert [] == [check.name for check in readiness_checks(spare.host, draining=False) if not check.ok]
         nodes.tick()
     assert {1, 2, 4} == voters(spare)
 

@@ -3,31 +3,43 @@
 import pytest
 
 from raftcache.catalog.jobs import OPERATOR
-from raftcache.catalog.metadata import DirectoryNode
-from raftcache.catalog.node_identity import Identified
+from raftcache.catalog.metadata import NodeMetadata
+from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.settings import DEFAULTS
-from raftcache.controller.node_replacement import with_successor
+from raftcache.controller.node_replacement import replace_node
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId
-from raftcache.server.http.readiness import checks
+from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.rpc.kinds import KIND_JOIN
 from raftcache.statemachine.operations import GetResult
-from tests.framework.nodes.cluster import CATALOG, SHARD, Node, Nodes, administer, change, join, settled, voters
+from tests.framework.nodes.cluster import (
+    CATALOG,
+    SHARD,
+    InProcessCluster,
+    InProcessNode,
+    administer,
+    change,
+    join,
+    settled,
+    voters,
+)
 from tests.simulation.zoo import broken
 
 KEY = b"k"
 
 
 @pytest.fixture
-def nodes() -> Nodes:
+def nodes() -> InProcessCluster:
     """Three nodes with one key; the first leads."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1], CATALOG)
     nodes.put(nodes.make_leader(nodes[1]), KEY)
     return nodes
 
 
-def empty_node(nodes: Nodes, *, name: str = "n3", at: Node | None = None, realm: str = "") -> Node:
+def empty_node(
+    nodes: InProcessCluster, *, name: str = "n3", at: InProcessNode | None = None, realm: str = ""
+) -> InProcessNode:
     """With `at`, that node dies, and this one gets its address."""
     new = nodes.add()
     new.crash()
@@ -39,72 +51,72 @@ def empty_node(nodes: Nodes, *, name: str = "n3", at: Node | None = None, realm:
     return new
 
 
-def until_members(nodes: Nodes, *members: Node) -> None:
+def until_members(nodes: InProcessCluster, *members: InProcessNode) -> None:
     """Until the cluster has exactly these nodes, all of them vote, and the last one can serve the key."""
     wanted = {node.node for node in members}
-    nodes.until(lambda: wanted == members[0].engine.directory.nodes.keys(), "the old node to leave", ticks=600)
-    assert [] == members[0].engine.directory.open_ops()
+    nodes.until(lambda: wanted == members[0].engine.metadata.nodes.keys(), "the old node to leave", ticks=600)
+    assert [] == members[0].engine.metadata.open_jobs()
     assert wanted == voters(nodes.lead(CATALOG), CATALOG) == voters(nodes.lead(SHARD))
     result = nodes.get(nodes.make_leader(members[-1]), KEY).result
     assert isinstance(result, GetResult)
     assert result.entry is not None
 
 
-def until_moving(nodes: Nodes) -> None:
+def until_moving(nodes: InProcessCluster) -> None:
     """Until the successor waits for its snapshots, which are held back."""
     nodes.hold_snapshots = True
     nodes.until(lambda: len(nodes.held_snapshots) == 2, "the moves to begin")
 
 
-def release(nodes: Nodes) -> None:
+def release(nodes: InProcessCluster) -> None:
     nodes.hold_snapshots = False
     while nodes.held_snapshots:
         nodes.held_snapshots.pop()()
 
 
-def test_empty_node_in_a_members_place_is_filled_by_the_cluster(nodes: Nodes) -> None:
+def test_empty_node_in_a_members_place_is_filled_by_the_cluster(nodes: InProcessCluster) -> None:
     """It keeps the name, and gets replicas with new ids: it inherits no vote."""
-    first_unused = nodes[1].engine.directory.next_replica
+    first_unused = nodes[1].engine.metadata.next_replica
     new = empty_node(nodes, at=nodes[3])
     until_members(nodes, nodes[1], nodes[2], new)
-    assert "n3" == nodes[1].engine.directory.nodes[new.node].name
+    assert "n3" == nodes[1].engine.metadata.nodes[new.node].name
     assert first_unused <= min(new.engine.replicas)
     assert [] == nodes[1].observer.of("address_taken")
 
 
 @pytest.mark.parametrize(("name", "realm"), [("other", ""), ("n3", "staging")])
-def test_stranger_at_a_members_address_is_left_alone(nodes: Nodes, name: str, realm: str) -> None:
+def test_stranger_at_a_members_address_is_left_alone(nodes: InProcessCluster, name: str, realm: str) -> None:
     """Addresses are used again, and a staging copy of a cluster knows the addresses of production."""
     empty_node(nodes, name=name, realm=realm, at=nodes[3])
     nodes.tick(40)
-    assert 1 == nodes[1].engine.directory.epoch
+    assert 1 == nodes[1].engine.metadata.epoch
     assert ["n3"] == [event["member"] for event in nodes[1].observer.of("address_taken")]
 
 
 @pytest.mark.interpreted
-def test_build_that_takes_any_stranger_is_caught(nodes: Nodes) -> None:
+def test_build_that_takes_any_stranger_is_caught(nodes: InProcessCluster) -> None:
     """The canary of the test above."""
     with broken("any_stranger_succeeds"), pytest.raises(AssertionError, match="1 == "):
         test_stranger_at_a_members_address_is_left_alone(nodes, "n3", "staging")
 
 
-def test_clone_elsewhere_replaces_nobody(nodes: Nodes) -> None:
+def test_clone_elsewhere_replaces_nobody(nodes: InProcessCluster) -> None:
     """A clone that has started over has the original's name; the original may be down for a moment only."""
     empty_node(nodes)
     nodes[3].crash()
     nodes.tick(40)
-    assert 1 == nodes[1].engine.directory.epoch
+    assert 1 == nodes[1].engine.metadata.epoch
 
 
-def test_empty_nodes_make_no_majority(nodes: Nodes) -> None:
+def test_empty_nodes_make_no_majority(nodes: InProcessCluster) -> None:
     """The survivor may lack acknowledged writes: only an operator may decide to go on."""
     empty_node(nodes, at=nodes[3])
     empty_node(nodes, name="n2", at=nodes[2])
     nodes.tick(80)
-    assert (1, False) == (nodes[1].engine.directory.epoch, nodes[1].leads())
+    assert (1, False) == (nodes[1].engine.metadata.epoch, nodes[1].leads())
 
 
-def test_next_leader_invites_a_successor_again(nodes: Nodes) -> None:
+def test_next_leader_invites_a_successor_again(nodes: InProcessCluster) -> None:
     """The catalog's leader dies between the change of the directory and the invitation."""
     nodes.hold_calls = lambda call: call.kind == KIND_JOIN
     new = empty_node(nodes, at=nodes[3])
@@ -115,18 +127,18 @@ def test_next_leader_invites_a_successor_again(nodes: Nodes) -> None:
     until_members(nodes, nodes[1], nodes[2], new)
 
 
-def test_successor_is_invited_again_after_its_op_has_ended(nodes: Nodes) -> None:
+def test_successor_is_invited_again_after_its_op_has_ended(nodes: InProcessCluster) -> None:
     """A node whose replicas were healed is replaced at once, whether or not the first invitation arrives."""
     healed = nodes.add()
     join(nodes, healed, nodes[1])
     nodes.hold_calls = lambda call: call.kind == KIND_JOIN
     new = empty_node(nodes, name="n4", at=healed)
-    nodes.until(lambda: healed.node not in nodes[1].engine.directory.nodes, "the old node to leave")
+    nodes.until(lambda: healed.node not in nodes[1].engine.metadata.nodes, "the old node to leave")
     nodes.hold_calls = lambda call: False
     nodes.until(lambda: new.host.engine is not None, "the successor to join")
 
 
-def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: Nodes) -> None:
+def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: InProcessCluster) -> None:
     """The moves to it would wait for ever."""
     first = empty_node(nodes, at=nodes[3])
     until_moving(nodes)
@@ -136,7 +148,7 @@ def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: Nodes) -> None
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_disk_that_was_not_mounted_for_a_while_gets_its_place_back(nodes: Nodes, late: bool) -> None:
+def test_disk_that_was_not_mounted_for_a_while_gets_its_place_back(nodes: InProcessCluster, late: bool) -> None:
     """The node ran on the empty mount point, and returns during its replacement or after it."""
     old = nodes[3]
     new = empty_node(nodes, at=old)
@@ -149,29 +161,29 @@ def test_disk_that_was_not_mounted_for_a_while_gets_its_place_back(nodes: Nodes,
     old.start()
     release(nodes)
     until_members(nodes, nodes[1], nodes[2], old)
-    assert "n3" == nodes[1].engine.directory.nodes[old.node].name
+    assert "n3" == nodes[1].engine.metadata.nodes[old.node].name
 
 
 def test_one_call_replaces_a_node_with_many_shards() -> None:
     """A dry run changes nothing, a repeated call nothing more, and the status says what is left."""
     shards = DEFAULTS.ops_moves_max + 1
-    nodes = Nodes(3, shards=shards)
+    nodes = InProcessCluster(3, shards=shards)
     old, new, asked = nodes[3], nodes.add(), nodes[1].administration
     old.crash()
     nodes.lead(CATALOG)
     administer(nodes, asked.node_replace([old.node], new.address, dry_run=True))
-    assert 1 == nodes[1].engine.directory.epoch
+    assert 1 == nodes[1].engine.metadata.epoch
     for told in (f"; replicas to move: {shards + 1}", " (queued already)"):
         assert (
             f"op 1: replace n3 by n4{told}"
             == administer(nodes, asked.node_replace([old.node], new.address))[0].description
         )
-    assert [(1, shards + 1)] == [(op.id, op.total) for op in administer(nodes, asked.cluster()).ops]
-    nodes.until(lambda: old.node not in nodes[1].engine.directory.nodes, "the old node to leave")
-    assert all({1, 2, 4} == voters(new, shard) for shard in new.engine.directory.shards)
+    assert [(1, shards + 1)] == [(op.id, op.total) for op in administer(nodes, asked.cluster()).jobs]
+    nodes.until(lambda: old.node not in nodes[1].engine.metadata.nodes, "the old node to leave")
+    assert all({1, 2, 4} == voters(new, shard) for shard in new.engine.metadata.shards)
 
 
-def test_running_leader_is_replaced(nodes: Nodes) -> None:
+def test_running_leader_is_replaced(nodes: InProcessCluster) -> None:
     """It leads the catalog, so it carries out the beginning of its own replacement."""
     new = nodes.add()
     join(nodes, new, nodes[1])
@@ -179,15 +191,15 @@ def test_running_leader_is_replaced(nodes: Nodes) -> None:
     until_members(nodes, nodes[2], nodes[3], new)
 
 
-def test_working_member_is_replaced_only_by_force(nodes: Nodes) -> None:
+def test_working_member_is_replaced_only_by_force(nodes: InProcessCluster) -> None:
     """The operator has named the wrong node, and the refusal names the one that is down."""
     nodes[3].crash()
     with pytest.raises(PreconditionFailed, match=r"n2 is a working member.*down: n3.*--force"):
         administer(nodes, nodes[1].administration.node_replace([nodes[2].node], nodes.add().address))
-    assert 1 == nodes[1].engine.directory.epoch
+    assert 1 == nodes[1].engine.metadata.epoch
 
 
-def test_working_member_is_no_successor(nodes: Nodes) -> None:
+def test_working_member_is_no_successor(nodes: InProcessCluster) -> None:
     """It shares no shard with the lost node, so only the fact that it holds replicas shows the mistaken address."""
     lost = nodes.add()
     join(nodes, lost, nodes[1])
@@ -198,13 +210,13 @@ def test_working_member_is_no_successor(nodes: Nodes) -> None:
         administer(nodes, nodes[1].administration.node_replace([lost.node], nodes[3].address))
 
 
-def test_node_with_the_same_shards_is_no_successor(nodes: Nodes) -> None:
+def test_node_with_the_same_shards_is_no_successor(nodes: InProcessCluster) -> None:
     """The shards would end with a replica less."""
     with pytest.raises(PreconditionFailed, match="name an empty node"):
         administer(nodes, nodes[1].administration.node_replace([nodes[3].node], nodes[2].address))
 
 
-def test_replacements_that_would_wait_for_ever_are_refused(nodes: Nodes) -> None:
+def test_replacements_that_would_wait_for_ever_are_refused(nodes: InProcessCluster) -> None:
     """A second successor waits behind the moves to the first, and one successor cannot take two replicas of a shard."""
     first, second, asked = nodes.add(), nodes.add(), nodes[1].administration
     nodes.hold_snapshots = True
@@ -221,22 +233,22 @@ def test_replacements_that_would_wait_for_ever_are_refused(nodes: Nodes) -> None
     until_members(nodes, nodes[1], nodes[2], second)
 
 
-def test_member_of_another_cluster_is_no_successor(nodes: Nodes) -> None:
+def test_member_of_another_cluster_is_no_successor(nodes: InProcessCluster) -> None:
     """It would never accept the invitation."""
-    directory, new = nodes[1].engine.directory, nodes.add()
-    entry = DirectoryNode(new.node, new.name, new.address, "", "")
-    found = Identified(new.address, entry, ClusterId(directory.cluster + 1), directory.feature_level)
+    directory, new = nodes[1].engine.metadata, nodes.add()
+    entry = NodeMetadata(new.node, new.name, new.address, "", "")
+    found = NodeIdentity(new.address, entry, ClusterId(directory.cluster + 1), directory.feature_level)
     with pytest.raises(PreconditionFailed, match="belongs to cluster"):
-        with_successor(directory, old=nodes[3].node, new=found, origin=OPERATOR, now_ms=0)
+        replace_node(directory, old=nodes[3].node, new=found, origin=OPERATOR, now_ms=0)
 
 
-def test_wiped_node_is_not_ready_before_it_votes_again(nodes: Nodes) -> None:
+def test_wiped_node_is_not_ready_before_it_votes_again(nodes: InProcessCluster) -> None:
     """Kubernetes would stop the next pod, and leave each shard one voter of three."""
     new = empty_node(nodes, at=nodes[3])
 
-    def ready(node: Node) -> bool:
+    def ready(node: InProcessNode) -> bool:
         assert node.host is not None
-        return all(check.ok for check in checks(node.host, draining=False))
+        return all(check.ok for check in readiness_checks(node.host, draining=False))
 
     until_moving(nodes)
     nodes.tick(5)

@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.controller.quota_shares import Claim, apportion, ideal_shares, next_shares
+from raftcache.controller.quota_shares import QuotaClaim, apportion, ideal_shares, next_shares
 
 
-def fresh(limit: int, slots: list[int]) -> list[Claim]:
-    return [Claim(each, share, 0) for each, share in zip(slots, apportion(limit, slots), strict=True)]
+def fresh(limit: int, slots: list[int]) -> list[QuotaClaim]:
+    return [QuotaClaim(each, share, 0) for each, share in zip(slots, apportion(limit, slots), strict=True)]
 
 
-def fill(limit: int, claims: list[Claim], busy: int, *, evicts: bool) -> None:
+def fill(limit: int, claims: list[QuotaClaim], busy: int, *, evicts: bool) -> None:
     """For 40 rounds the first `busy` shards fill whatever they get."""
     for _ in range(40):
         for place, share in enumerate(next_shares(limit, claims, evicts=evicts)):

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from raftcache.gateway.gateway import GatewaySettings
-from raftcache.gateway.listener import ClientPort
+from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.commands import pubsub
 from raftcache.gateway.redis.execution import command_table
 from raftcache.gateway.redis.execution import limits as costs
@@ -30,7 +30,7 @@ from tests.framework.costs.redis_commands import (
     encoded_for_listener,
     loads_of,
 )
-from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire
+from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire
 
 SCALE = 128
 CALLS_MAX = 1_200_000 // SCALE
@@ -43,8 +43,8 @@ SCRIPT_ARGUMENTS = 320
 SCALED = {
     "ARGUMENTS_MAX": 200_001 // SCALE,
     "STEP_ARGUMENTS_MAX": SCRIPT_ARGUMENTS + 10,
-    "JOB_KEYS_MAX": 5_000 // SCALE,
-    "JOB_ARGUMENTS_MAX": 100_000 // SCALE,
+    "CALL_KEYS_MAX": 5_000 // SCALE,
+    "CALL_ARGUMENTS_MAX": 100_000 // SCALE,
     "ARGUMENT_BYTES_MAX": (20 << 20) // SCALE,
     "COMMAND_BYTES_MAX": (64 << 20) // SCALE,
     "QUEUED_BYTES_MAX": (64 << 20) // SCALE,
@@ -68,8 +68,8 @@ SIZES = Sizes(
     arguments=SCALED["ARGUMENTS_MAX"],
     step_arguments=10_000 // SCALE,
     script_arguments=SCRIPT_ARGUMENTS,
-    job_keys=SCALED["JOB_KEYS_MAX"],
-    job_arguments=SCALED["JOB_ARGUMENTS_MAX"],
+    job_keys=SCALED["CALL_KEYS_MAX"],
+    job_arguments=SCALED["CALL_ARGUMENTS_MAX"],
     name_bytes=48,
     value_bytes=(1 << 20) // SCALE,
     job_bytes=(4 << 20) // SCALE,
@@ -79,7 +79,7 @@ SIZES = Sizes(
 )
 LIMITS = (
     KvLimits(value_bytes_max=SIZES.value_bytes, transaction_bytes_max=SIZES.job_bytes),
-    GatewaySettings(batch_reply_bytes_max=(32 << 20) // SCALE, unfinished_bytes_max=(256 << 20) // SCALE),
+    GatewaySettings(batch_reply_bytes_max=(32 << 20) // SCALE, in_flight_bytes_max=(256 << 20) // SCALE),
 )
 
 
@@ -113,26 +113,26 @@ def scaled() -> Iterator[None]:
         yield
 
 
-def one_node(turn_ns: int) -> Fronts:
-    fronts = Fronts(1, settings=replace(PATIENT, turn_ns=turn_ns), limits=LIMITS)
+def one_node(turn_ns: int) -> RedisServers:
+    fronts = RedisServers(1, settings=replace(PATIENT, turn_ns=turn_ns), limits=LIMITS)
     fronts.fronts[fronts.nodes[1]].topology.advertise("127.0.0.1:7404")
     return fronts
 
 
 @pytest.fixture(scope="module")
-def fronts(scaled: None) -> Fronts:
+def fronts(scaled: None) -> RedisServers:
     return one_node(TURN_NS)
 
 
-def send(fronts: Fronts, data: bytes, *, cluster_port: bool = False) -> Reader:
+def send(fronts: RedisServers, data: bytes, *, cluster_port: bool = False) -> Reader:
     front = fronts.fronts[fronts.nodes[1]]
     connect = front.connect_cluster if cluster_port else front.connect
-    reader = Reader(fronts, connect(ClientPort(front.clients, connect)))
+    reader = Reader(fronts, connect(ClientListener(front.limiter, connect)))
     reader.connection.data_received(data)
     return reader
 
 
-def cost_of(fronts: Fronts, load: Load) -> Cost:
+def cost_of(fronts: RedisServers, load: Load) -> Cost:
     """Runs a load to its end, and checks that the node gives back all that it has counted for it."""
     others = [send(fronts, encoded(load.before))]
     fronts.until(others[0].is_done)
@@ -166,11 +166,11 @@ def cost_of(fronts: Fronts, load: Load) -> Cost:
         tracemalloc.stop()
         del scheduler.step
     front = fronts.fronts[fronts.nodes[1]]
-    assert (0, 0, 0) == (front.clients.in_flight, front.clients.held, front.gateway.unfinished.bytes), load.name
+    assert (0, 0, 0) == (front.limiter.in_flight, front.limiter.held_bytes, front.gateway.in_flight.bytes), load.name
     return cost
 
 
-def too_costly(fronts: Fronts, loads: Iterator[Load]) -> dict[str, Cost]:
+def too_costly(fronts: RedisServers, loads: Iterator[Load]) -> dict[str, Cost]:
     costs = {load.name: cost_of(fronts, load) for load in loads}
     assert costs
     return {
@@ -180,7 +180,7 @@ def too_costly(fronts: Fronts, loads: Iterator[Load]) -> dict[str, Cost]:
 
 def test_every_command_has_a_template() -> None:
     """A new command or subcommand fails here until `TEMPLATES` has its worst arguments."""
-    commands = next(iter(Fronts(1).fronts.values())).commands
+    commands = next(iter(RedisServers(1).fronts.values())).commands
     assert {command.name for command in commands} == TEMPLATES.keys()
     assert {command.name for command in commands if command.paced} == PACED
 
@@ -191,8 +191,8 @@ def test_the_full_sizes_are_the_real_limits() -> None:
     assert Sizes() == Sizes(
         parser.ARGUMENTS_MAX,
         command_table.STEP_ARGUMENTS_MAX,
-        costs.JOB_KEYS_MAX,
-        costs.JOB_ARGUMENTS_MAX,
+        costs.CALL_KEYS_MAX,
+        costs.CALL_ARGUMENTS_MAX,
         limits.key_bytes_max,
         pubsub.NAME_BYTES_MAX,
         limits.value_bytes_max,
@@ -204,7 +204,7 @@ def test_the_full_sizes_are_the_real_limits() -> None:
 
 def test_every_template_is_a_valid_command() -> None:
     """A load that is refused for its syntax would cost nothing, and prove nothing."""
-    fronts, small = Fronts(1), replace(SIZES, value_bytes=1)
+    fronts, small = RedisServers(1), replace(SIZES, value_bytes=1)
     replies = {name: fronts.connect(fronts.nodes[1]).call(command_of(name, small, "largest", 0)) for name in TEMPLATES}
     malformed = ("wrong number", "syntax error", "Syntax error", "unknown", "Unsupported", "Invalid", "invalid cursor")
     assert {} == {
@@ -215,14 +215,14 @@ def test_every_template_is_a_valid_command() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", TEMPLATES)
-def test_a_command_is_done_in_short_steps_and_little_memory(fronts: Fronts, name: str) -> None:
+def test_a_command_is_done_in_short_steps_and_little_memory(fronts: RedisServers, name: str) -> None:
     """It gets its worst arguments: alone, pipelined, in MULTI and in a script."""
     assert {} == too_costly(fronts, loads_of(name, SIZES))
 
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-def test_commands_together_are_done_in_short_steps_and_little_memory(fronts: Fronts) -> None:
+def test_commands_together_are_done_in_short_steps_and_little_memory(fronts: RedisServers) -> None:
     """Their cost is a product, such as that of patterns and events."""
     assert {} == too_costly(fronts, combined_loads(SIZES))
 
@@ -236,7 +236,7 @@ def test_a_node_that_never_pauses_is_found() -> None:
 
 
 @pytest.mark.interpreted
-def test_a_reply_that_is_not_metered_is_found(fronts: Fronts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reply_that_is_not_metered_is_found(fronts: RedisServers, monkeypatch: pytest.MonkeyPatch) -> None:
     """This is the canary for the memory: no limit sees the size of a reply."""
     monkeypatch.setattr(costs, "encoded_bytes", lambda _: 0)
     load = next(load for load in loads_of("mget", SIZES) if load.name == "mget: the same argument in a script")

@@ -16,7 +16,7 @@ from tests.framework.costs import rpcs
 from tests.framework.costs.measuring import MEMORY_BYTES, bugs_of, cost_of, metered_cluster
 from tests.framework.costs.rpcs import Caller, Load, Sizes
 from tests.framework.processes.cluster import Cluster
-from tests.gateway.grpc.server.conftest import Bench
+from tests.gateway.grpc.server.conftest import ServerHarness
 
 SIZES = Sizes(calls=40, message_bytes=512 << 10, large_keys=34, depth=1, watchers=500)
 """Smaller than the limits, and large enough to break the bounds below if a node did the work of a load at once."""
@@ -64,7 +64,7 @@ def assert_bounded(cluster: Cluster, loads: Iterable[Load]) -> None:
 def test_every_rpc_has_loads() -> None:
     """A new RPC fails here until it has an example, and so does a new service until its descriptor is listed."""
     assert set(rpcs.METHODS) == set(rpcs.EXAMPLES)
-    handlers = Bench("grpcio").front._handlers  # type: ignore[attr-defined]
+    handlers = ServerHarness("grpcio").front._handlers  # type: ignore[attr-defined]
     # Reflection is served under two names.
     offered = {
         path.replace("reflection.v1.", "reflection.v1alpha.")

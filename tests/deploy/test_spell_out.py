@@ -64,7 +64,7 @@ def test_the_messages_of_the_hot_path_are_among_them() -> None:
         "Put",
         "GetResult",
         "KeyEntry",
-        "Call",
+        "GrpcCall",
         "HeadersReceived",
         "Append",
         "Ready",

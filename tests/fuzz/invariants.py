@@ -1,19 +1,19 @@
 """What holds of a connection after every step, and of every byte that it writes."""
 
 from raftcache.net.http2 import frames
-from raftcache.net.http2.connection import CONTINUATIONS_MAX, Connection, Http2Limits
-from raftcache.net.http2.hpack import TABLE_BYTES_DEFAULT, Decoder
-from raftcache.net.http2.server import ServerConnection
+from raftcache.net.http2.connection import CONTINUATIONS_MAX, Http2Connection, Http2Limits
+from raftcache.net.http2.hpack import TABLE_BYTES_DEFAULT, HpackDecoder
+from raftcache.net.http2.server import Http2ServerConnection
 
 
-def check_connection(connection: Connection, limits: Http2Limits) -> None:
+def check_connection(connection: Http2Connection, limits: Http2Limits) -> None:
     """Its accounts add up, and everything that it keeps is bounded."""
     sender = connection.sender
     queued = sum(len(chunk) for stream in connection.streams.values() for chunk in stream.queue or ())
     assert sender.unsent == queued, f"{sender.unsent} counted, {queued} queued"
     scheduled = [stream for stream in connection.streams.values() if stream.scheduled]
-    assert sorted(stream.id for stream in sender._round) == [stream.id for stream in scheduled], sender._round
-    is_server = isinstance(connection, ServerConnection)
+    assert sorted(stream.id for stream in sender._sendable) == [stream.id for stream in scheduled], sender._sendable
+    is_server = isinstance(connection, Http2ServerConnection)
     assert not is_server or len(connection.streams) <= limits.streams_max, f"{len(connection.streams)} streams"
     for stream_id, stream in connection.streams.items():
         assert stream_id == stream.id <= connection._last_stream_id, (
@@ -28,7 +28,9 @@ def check_connection(connection: Connection, limits: Http2Limits) -> None:
         assert stream.scheduled or not waits, f"stream {stream_id} could send {stream.queue}, and is not in the round"
     assert connection._ended or 0 <= connection._window <= connection._window_full, connection._window
     assert 0 <= sender.window <= frames.WINDOW_MAX or connection._ended, sender.window
-    assert len(connection._rest) < frames.FRAME_BYTES_DEFAULT + frames.FRAME_HEADER_BYTES, len(connection._rest)
+    assert len(connection._partial_frame) < frames.FRAME_BYTES_DEFAULT + frames.FRAME_HEADER_BYTES, len(
+        connection._partial_frame
+    )
     assert len(connection._recently_reset) <= connection._recently_reset_max, len(connection._recently_reset)
     assert connection._decoder._table._bytes <= TABLE_BYTES_DEFAULT, connection._decoder._table._bytes
     if connection._block is not None and connection._block.continuations and not connection._ended:
@@ -45,7 +47,7 @@ class Reader:
     def __init__(self, hello: bytes = b"") -> None:
         self._hello = hello
         """What comes before the first frame."""
-        self._decoder = Decoder(1 << 20)
+        self._decoder = HpackDecoder(1 << 20)
         self._heads: set[int] = set()
         """Streams on which it has sent a head."""
         self._ended: set[int] = set()
@@ -57,7 +59,7 @@ class Reader:
         self.goodbye: int | None = None
         """The code of a GOAWAY that ends the connection."""
 
-    def read(self, data: bytes, connection: Connection) -> None:
+    def read(self, data: bytes, connection: Http2Connection) -> None:
         """Takes whole frames: nobody writes parts of one."""
         position = len(self._hello)
         assert data.startswith(self._hello), data
@@ -73,7 +75,7 @@ class Reader:
             position += length
             self._take(kind, flags, stream_id, payload, connection)
 
-    def _take(self, kind: int, flags: int, stream_id: int, payload: bytes, connection: Connection) -> None:
+    def _take(self, kind: int, flags: int, stream_id: int, payload: bytes, connection: Http2Connection) -> None:
         if kind in (frames.HEADERS, frames.DATA):
             assert stream_id not in self._ended, f"a frame of kind {kind} on stream {stream_id}, which is over"
         if kind in (frames.HEADERS, frames.DATA, frames.RST_STREAM, frames.WINDOW_UPDATE):

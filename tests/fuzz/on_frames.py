@@ -18,11 +18,18 @@ from raftcache.net.http2.grpc_wire import (
     RESPONSE_HEAD,
     MessageReader,
     WireError,
-    framed,
-    request_head,
+    frame_message,
+    parse_request_head,
 )
-from raftcache.net.http2.server import ServerConnection
-from raftcache.net.http2.stream import ConnectionEnded, DataReceived, Event, HeadersReceived, Stream, StreamReset
+from raftcache.net.http2.server import Http2ServerConnection
+from raftcache.net.http2.stream import (
+    ConnectionEnded,
+    DataReceived,
+    HeadersReceived,
+    Http2Event,
+    Http2Stream,
+    StreamReset,
+)
 from tests.fuzz.invariants import Reader, check_connection
 
 LIMITS: Final = Http2Limits(streams_max=4, stream_window=4_096, header_list_bytes_max=2_000)
@@ -31,10 +38,10 @@ _CIRCUMSTANCES: Final = 3
 
 def run_frames(data: bytes) -> None:
     """Nothing raises, all accounts add up, and what is written is HTTP/2; an application answers in various ways."""
-    http2_headers._good.clear()
+    http2_headers._valid_fields.clear()
     huffman._strings.clear()
     options, cut, pace = (data + bytes(_CIRCUMSTANCES))[:_CIRCUMSTANCES]
-    server = ServerConnection(LIMITS, 0)
+    server = Http2ServerConnection(LIMITS, 0)
     application = _Application(server)
     step = cut * cut + 1
     if options & 1:
@@ -47,9 +54,9 @@ def run_frames(data: bytes) -> None:
         if not options & 4 or number % 4 == 0:
             application.write()
         if options & 8 and number == 1 and not application.over:
-            server.announce_end()
+            server.send_first_goaway()
         if options & 16 and number == 2 and not application.over:
-            server.accept_no_more()
+            server.send_final_goaway()
     if options & 32:
         application.take(server.end(0, ""))
     server.sender.set_writable(True)
@@ -60,13 +67,13 @@ def run_frames(data: bytes) -> None:
 class _Application:
     """The layer above: what it does with a stream depends on the stream's number."""
 
-    def __init__(self, server: ServerConnection) -> None:
+    def __init__(self, server: Http2ServerConnection) -> None:
         self._server = server
         self._reader = Reader()
         self._messages: dict[int, MessageReader] = {}
         self.over = False
 
-    def take(self, events: list[Event]) -> None:
+    def take(self, events: list[Http2Event]) -> None:
         for event in events:
             assert not self.over, f"{event} behind the end of the connection"
             match event:
@@ -91,7 +98,7 @@ class _Application:
 
     def _begin(self, event: HeadersReceived) -> None:
         stream, headers = event.stream, event.headers
-        head = request_head(headers)
+        head = parse_request_head(headers)
         if not self._is_open(stream):
             return
         self._messages[stream.id] = MessageReader(2_000, gzip=head.gzip)
@@ -102,7 +109,7 @@ class _Application:
                 self._server.sender.end(stream, OK_TRAILERS)
         self._read(stream, event.data, event.ended)
 
-    def _read(self, stream: Stream, data: bytes, ended: bool) -> None:
+    def _read(self, stream: Http2Stream, data: bytes, ended: bool) -> None:
         reader = self._messages.get(stream.id)
         if reader is None or not self._is_open(stream):
             return
@@ -115,13 +122,13 @@ class _Application:
             return
         server = self._server
         if stream.id % 8 == 5:
-            server.allow(stream, 10_000)
+            server.open_window(stream, 10_000)
         elif stream.id % 8 == 7 and data:
             server.sender.send_headers(stream, RESPONSE_HEAD + OK_TRAILERS, end=True)
         if ended and self._is_open(stream) and stream.queue is None:
-            server.sender.respond(stream, OK_RESPONSE, framed(bytes(stream.id * 50 % 40_000)))
+            server.sender.respond(stream, OK_RESPONSE, frame_message(bytes(stream.id * 50 % 40_000)))
 
-    def _is_open(self, stream: Stream) -> bool:
+    def _is_open(self, stream: Http2Stream) -> bool:
         """Events of one `receive` may tell of a stream that a later one of them ends."""
         return self._server.streams.get(stream.id) is stream and not stream.local_ended
 
@@ -226,7 +233,7 @@ def new_frames(chance: random.Random) -> list[Frame]:
             block = _PIECES[chance.randrange(3)] + b"".join(chance.choices(_PIECES[3:], k=chance.randrange(3)))
             return [(kind, frames.END_HEADERS | end, stream_id, block)]
         case frames.DATA:
-            payload = framed(bytes(chance.choice((0, 1, 10, 300, 1_900))))
+            payload = frame_message(bytes(chance.choice((0, 1, 10, 300, 1_900))))
             if chance.random() < 0.2:
                 return [(kind, frames.PADDED | end, stream_id, b"\x05" + payload + bytes(5))]
             return [(kind, end, stream_id, payload)]

@@ -8,7 +8,14 @@ from urllib.parse import unquote_to_bytes
 
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2 import headers as http2_headers
-from raftcache.net.http2.grpc_wire import INTERNAL, PREFIX_BYTES, RESOURCE_EXHAUSTED, MessageReader, Refusal, WireError
+from raftcache.net.http2.grpc_wire import (
+    INTERNAL,
+    PREFIX_BYTES,
+    RESOURCE_EXHAUSTED,
+    ErrorStatus,
+    MessageReader,
+    WireError,
+)
 from raftcache.net.http2.hpack import Fields, HeaderList
 from tests.fuzz.program import Program
 
@@ -47,7 +54,7 @@ def _read_messages(program: Program) -> None:
                 f"{reader.buffered} bytes are held of a message within {limit}"
             )
     except WireError as caught:
-        failure = caught.refusal.code
+        failure = caught.error_status.code
     assert expected == found, f"{len(found)} messages, expected {len(expected)}"
     assert (error is None) == (failure is None), f"{failure}, expected {error}"
     assert failure in (error or (None,)), f"{failure}, expected {error}"
@@ -65,7 +72,7 @@ def _messages(program: Program) -> bytes:
             continue
         message = program.choice(_FILLINGS) or program.take(program.byte())
         if kind == 1:
-            parts.append(grpc_wire.framed(message))
+            parts.append(grpc_wire.frame_message(message))
             continue
         packed = gzip.compress(message, 1, mtime=0)
         if kind == 3:
@@ -75,7 +82,7 @@ def _messages(program: Program) -> bytes:
         elif kind == 5:
             place = program.size(len(packed))
             packed = packed[:place] + program.take(1) + packed[place + 1 :]
-        parts.append(b"\x01" + grpc_wire.framed(packed)[1:])
+        parts.append(b"\x01" + grpc_wire.frame_message(packed)[1:])
     return b"".join(parts)
 
 
@@ -122,7 +129,7 @@ _BASE64 = re.compile(rb"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2,3})?")
 
 def _read_head(program: Program) -> None:
     """A list that HTTP/2 finds valid is a head, perhaps one with an error; metadata of any of them can be read."""
-    http2_headers._good.clear()
+    http2_headers._valid_fields.clear()
     fields: list[tuple[bytes, bytes]] = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a/b")]
     if program.flag():
         fields.append((b"content-type", b"application/grpc"))
@@ -131,9 +138,9 @@ def _read_head(program: Program) -> None:
         value = program.choice(_HEAD_VALUES) or program.take(program.byte() % 64)
         fields.append((name, value))
     headers = HeaderList(tuple(fields), too_large=False)
-    if http2_headers.flaw_of_request(headers):
+    if http2_headers.validate_request(headers):
         return
-    head = grpc_wire.request_head(headers)
+    head = grpc_wire.parse_request_head(headers)
     timeout = dict(fields).get(b"grpc-timeout", b"")
     encoding = dict(fields).get(b"grpc-encoding", b"identity")
     if head.http_status == b"200":
@@ -163,11 +170,11 @@ def _padded(bare: bytes) -> bytes:
 
 def _write_status(program: Program) -> None:
     """Any message and details make trailers that HTTP/2 allows, and come out again."""
-    http2_headers._good.clear()
+    http2_headers._valid_fields.clear()
     code, details = program.byte() % 16 + 1, program.take(program.byte() % 64)
     message = program.rest().decode("utf-8", "surrogateescape")
-    trailers: Fields = grpc_wire.trailers_of(Refusal(code, message, details))
-    assert not http2_headers.flaw_of_trailers(trailers), trailers
+    trailers: Fields = grpc_wire.trailers_of(ErrorStatus(code, message, details))
+    assert not http2_headers.validate_trailers(trailers), trailers
     found = dict(trailers)
     assert b"%d" % code == found[b"grpc-status"]
     assert message.encode("utf-8", "backslashreplace") == unquote_to_bytes(found[b"grpc-message"])

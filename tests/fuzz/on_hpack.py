@@ -57,7 +57,7 @@ def _decode_any(program: Program) -> None:
     """Blocks of any bytes: the same lists and tables as the oracle's, or refused by both."""
     table_bytes_max = program.choice((TABLE_BYTES_DEFAULT, 10_000))
     fields_bytes_max = program.choice((1 << 20, 300, 33))
-    decoder = ours.Decoder(fields_bytes_max, table_bytes_max)
+    decoder = ours.HpackDecoder(fields_bytes_max, table_bytes_max)
     theirs = oracle.Decoder(max_header_list_size=_UNLIMITED)
     theirs.max_allowed_table_size = table_bytes_max
     blocks: list[bytes] = []
@@ -71,7 +71,7 @@ def _decode_any(program: Program) -> None:
             return
 
 
-def _is_decoded(block: bytes, decoder: ours.Decoder, theirs: oracle.Decoder, fields_bytes_max: int) -> bool:
+def _is_decoded(block: bytes, decoder: ours.HpackDecoder, theirs: oracle.Decoder, fields_bytes_max: int) -> bool:
     """Whether both decode the block; if so, to the same."""
     try:
         expected = _pairs(theirs.decode(block, raw=True))
@@ -92,9 +92,9 @@ def _is_decoded(block: bytes, decoder: ours.Decoder, theirs: oracle.Decoder, fie
 
 def _encode_lists(program: Program) -> None:
     """Lists that are encoded here and there and decoded on the other side, with table sizes that change between them."""
-    encoder, reader = ours.Encoder(), oracle.Decoder(max_header_list_size=_UNLIMITED)
-    decoder, writer = ours.Decoder(_UNLIMITED), oracle.Encoder()
-    mirror = ours.Decoder(_UNLIMITED)
+    encoder, reader = ours.HpackEncoder(), oracle.Decoder(max_header_list_size=_UNLIMITED)
+    decoder, writer = ours.HpackDecoder(_UNLIMITED), oracle.Encoder()
+    mirror = ours.HpackDecoder(_UNLIMITED)
     kept: dict[Fields, tuple[int, bytes]] = {}
     while program.more:
         action = program.byte() % 8
@@ -107,7 +107,7 @@ def _encode_lists(program: Program) -> None:
             if size != writer.header_table_size:
                 writer.header_table_size = size
         else:
-            fields, before = _fields(program), encoder.changes
+            fields, before = _fields(program), encoder.table_version
             block = encoder.encode(fields)
             assert fields == _pairs(reader.decode(block, raw=True)), block.hex()
             assert fields == mirror.decode(block).fields, block.hex()
@@ -115,7 +115,7 @@ def _encode_lists(program: Program) -> None:
             assert not [name for name, _ in encoder._table.entries if name in NEVER_INDEXED], encoder._table.entries
             at, kept_block = kept.get(fields, (-1, b""))
             assert at != before or kept_block == block, f"{fields} is another block, and `changes` says it is not"
-            if before == encoder.changes:
+            if before == encoder.table_version:
                 kept[fields] = (before, block)
             block = writer.encode(fields, huffman=program.flag())
             assert fields == decoder.decode(block).fields, block.hex()

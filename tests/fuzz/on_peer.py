@@ -20,9 +20,16 @@ from raftcache.net.http2 import frames, headers, huffman
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import CANCEL
 from raftcache.net.http2.grpc_wire import OK_RESPONSE, OK_TRAILERS, RESPONSE_HEAD
-from raftcache.net.http2.sender import ResponseShape
-from raftcache.net.http2.server import ServerConnection
-from raftcache.net.http2.stream import ConnectionEnded, DataReceived, Event, HeadersReceived, Stream, StreamReset
+from raftcache.net.http2.sender import ResponseTemplate
+from raftcache.net.http2.server import Http2ServerConnection
+from raftcache.net.http2.stream import (
+    ConnectionEnded,
+    DataReceived,
+    HeadersReceived,
+    Http2Event,
+    Http2Stream,
+    StreamReset,
+)
 from tests.fuzz.invariants import check_connection
 
 # The connection's window is never what limits the client: when it is given back depends on how the bytes are cut.
@@ -34,7 +41,7 @@ _ACTIONS_MAX: Final = 80
 """Fewer than every allowance of `http2_floods`: a valid client is never cut off."""
 _WINDOWS: Final = (65_535, 0, 1, 100, 200_000)
 _TABLES: Final = (4_096, 0, 64, 100, 10_000)
-_SHAPES: Final = (OK_RESPONSE, ResponseShape((*RESPONSE_HEAD, (b"x-shape", b"1")), OK_TRAILERS))
+_SHAPES: Final = (OK_RESPONSE, ResponseTemplate((*RESPONSE_HEAD, (b"x-shape", b"1")), OK_TRAILERS))
 _OPEN: Final = 1 << 24
 """More than a script can make the server send."""
 
@@ -45,7 +52,7 @@ def run_peer(data: bytes) -> None:
     script = [data[at : at + _ACTION_BYTES] for at in range(2, len(data) - _ACTION_BYTES + 1, _ACTION_BYTES)]
     outcomes = []
     for step in (0, cut + 1):
-        headers._good.clear()
+        headers._valid_fields.clear()
         huffman._strings.clear()
         session = _Session(options, step)
         for action in script[:_ACTIONS_MAX]:
@@ -59,7 +66,7 @@ def run_peer(data: bytes) -> None:
 class _Exchange:
     """What one stream carries, as each side sees it."""
 
-    stream: Stream | None = None
+    stream: Http2Stream | None = None
     """The server's, while it is open there."""
     promised: int | None = None
     """What `content-length` still allows the client to send."""
@@ -84,7 +91,7 @@ class _Session:
 
     def __init__(self, options: int, step: int) -> None:
         self._step = step
-        self._server = ServerConnection(LIMITS, 0)
+        self._server = Http2ServerConnection(LIMITS, 0)
         self._client = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True, header_encoding=None))
         codes = h2.settings.SettingCodes
         self._client.local_settings = h2.settings.Settings(
@@ -147,7 +154,7 @@ class _Session:
                     server.reset(theirs, CANCEL)
                     self._exchanges[theirs.id].stream = None
                 else:
-                    server.allow(theirs, size % 10_000)
+                    server.open_window(theirs, size % 10_000)
             case 15:
                 server.sender.set_writable(bool(flags & 1))
             case _:
@@ -209,7 +216,7 @@ class _Session:
         elif stream_id:
             self._client.prioritize(stream_id, weight=data[0] + 1)
 
-    def _respond(self, stream: Stream, size: int, flags: int) -> None:
+    def _respond(self, stream: Http2Stream, size: int, flags: int) -> None:
         exchange = self._exchanges[stream.id]
         if not exchange.head_sent:
             exchange.head_sent = True
@@ -217,7 +224,7 @@ class _Session:
             exchange.answer_sent += body
             self._server.sender.respond(stream, _SHAPES[flags & 1], body)
 
-    def _stream(self, stream: Stream, size: int, flags: int) -> None:
+    def _stream(self, stream: Http2Stream, size: int, flags: int) -> None:
         exchange, sender = self._exchanges[stream.id], self._server.sender
         if stream.trailers is not None:
             return
@@ -228,7 +235,7 @@ class _Session:
         exchange.answer_sent += b"".join(chunks)
         sender.send_data(stream, chunks)
 
-    def _end(self, stream: Stream, flags: int) -> None:
+    def _end(self, stream: Http2Stream, flags: int) -> None:
         exchange = self._exchanges[stream.id]
         if stream.trailers is not None:
             return
@@ -269,7 +276,7 @@ class _Session:
                 assert theirs.outbound_flow_control_window == stream.receive_window, f"stream {stream_id}"
             assert theirs.inbound_flow_control_window == stream.send_window, f"stream {stream_id}"
 
-    def _on_server(self, events: list[Event]) -> None:
+    def _on_server(self, events: list[Http2Event]) -> None:
         for event in events:
             match event:
                 case HeadersReceived():

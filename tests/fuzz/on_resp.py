@@ -2,7 +2,7 @@
 
 import hiredis
 
-from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES, Parser
+from raftcache.gateway.redis.protocol.parser import ARGUMENT_OVERHEAD_BYTES, RespParser
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
 
 RESP_SEEDS = (
@@ -16,7 +16,7 @@ RESP_SEEDS = (
 
 def parsed(data: bytes, read_bytes: int) -> list[list[bytes] | bytes]:
     """The commands, and the error that ends them."""
-    parser, found = Parser(), list[list[bytes] | bytes]()
+    parser, found = RespParser(), list[list[bytes] | bytes]()
     try:
         for at in range(0, len(data), read_bytes):
             parser.feed(data[at : at + read_bytes])

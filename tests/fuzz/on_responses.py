@@ -9,21 +9,21 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.net.http2 import frames, headers, huffman
-from raftcache.net.http2.client import ClientConnection
+from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import CANCEL, REFUSED_STREAM
-from raftcache.net.http2.grpc_client import reply_head, status_of
-from raftcache.net.http2.grpc_wire import MessageReader, WireError, framed
+from raftcache.net.http2.grpc_client import parse_response_head, status_of
+from raftcache.net.http2.grpc_wire import MessageReader, WireError, frame_message
 from raftcache.net.http2.hpack import HeaderList
-from raftcache.net.http2.sender import RequestShape
+from raftcache.net.http2.sender import RequestTemplate
 from raftcache.net.http2.stream import (
     ConnectionEnded,
     DataReceived,
-    Event,
+    GoawayReceived,
     HeadersReceived,
-    PeerLeaving,
+    Http2Event,
+    Http2Stream,
     PingAcknowledged,
-    Stream,
     StreamRefused,
     StreamReset,
     TrailersReceived,
@@ -35,24 +35,24 @@ from tests.fuzz.on_frames import Frame, mutate_frames, new_frames
 LIMITS: Final = Http2Limits(stream_window=4_096, connection_window=70_000, header_list_bytes_max=2_000)
 _CIRCUMSTANCES: Final = 3
 _CALLS_MAX: Final = 12
-_SHAPES: Final = (RequestShape(request_fields()), RequestShape(request_fields(b"/a/b")))
+_SHAPES: Final = (RequestTemplate(request_fields()), RequestTemplate(request_fields(b"/a/b")))
 
 
-class FrameByFrame(ClientConnection):
+class FrameByFrame(Http2ClientConnection):
     """Never learns how answers look."""
 
-    def _learn(self, head: HeaderList, trailers: HeaderList) -> None:
+    def _learn_pattern(self, head: HeaderList, trailers: HeaderList) -> None:
         pass
 
 
 def run_answers(data: bytes) -> None:
     """Nothing raises, all accounts add up, every call ends once and not before its end, and what is written is HTTP/2."""
-    outcomes = [_played(data, role(LIMITS, 0)) for role in (ClientConnection, FrameByFrame)]
+    outcomes = [_played(data, role(LIMITS, 0)) for role in (Http2ClientConnection, FrameByFrame)]
     assert outcomes[0] == outcomes[1], f"at once: {outcomes[0]}; frame by frame: {outcomes[1]}"
 
 
-def _played(data: bytes, client: ClientConnection) -> object:
-    headers._good.clear()
+def _played(data: bytes, client: Http2ClientConnection) -> object:
+    headers._valid_fields.clear()
     huffman._strings.clear()
     options, cut, pace = (data + bytes(_CIRCUMSTANCES))[:_CIRCUMSTANCES]
     calls = _Calls(client)
@@ -82,12 +82,12 @@ def _played(data: bytes, client: ClientConnection) -> object:
 class _Calls:
     """The layer above: what it sends and wants depends on the stream's number."""
 
-    def __init__(self, client: ClientConnection) -> None:
+    def __init__(self, client: Http2ClientConnection) -> None:
         self._client = client
         self._reader = RequestReader()
         self._messages: dict[int, MessageReader] = {}
         """Of the calls whose answer has begun."""
-        self.waiting: dict[int, Stream] = {}
+        self.waiting: dict[int, Http2Stream] = {}
         """Calls that have not ended."""
         self._over = False
         self.told: list[object] = []
@@ -96,16 +96,16 @@ class _Calls:
     def begin(self) -> None:
         """As many calls as there is room for."""
         client = self._client
-        while client.room > 0 and client.last_stream_id < 2 * _CALLS_MAX - 1:
+        while client.streams_available > 0 and client.last_stream_id < 2 * _CALLS_MAX - 1:
             stream = client.open()
             self.waiting[stream.id] = stream
             if stream.id % 8 == 3:
-                client.sender.request(stream, _SHAPES[1], framed(bytes(40_000)))
+                client.sender.request(stream, _SHAPES[1], frame_message(bytes(40_000)))
             elif stream.id % 8 == 5:
                 client.sender.send_headers(stream, _SHAPES[0].head)
                 client.sender.send_data(stream, [bytes(3_000)] * 3 + [b""])
             else:
-                client.sender.request(stream, _SHAPES[stream.id & 2 and 1], framed(bytes(stream.id)))
+                client.sender.request(stream, _SHAPES[stream.id & 2 and 1], frame_message(bytes(stream.id)))
 
     def give_up(self) -> None:
         """On every other call."""
@@ -121,8 +121,8 @@ class _Calls:
             stream.chunks_taken = 0
         self._client.sender.taken.clear()
 
-    def take(self, events: list[Event]) -> None:
-        given_up: list[Stream] = []
+    def take(self, events: list[Http2Event]) -> None:
+        given_up: list[Http2Stream] = []
         for event in events:
             assert not self._over, f"{event} behind the end of the connection"
             match event:
@@ -131,8 +131,8 @@ class _Calls:
                     self.told.append((event.code, event.reason))
                 case PingAcknowledged():
                     assert len(event.data) == 8
-                case PeerLeaving():
-                    assert self._client.room == 0
+                case GoawayReceived():
+                    assert self._client.streams_available == 0
                     self.told.append((event.code, event.reason))
                 case _:
                     assert self.waiting.get(event.stream.id) is event.stream, f"{event}, and nobody waits for it"
@@ -152,7 +152,7 @@ class _Calls:
             case HeadersReceived():
                 assert stream.id not in self._messages, f"stream {stream.id} was answered twice"
                 assert event.ended or event.trailers is None, event
-                head = reply_head(event.headers)
+                head = parse_response_head(event.headers)
                 status_of((event.trailers or event.headers).fields, head)
                 self._messages[stream.id] = MessageReader(2_000, gzip=head.gzip)
                 self._read(stream, event.data)
@@ -174,7 +174,7 @@ class _Calls:
                 self.told.append((stream.id, "refused"))
         return True
 
-    def _read(self, stream: Stream, data: bytes) -> None:
+    def _read(self, stream: Http2Stream, data: bytes) -> None:
         reader = self._messages[stream.id]
         try:
             reader.feed(data)
@@ -183,7 +183,7 @@ class _Calls:
         except WireError:
             self._messages[stream.id] = MessageReader(2_000, gzip=False)
         if stream.id % 8 == 1:
-            self._client.allow(stream, 10_000)
+            self._client.open_window(stream, 10_000)
 
 
 # --- Mutation ---------------------------------------------------------------------------------------------------------
@@ -218,14 +218,14 @@ def _seed(circumstances: bytes, *found: Frame) -> bytes:
     return circumstances + b"".join(frames.frame(*each) for each in found)
 
 
-_ALIKE: Final = [_answer(stream_id, _HEADS[0], framed(bytes(15)), _TRAILERS[0]) for stream_id in (1, 3, 7, 9)]
+_ALIKE: Final = [_answer(stream_id, _HEADS[0], frame_message(bytes(15)), _TRAILERS[0]) for stream_id in (1, 3, 7, 9)]
 SEEDS: Final = (
     # Answers that are alike, each in a piece of its own: the first is read, the others are compared with it.
     _seed(b"\1\x09\0", *(each for answer in _ALIKE for each in answer)),
     # They are alike, and their heads change the table.
     _seed(
         b"\1\x09\0",
-        *(each for number in (1, 3, 7) for each in _answer(number, _HEADS[1], framed(bytes(16)), _TRAILERS[0])),
+        *(each for number in (1, 3, 7) for each in _answer(number, _HEADS[1], frame_message(bytes(16)), _TRAILERS[0])),
     ),
     # Answered in part, and then refused.
     _seed(b"\1\xff\0", _ALIKE[0][0], _ALIKE[0][1], (frames.RST_STREAM, 0, 1, REFUSED_STREAM.to_bytes(4, "big"))),
@@ -243,7 +243,7 @@ def _new_answers(chance: random.Random) -> list[Frame]:
     """Whole answers mostly, and alike; or a part of one, or what ends streams."""
     stream_id = chance.randrange(1, 2 * _CALLS_MAX, 2)
     head, last = chance.choice(_HEADS[: chance.choice((1, 9))]), chance.choice(_TRAILERS[: chance.choice((1, 9))])
-    body = framed(bytes(chance.choice((1, 1, 0, 300))))
+    body = frame_message(bytes(chance.choice((1, 1, 0, 300))))
     choice = chance.random()
     if choice < 0.5:
         return [

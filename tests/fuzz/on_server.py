@@ -15,14 +15,14 @@ from unittest.mock import patch
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.grpc.server import http2_connection
-from raftcache.gateway.grpc.server.handlers import Answer, Call, CallSink, Handlers, Refusal, StreamSink
-from raftcache.gateway.grpc.server.health import Health
+from raftcache.gateway.grpc.server.handlers import CallResponse, CallSink, ErrorStatus, GrpcCall, Handlers, StreamSink
+from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.server.http2_calls import Http2Call, StreamCall, UnaryCall
-from raftcache.gateway.grpc.server.http2_server import Http2Front
-from raftcache.gateway.listener import ClientLimits, ClientPort, Clients
+from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
+from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
 from raftcache.net.http2 import frames, headers, huffman
 from raftcache.net.http2.connection import Http2Limits
-from raftcache.net.http2.hpack import Encoder
+from raftcache.net.http2.hpack import HpackEncoder
 from tests.framework.network.raw_http2_client import request_fields
 from tests.fuzz.invariants import Reader, check_connection
 
@@ -37,11 +37,11 @@ _STEPS_NS: Final = (0, NS_PER_MS, 600 * NS_PER_MS, 61_000 * NS_PER_MS)
 
 def run_front(data: bytes) -> None:
     """Plays the script in `data`, then hangs up."""
-    headers._good.clear()
+    headers._valid_fields.clear()
     huffman._strings.clear()
     scene = _Scene()
     with (
-        patch.object(http2_connection, "PROMISED_BYTES_MAX", 160_000),
+        patch.object(http2_connection, "RESERVED_BYTES_MAX", 160_000),
         patch.object(http2_connection, "UNSENT_BYTES_MAX", 120_000),
         patch.object(http2_connection, "STREAMS_MAX", 5),
         patch.object(asyncio, "get_running_loop", lambda: scene),
@@ -62,22 +62,22 @@ class _Scene:
         self._service = _Unary()
         self._streams = _Streams()
         handlers = Handlers(
-            refusal=lambda error: Refusal(14, str(error), b"details"),
+            error_status=lambda error: ErrorStatus(14, str(error), b"details"),
             too_large=lambda method, size: BatchTooLarge(f"{method}: {size}"),
             unary={"/a/Unary": self._service},
             # No awaited methods: they need a real loop.
-            streams={"/a/Stream": self._streams} | Health(("a",)).streams(),
+            streams={"/a/Stream": self._streams} | HealthService(("a",)).stream_methods(),
         )
-        self.clients = Clients(
+        self.clients = ClientLimiter(
             _LIMITS,
             cast(Clock, self),
             on_ended=lambda method, code, took_ns: None,
             on_refused=lambda address, certificate, reason: None,
             on_bug=self._on_bug,
         )
-        self.front = Http2Front(handlers, self.clients, message_bytes_max=_MESSAGE_BYTES_MAX)
-        self.port = ClientPort(self.clients, self.front.connect)
-        self.clients.ports.append(self.port)
+        self.front = Http2GrpcServer(handlers, self.clients, message_bytes_max=_MESSAGE_BYTES_MAX)
+        self.port = ClientListener(self.clients, self.front.connect)
+        self.clients.listeners.append(self.port)
         self._clients: list[_Client] = []
 
     def connect(self) -> None:
@@ -94,7 +94,7 @@ class _Scene:
 
     def call_later(self, delay: float, callback: Callable[[], None]) -> None:
         """The script says when."""
-        if callback != self.port._on_look:
+        if callback != self.port._on_timer:
             self._later.append(callback)
 
     @staticmethod
@@ -129,11 +129,11 @@ class _Scene:
                 client.push_back(bool(flags & 1))
             case 14:
                 self.now_ns += _STEPS_NS[which % len(_STEPS_NS)]
-                self.port._on_look()
+                self.port._on_timer()
                 self._due, self._later = self._due + self._later, []
             case _:
                 if flags & 1:
-                    client.connection.leave(self.now_ns)
+                    client.connection.close_gracefully(self.now_ns)
                 elif flags & 2:
                     client.hang_up()
         if verb & 0x80:
@@ -158,14 +158,16 @@ class _Scene:
             calls: list[Http2Call] = connection.calls()
             check_connection(connection.http2, client.limits)
             buffered = sum(call.reader.buffered for call in calls if call.reader is not None)
-            assert buffered == connection.buffered, f"{connection.buffered} counted, {buffered} buffered"
-            promised = sum(call.promised for call in calls if call.promised > 0)
-            assert promised == connection._promised, f"{connection._promised} counted, {promised} promised"
-            waiting = [call for call in calls if call.promised < 0]
-            assert set(waiting) == set(connection._wanting), f"{len(connection._wanting)} wait, {len(waiting)} know it"
-            assert not waiting or connection._promised, "calls wait for room that nobody has"
+            assert buffered == connection.buffered_bytes, f"{connection.buffered_bytes} counted, {buffered} buffered"
+            promised = sum(call.reserved_bytes for call in calls if call.reserved_bytes > 0)
+            assert promised == connection._reserved_bytes, f"{connection._reserved_bytes} counted, {promised} promised"
+            waiting = [call for call in calls if call.reserved_bytes < 0]
+            assert set(waiting) == set(connection._waiting_for_window), (
+                f"{len(connection._waiting_for_window)} wait, {len(waiting)} know it"
+            )
+            assert not waiting or connection._reserved_bytes, "calls wait for room that nobody has"
             for call in calls:
-                if client.connected and call.reader is not None and call.reader.missing and call.promised >= 0:
+                if client.connected and call.reader is not None and call.reader.missing and call.reserved_bytes >= 0:
                     assert call.stream.remote_ended or call.stream.receive_window > 0, (
                         f"{call} waits for what may not come"
                     )
@@ -173,13 +175,13 @@ class _Scene:
             assert buffered <= allowed, f"{buffered} bytes of requests, {allowed} allowed"
             in_flight += sum(isinstance(call, StreamCall) or call.submitted for call in calls)
             if client.connected:
-                held = connection.buffered + len(connection._unparsed) + connection.http2.sender.unsent
-                assert held == connection.held, f"{connection.held} counted, {held} held"
+                held = connection.buffered_bytes + len(connection._unparsed) + connection.http2.sender.unsent
+                assert held == connection.held_bytes, f"{connection.held_bytes} counted, {held} held"
         assert in_flight == clients.in_flight <= _LIMITS.in_flight_max, (
             f"{clients.in_flight} counted, {in_flight} in flight"
         )
-        held = sum(client.connection.held for client in self._clients)
-        assert held == clients.held <= _LIMITS.held_bytes_max, f"{clients.held} counted, {held} held"
+        held = sum(client.connection.held_bytes for client in self._clients)
+        assert held == clients.held_bytes <= _LIMITS.held_bytes_max, f"{clients.held_bytes} counted, {held} held"
 
     def finish(self) -> None:
         """Answers what is there, hangs up: nothing may be left."""
@@ -188,7 +190,7 @@ class _Scene:
         for client in self._clients:
             client.hang_up()
         self._turn()
-        assert (0, 0, {}) == (self.clients.in_flight, self.clients.held, self.port.connections)
+        assert (0, 0, {}) == (self.clients.in_flight, self.clients.held_bytes, self.port.connections)
         assert all(handler.cancelled for handler in self._streams.handlers), (
             "a handler does not know that its stream is over"
         )
@@ -199,7 +201,7 @@ class _Client:
 
     def __init__(self, scene: _Scene) -> None:
         self._scene = scene
-        self._encoder = Encoder()
+        self._encoder = HpackEncoder()
         self._next_id = 1
         self._reading = True
         self._paused = False
@@ -297,14 +299,14 @@ class _Unary:
     """Keeps calls until the script has them answered."""
 
     def __init__(self) -> None:
-        self._calls: list[Call] = []
+        self._calls: list[GrpcCall] = []
         self._sink: CallSink | None = None
 
-    def attach(self, sink: CallSink) -> Callable[[list[Call]], None]:
+    def attach(self, sink: CallSink) -> Callable[[list[GrpcCall]], None]:
         self._sink = sink
         return self._submit
 
-    def _submit(self, calls: list[Call]) -> None:
+    def _submit(self, calls: list[GrpcCall]) -> None:
         for call in calls:
             assert isinstance(call.token, UnaryCall), call
             assert len(call.message) <= _MESSAGE_BYTES_MAX, f"a message of {len(call.message)} bytes"
@@ -312,10 +314,10 @@ class _Unary:
 
     def answer(self, count: int, size: int, flags: int) -> None:
         """Some of them, in either order; perhaps one twice, as after a bug."""
-        answered: list[Answer] = []
+        answered: list[CallResponse] = []
         for _ in range(min(count % 4 + 1, len(self._calls))):
             call = self._calls.pop(0 if flags & 1 else -1)
-            answered.append((call, Refusal(5, " no ", b"x") if flags & 2 else bytes(size * 4)))
+            answered.append((call, ErrorStatus(5, " no ", b"x") if flags & 2 else bytes(size * 4)))
         if flags & 4:
             answered += answered[:1]
         assert self._sink is not None
@@ -333,7 +335,7 @@ class _Streams:
     def __init__(self) -> None:
         self.handlers: list[_Handler] = []
 
-    def open(self, call: Call, sink: StreamSink) -> "_Handler":
+    def open(self, call: GrpcCall, sink: StreamSink) -> "_Handler":
         self.handlers.append(_Handler(sink))
         return self.handlers[-1]
 
@@ -374,7 +376,7 @@ class _Handler:
 
     def act(self, size: int, flags: int) -> None:
         if flags & 8:
-            self._sink.finish(Refusal(8, "enough", b"") if flags & 16 else None)
+            self._sink.finish(ErrorStatus(8, "enough", b"") if flags & 16 else None)
         elif flags & 4:
             self._unsent += 2
             self._sink.send([bytes(size * 4), b""])

@@ -9,14 +9,14 @@ from h2.exceptions import H2Error
 from hpack import HPACKError
 
 from raftcache.gateway.grpc.server import http2_calls
-from raftcache.gateway.grpc.server.http2_connection import Http2Connection
-from raftcache.gateway.listener import Clients
+from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
+from raftcache.gateway.listener import ClientLimiter
 from raftcache.gateway.redis.protocol import parser
 from raftcache.net.http2 import frames, grpc_wire, hpack, huffman, sender
-from raftcache.net.http2.client import ClientConnection
+from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.errors import HpackError
-from raftcache.net.http2.server import ServerConnection
-from raftcache.net.http2.stream import Stream, StreamRefused
+from raftcache.net.http2.server import Http2ServerConnection
+from raftcache.net.http2.stream import Http2Stream, StreamRefused
 from tests.fuzz import corpus
 from tests.fuzz.on_frames import mutate_frames, taken_apart
 from tests.fuzz.targets import TARGETS
@@ -58,7 +58,7 @@ def _nothing(*arguments: object) -> None:
     """In the place of what should be done."""
 
 
-class _Hoarder(hpack.Decoder):
+class _Hoarder(hpack.HpackDecoder):
     """Keeps decoded blocks when the table has changed."""
 
     class Hoard(dict[bytes, hpack.HeaderList]):
@@ -77,79 +77,84 @@ def _unpacks_everything(self: grpc_wire.MessageReader, message: bytes) -> bytes:
         raise grpc_wire.WireError(grpc_wire.INTERNAL, "") from None
 
 
-def _takes_any_continuation(self: ServerConnection, flags: int, stream_id: int, payload: bytes) -> None:
+def _takes_any_continuation(self: Http2ServerConnection, flags: int, stream_id: int, payload: bytes) -> None:
     assert self._block is not None
     self._block.data += payload
     self._block.continuations += 1
 
 
-def _acknowledges_late(self: ServerConnection, flags: int, stream_id: int, payload: bytes) -> None:
+def _acknowledges_late(self: Http2ServerConnection, flags: int, stream_id: int, payload: bytes) -> None:
     before = len(self.sender.out)
     _ON_SETTINGS(self, flags, stream_id, payload)
     self.sender.out[before:] = self.sender.out[before:][::-1]
 
 
-_ON_SETTINGS = ServerConnection._on_settings
+_ON_SETTINGS = Http2ServerConnection._on_settings
 
 
-def _forgets_padding(self: ServerConnection, flags: int, stream_id: int, payload: bytes) -> None:
+def _forgets_padding(self: Http2ServerConnection, flags: int, stream_id: int, payload: bytes) -> None:
     _ON_DATA(self, flags, stream_id, payload)
     self._window += bool(flags & frames.PADDED)
 
 
-_ON_DATA = ServerConnection._on_data
+_ON_DATA = Http2ServerConnection._on_data
 
 
-def _forgets_what_it_refuses(self: ClientConnection, last_stream_id: int, code: int, reason: bytes) -> None:
+def _forgets_what_it_refuses(self: Http2ClientConnection, last_stream_id: int, code: int, reason: bytes) -> None:
     for stream in [stream for stream in self.streams.values() if stream.id > last_stream_id]:
         del self.streams[stream.id]
         self.sender.discard(stream)
 
 
-def _believes_any_refusal(self: ClientConnection, stream: Stream, code: int) -> None:
+def _believes_any_refusal(self: Http2ClientConnection, stream: Http2Stream, code: int) -> None:
     self._events.append(StreamRefused(stream))
 
 
-def _counts_no_whole_answers(self: ClientConnection, data: bytes, position: int, pattern: Any) -> int:
+def _counts_no_whole_answers(self: Http2ClientConnection, data: bytes, position: int, pattern: Any) -> int:
     before = self._window
     position = _ON_ALIKE(self, data, position, pattern)
     self._window = before
     return position
 
 
-_ON_ALIKE = ClientConnection._on_alike
+_ON_ALIKE = Http2ClientConnection._on_matching_responses
 
 
-def _learns_any_answer(self: ClientConnection, head: hpack.HeaderList, trailers: hpack.HeaderList) -> None:
+def _learns_any_answer(self: Http2ClientConnection, head: hpack.HeaderList, trailers: hpack.HeaderList) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(self._decoder, "knows", lambda block: head if block is self._blocks[0] else trailers)
+        patch.setattr(self._decoder, "cached", lambda block: head if block is self._blocks[0] else trailers)
         _LEARN(self, head, trailers)
 
 
-_LEARN = ClientConnection._learn
+_LEARN = Http2ClientConnection._learn_pattern
 
 
-def _keeps_what_it_promised(self: Http2Connection, call: http2_calls.Http2Call) -> None:
-    call.promised = 0
+def _keeps_what_it_promised(self: GrpcConnection, call: http2_calls.Http2Call) -> None:
+    call.reserved_bytes = 0
 
 
-def _discards_and_still_counts(self: sender.Sender, stream: Stream) -> None:
+def _discards_and_still_counts(self: sender.Http2Sender, stream: Http2Stream) -> None:
     stream.queue = deque()
     stream.local_ended = True
 
 
 CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     "an exception for a client's fault": ("frames", frames, "settings_of", _raises),
-    "a reset of an idle stream": ("frames", ServerConnection, "_is_idle", lambda self, stream_id: False),
-    "queues that are over stay counted": ("frames", sender.Sender, "discard", _discards_and_still_counts),
-    "CONTINUATIONs without a limit": ("frames", ServerConnection, "_on_continuation", _takes_any_continuation),
-    "calls that a goodbye forgets": ("answers", ClientConnection, "_on_goodbye", _forgets_what_it_refuses),
-    "a refusal of what was answered in part": ("answers", ClientConnection, "_on_reset", _believes_any_refusal),
-    "whole answers that no window counts": ("answers", ClientConnection, "_on_alike", _counts_no_whole_answers),
-    "a pattern of what changes the table": ("answers", ClientConnection, "_learn", _learns_any_answer),
+    "a reset of an idle stream": ("frames", Http2ServerConnection, "_is_idle", lambda self, stream_id: False),
+    "queues that are over stay counted": ("frames", sender.Http2Sender, "discard", _discards_and_still_counts),
+    "CONTINUATIONs without a limit": ("frames", Http2ServerConnection, "_on_continuation", _takes_any_continuation),
+    "calls that a goodbye forgets": ("answers", Http2ClientConnection, "_on_peer_goaway", _forgets_what_it_refuses),
+    "a refusal of what was answered in part": ("answers", Http2ClientConnection, "_on_reset", _believes_any_refusal),
+    "whole answers that no window counts": (
+        "answers",
+        Http2ClientConnection,
+        "_on_matching_responses",
+        _counts_no_whole_answers,
+    ),
+    "a pattern of what changes the table": ("answers", Http2ClientConnection, "_learn_pattern", _learns_any_answer),
     "a table that never evicts": ("hpack", hpack.DynamicTable, "_evict", _nothing),
     "a secret in the table": ("hpack", hpack, "NEVER_INDEXED", frozenset()),
-    "a block that means what it meant before": ("hpack", hpack, "Decoder", _Hoarder),
+    "a block that means what it meant before": ("hpack", hpack, "HpackDecoder", _Hoarder),
     "any padding": ("huffman", huffman, "_PADDING_NODES", frozenset(range(256))),
     "another code": ("huffman", huffman, "_CODES", [*huffman._CODES[:97], huffman._CODES[98], *huffman._CODES[98:]]),
     "a bomb that is unpacked": ("grpc", grpc_wire.MessageReader, "_decompressed", _unpacks_everything),
@@ -160,11 +165,16 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
         tuple(bytes((byte,)) for byte in range(256)),
     ),
     "timeouts that nobody reads": ("grpc", grpc_wire, "_TIMEOUT_DIGITS_MAX", 0),
-    "data before the acknowledgement that allows it": ("peer", ServerConnection, "_on_settings", _acknowledges_late),
-    "padding that does not count": ("peer", ServerConnection, "_on_data", _forgets_padding),
-    "windows that settings do not move": ("peer", sender.Sender, "on_initial_window", _nothing),
-    "promised room that is never given back": ("front", Http2Connection, "release", _keeps_what_it_promised),
-    "a front that does not evict": ("front", Clients, "_evict", _nothing),
+    "data before the acknowledgement that allows it": (
+        "peer",
+        Http2ServerConnection,
+        "_on_settings",
+        _acknowledges_late,
+    ),
+    "padding that does not count": ("peer", Http2ServerConnection, "_on_data", _forgets_padding),
+    "windows that settings do not move": ("peer", sender.Http2Sender, "on_initial_window", _nothing),
+    "promised room that is never given back": ("front", GrpcConnection, "release", _keeps_what_it_promised),
+    "a front that does not evict": ("front", ClientLimiter, "_evict", _nothing),
     "requests that are over stay counted": ("front", http2_calls.Http2Call, "release", _nothing),
     "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),
 }

@@ -7,9 +7,9 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.errors import PermissionDenied
-from raftcache.gateway.grpc.kv.convert import TRANSLATIONS
-from raftcache.gateway.grpc.server.handlers import Peer, Refusal
-from raftcache.statemachine.operations import Access
+from raftcache.gateway.grpc.kv.convert import CONVERTERS
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, Peer
+from raftcache.statemachine.operations import KeyAccess
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 from tests.framework.gateway.memory_node import MemoryNode
 from tests.gateway.grpc.kv.test_pipeline import Client
@@ -24,14 +24,14 @@ class ReadsOnly:
     def __init__(self) -> None:
         self.asked: list[tuple[str, str]] = []
 
-    def authorize(self, peer: Peer, method: str, accesses: Sequence[Access]) -> None:
+    def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
         assert "nowhere" == peer.address
         self.asked.append((method.rpartition("/")[2], " ".join(map(described, accesses))))
         if any(access.writes for access in accesses):
             raise PermissionDenied("reads only")
 
 
-def described(access: Access) -> str:
+def described(access: KeyAccess) -> str:
     """`rw:k` for a key that is read and written, `r:a-c` for a range, `r:a-` for one without end."""
     kind = "r" * access.reads + "w" * access.writes
     if access.hi == access.lo + b"\0":
@@ -82,7 +82,7 @@ def test_a_read_is_asked_for_as_a_read(
     caller: Caller, hook: ReadsOnly, method: str, request_: Message, accesses: str
 ) -> None:
     """Who may only read gets what only reads."""
-    assert not isinstance(caller.answer(method, request_), Refusal)
+    assert not isinstance(caller.answer(method, request_), ErrorStatus)
     assert [(method, accesses)] == hook.asked
 
 
@@ -96,7 +96,7 @@ def test_a_write_is_asked_for_as_a_write(
     assert [] == caller.node.submitted
 
 
-FIELDS = {translation.operation.__name__: translation.field for translation in TRANSLATIONS if translation.field}
+FIELDS = {translation.operation.__name__: translation.field for translation in CONVERTERS if translation.field}
 BATCHED = [row for row in READS + WRITES if row[0] in FIELDS]
 ITEMS = [kv_pb2.Operation(**{FIELDS[method]: request}) for method, request, _ in BATCHED]  # type: ignore[arg-type]
 REASONS = ["PERMISSION_DENIED" if "w:" in accesses else "" for _, _, accesses in BATCHED]

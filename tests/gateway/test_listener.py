@@ -8,46 +8,46 @@ from collections.abc import AsyncIterator
 import pytest
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.listener import ClientLimits, ClientPort
+from raftcache.gateway.listener import ClientLimits, ClientListener
 from raftcache.net.tls import ClientPortTls
 from tests.framework.network.certificates import Authority
-from tests.gateway.grpc.server.conftest import Bench, serving
+from tests.gateway.grpc.server.conftest import ServerHarness, serving
 from tests.gateway.grpc.server.test_servers import put, until
 
 
 class LineConnection(asyncio.Protocol):
     """One client that sends lines."""
 
-    def __init__(self, port: ClientPort) -> None:
+    def __init__(self, port: ClientListener) -> None:
         self.address = "?"
-        self.born_ns = port.clients.clock.monotonic_ns()
-        self.held = 0
+        self.opened_ns = port.limiter.clock.monotonic_ns()
+        self.held_bytes = 0
         self._port = port
         self._line = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        if not self._port.welcome(self, transport.get_extra_info("socket").fileno()):
+        if not self._port.register(self, transport.get_extra_info("socket").fileno()):
             transport.abort()
 
     def data_received(self, data: bytes) -> None:
         *lines, self._line = (self._line + data).split(b"\n")
         self._transport.writelines(line.upper() + b"\n" for line in lines)
-        difference, self.held = len(self._line) - self.held, len(self._line)
-        self._port.clients.charge(difference)
+        difference, self.held_bytes = len(self._line) - self.held_bytes, len(self._line)
+        self._port.limiter.charge(difference)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._port.farewell(self)
+        self._port.unregister(self)
 
     def refuse(self, error: RaftCacheError) -> None:
         self._transport.write(error.message.encode())
         self._transport.close()
 
-    def look_after(self, now_ns: int) -> None:
+    def check_timeouts(self, now_ns: int) -> None:
         """Nothing takes long here."""
 
-    def leave(self, now_ns: int) -> None:
+    def close_gracefully(self, now_ns: int) -> None:
         self._transport.close()
 
     def evict(self) -> None:
@@ -57,16 +57,16 @@ class LineConnection(asyncio.Protocol):
 
 
 @pytest.fixture
-async def bench() -> AsyncIterator[Bench]:
+async def bench() -> AsyncIterator[ServerHarness]:
     """A node that speaks gRPC, with room for two connections and 1,000 bytes."""
     bench = await serving(limits=ClientLimits(connections_max=2, held_bytes_max=1_000))
     yield bench
     await bench.stop()
 
 
-async def test_another_protocol_shares_the_limit_of_connections(bench: Bench) -> None:
+async def test_another_protocol_shares_the_limit_of_connections(bench: ServerHarness) -> None:
     """The third client is one too many, though it is the second at its port; it is told so in its protocol."""
-    lines = ClientPort(bench.clients, LineConnection)
+    lines = ClientListener(bench.clients, LineConnection)
     _, port = await lines.start("127.0.0.1", 0, None)
     await put(bench, b"k")
     first, one = await asyncio.open_connection("127.0.0.1", port)
@@ -78,12 +78,12 @@ async def test_another_protocol_shares_the_limit_of_connections(bench: Bench) ->
     one.close()
     writer.close()
     await lines.stop(0)
-    assert lines not in bench.clients.ports
+    assert lines not in bench.clients.listeners
 
 
-async def test_another_protocol_shares_the_limit_of_bytes(bench: Bench) -> None:
+async def test_another_protocol_shares_the_limit_of_bytes(bench: ServerHarness) -> None:
     """Who holds most is closed, whatever it speaks."""
-    lines = ClientPort(bench.clients, LineConnection)
+    lines = ClientListener(bench.clients, LineConnection)
     _, port = await lines.start("127.0.0.1", 0, None)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(b"a line\n" + bytes(1_001))
@@ -92,14 +92,14 @@ async def test_another_protocol_shares_the_limit_of_bytes(bench: Bench) -> None:
             await reader.read()
     writer.close()
     await lines.stop(0)
-    assert 0 == bench.clients.held
+    assert 0 == bench.clients.held_bytes
 
 
-async def test_another_protocol_gets_tls_and_a_clean_end(bench: Bench) -> None:
+async def test_another_protocol_gets_tls_and_a_clean_end(bench: ServerHarness) -> None:
     """With the certificates of all ports; what was asked before the end is answered."""
     authority = Authority()
     server = authority.issue("node.test")
-    lines = ClientPort(bench.clients, LineConnection)
+    lines = ClientListener(bench.clients, LineConnection)
     _, port = await lines.start("127.0.0.1", 0, ClientPortTls(server.chain, server.key))
     context = ssl.create_default_context(cadata=authority.chain.decode())
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
@@ -110,18 +110,18 @@ async def test_another_protocol_gets_tls_and_a_clean_end(bench: Bench) -> None:
     writer.close()
 
 
-async def test_end_waits_for_the_last_client(bench: Bench) -> None:
+async def test_end_waits_for_the_last_client(bench: ServerHarness) -> None:
     """Also where all clients had gone once before."""
 
     class Slow(LineConnection):
-        def leave(self, now_ns: int) -> None:
+        def close_gracefully(self, now_ns: int) -> None:
             asyncio.get_running_loop().call_later(0.05, self._finish)
 
         def _finish(self) -> None:
             self._transport.write(b"the last answer")
             self._transport.close()
 
-    slow = ClientPort(bench.clients, Slow)
+    slow = ClientListener(bench.clients, Slow)
     _, port = await slow.start("127.0.0.1", 0, None)
     for last in (False, True):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)

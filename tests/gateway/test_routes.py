@@ -1,34 +1,34 @@
 """What a node knows of the layout, as clients are told it."""
 
-from raftcache.catalog.metadata import Directory, DirectoryNode, DirectoryShard, first_directory
-from raftcache.gateway.routes import DirectoryRoutes
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata, initial_metadata
+from raftcache.gateway.routes import MetadataRoutes
 from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId
 
 
 def test_the_table_is_made_anew_when_something_changes_and_only_then() -> None:
     """After a change of leaders every client asks for it, and with 1,000 shards making it takes 10 ms."""
-    nodes = [DirectoryNode(NodeId(number), f"n{number}", "", f"host{number}:1", "") for number in (1, 2, 3)]
-    directory = first_directory(ClusterId(7), nodes, 4)
+    nodes = [NodeMetadata(NodeId(number), f"n{number}", "", f"host{number}:1", "") for number in (1, 2, 3)]
+    directory = initial_metadata(ClusterId(7), nodes, 4)
     leaders = dict.fromkeys(directory.shards, NodeId(1))
 
-    def current() -> Directory:
+    def current() -> ClusterMetadata:
         return directory
 
-    routes = DirectoryRoutes(current, directory.slot_table, leaders.get, NodeId(1))
+    routes = MetadataRoutes(current, directory.slot_table, leaders.get, NodeId(1))
     first = routes.table()
     assert first is routes.table()
     leaders[ShardId(3)] = NodeId(2)
     second = routes.table()
     assert [1, 1, 2, 1] == [shard.leader_node for shard in second.shards]
-    directory = directory.with_shard(DirectoryShard(ShardId(5), (), ()))
+    directory = directory.with_shard(ShardMetadata(ShardId(5), (), ()))
     assert second is not routes.table()
     assert second == routes.table(), "a shard without slots is none of a client's business"
 
 
 def test_clients_may_name_the_shards_that_own_slots() -> None:
     """Not the catalog, nor one that is only being born."""
-    entry = DirectoryNode(NodeId(1), "n1", "", "", "")
-    directory = first_directory(ClusterId(7), [entry], 2).with_shard(DirectoryShard(ShardId(3), (), ()))
-    routes = DirectoryRoutes(lambda: directory, directory.slot_table, lambda shard: None, NodeId(1))
+    entry = NodeMetadata(NodeId(1), "n1", "", "", "")
+    directory = initial_metadata(ClusterId(7), [entry], 2).with_shard(ShardMetadata(ShardId(3), (), ()))
+    routes = MetadataRoutes(lambda: directory, directory.slot_table, lambda shard: None, NodeId(1))
     named = [CATALOG_SHARD, ShardId(1), ShardId(2), ShardId(3), ShardId(4)]
     assert [False, True, True, False, False] == [routes.owns_slots(shard) for shard in named]

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from tests.framework.processes.nodejs import NODE, installed_example
 from tests.framework.processes.ports import free_ports
 
@@ -58,7 +58,7 @@ set -eu
 raftcache() {{  # "needs attention" passes by itself
     for _ in $(seq 30); do
         command raftcache "$@" && return || code=$?
-        [ $code = {Exit.UNHEALTHY:d} ] || return $code
+        [ $code = {ExitCode.UNHEALTHY:d} ] || return $code
         sleep 0.2
     done
     return $code

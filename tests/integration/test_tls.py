@@ -18,7 +18,7 @@ from click.testing import CliRunner
 import raftcache
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.storage.data_directory import NO_CLUSTER
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.network.grpc_errors import refused
@@ -127,7 +127,7 @@ def test_command_with_a_wrong_certificate_ends_with_code_8(
             *certificate,
         )
         result = CliRunner().invoke(main, [*options, *command.split()])
-        assert (Exit.PERMISSION, True) == (result.exit_code, "certificate" in result.stderr), result.output
+        assert (ExitCode.PERMISSION, True) == (result.exit_code, "certificate" in result.stderr), result.output
 
 
 @pytest.mark.slow

@@ -7,48 +7,48 @@ from typing import Any
 
 import pytest
 
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory, with_feature_level
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata, with_feature_level
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.admin.model import ClusterInfo, NodeInfo
-from raftcache.node.admin.peer_client import Questions
-from raftcache.node.status import level_refusals
+from raftcache.node.admin.peer_client import PeerClient
+from raftcache.node.status import feature_level_blockers
 from raftcache.shard.rpc.kinds import KIND_REQUIRE_LEVEL
 from raftcache.statemachine.operations import (
     Put,
     Transaction,
     WriteResult,
 )
-from raftcache.statemachine.operations.operation import TAGS
+from raftcache.statemachine.operations.operation import TAG_BY_OPERATION
 from raftcache.storage.data_directory import DataDirectory
-from tests.framework.nodes.cluster import DATA, Node, Nodes, administer
+from tests.framework.nodes.cluster import DATA, InProcessCluster, InProcessNode, administer
 from tests.framework.processes.releases import NEXT_LEVEL
 
 pytestmark = pytest.mark.usefixtures("next_level")
 
 
 @pytest.fixture
-def nodes() -> Nodes:
+def nodes() -> InProcessCluster:
     """A cluster that began at the first level."""
-    nodes = Nodes(3, init=False)
+    nodes = InProcessCluster(3, init=False)
     nodes.init(1, feature_level=BASE)
     nodes.lead()
     return nodes
 
 
-def raise_level(nodes: Nodes, asked: int = 1, *, dry_run: bool = False) -> str:
+def raise_level(nodes: InProcessCluster, asked: int = 1, *, dry_run: bool = False) -> str:
     return administer(nodes, nodes[asked].administration.raise_feature_level(dry_run=dry_run))
 
 
-def required(node: Node) -> int:
+def required(node: InProcessNode) -> int:
     """The level that a release must know to start on the node's disk."""
     return DataDirectory.open(
         node.disk.survivor(), DATA, process_id=1, new_node_id=lambda: node.node
     ).identity.feature_level
 
 
-def test_level_is_raised_once_and_everywhere(nodes: Nodes) -> None:
+def test_level_is_raised_once_and_everywhere(nodes: InProcessCluster) -> None:
     """Every node learns it, and has promised before that no older release starts on its data."""
     assert {BASE} == {required(node) for node in nodes}
     assert "would be raised" in raise_level(nodes, dry_run=True)
@@ -59,7 +59,7 @@ def test_level_is_raised_once_and_everywhere(nodes: Nodes) -> None:
     assert "nothing to do" in raise_level(nodes, 2)
 
 
-def test_node_that_is_down_holds_the_level(nodes: Nodes) -> None:
+def test_node_that_is_down_holds_the_level(nodes: InProcessCluster) -> None:
     """It may come back with any release. It is named; the others may still go back to theirs."""
     nodes.away(nodes[3])
     with pytest.raises(PreconditionFailed, match=r"node n3 \(3\) does not answer"):
@@ -70,21 +70,21 @@ def test_node_that_is_down_holds_the_level(nodes: Nodes) -> None:
     assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
 
 
-def test_node_that_has_just_started_is_waited_for(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The asked node may still pause between two dials: it was refused while the other one was down."""
     refusals = iter([Unavailable("connection refused")] * 3)
-    ask = Questions.ask
+    ask = PeerClient.ask
 
-    async def refused_at_first(self: Questions, node: NodeId, kind: int, document: dict[str, Any]) -> dict[str, Any]:
+    async def refused_at_first(self: PeerClient, node: NodeId, kind: int, document: dict[str, Any]) -> dict[str, Any]:
         if node == 3 and (refusal := next(refusals, None)) is not None:
             raise refusal
         return await ask(self, node, kind, document)
 
-    monkeypatch.setattr(Questions, "ask", refused_at_first)
+    monkeypatch.setattr(PeerClient, "ask", refused_at_first)
     assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
 
 
-def test_node_that_cannot_promise_holds_the_level(nodes: Nodes) -> None:
+def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> None:
     """Its disk is full, or it was just restarted with the older release: the directory stays as it is."""
     nodes.hold_calls = lambda call: call.kind == KIND_REQUIRE_LEVEL and call.target == 3
     with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\)"):
@@ -95,7 +95,7 @@ def test_node_that_cannot_promise_holds_the_level(nodes: Nodes) -> None:
 
 
 @pytest.mark.interpreted
-def test_new_operation_waits_for_its_level(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_operation_waits_for_its_level(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Replicas of an older release would stop at it. A transaction that holds it is refused as well."""
 
     class NewPut(Put):
@@ -104,7 +104,7 @@ def test_new_operation_waits_for_its_level(nodes: Nodes, monkeypatch: pytest.Mon
         def feature_level(self) -> int:
             return NEXT_LEVEL
 
-    monkeypatch.setitem(TAGS, NewPut, TAGS[Put])
+    monkeypatch.setitem(TAG_BY_OPERATION, NewPut, TAG_BY_OPERATION[Put])
     for operation in (NewPut(b"k", b"v"), Transaction(then=(NewPut(b"k", b"v"),))):
         refusal = nodes.ask(nodes[1], operation).result
         assert isinstance(refusal, UnsupportedVersion), f"{operation} was taken"
@@ -114,12 +114,12 @@ def test_new_operation_waits_for_its_level(nodes: Nodes, monkeypatch: pytest.Mon
     assert isinstance(nodes.ask(nodes[1], NewPut(b"k", b"v")).result, WriteResult)
 
 
-def test_release_promises_no_level_that_it_does_not_know(nodes: Nodes) -> None:
+def test_release_promises_no_level_that_it_does_not_know(nodes: InProcessCluster) -> None:
     """It would lock itself out of its own data. The cluster is asked by a newer release, just after this node went back."""
     host = nodes[1].host
     assert host is not None
     with pytest.raises(UnsupportedVersion, match="upgrade it"):
-        administer(nodes, Questions(host).ask(nodes[3].node, KIND_REQUIRE_LEVEL, {"level": NEXT_LEVEL + 1}))
+        administer(nodes, PeerClient(host).ask(nodes[3].node, KIND_REQUIRE_LEVEL, {"level": NEXT_LEVEL + 1}))
     assert required(nodes[3]) == BASE
 
 
@@ -128,21 +128,21 @@ def test_node_of_an_older_release_holds_the_level() -> None:
     info = ClusterInfo(ClusterId(7), 1, feature_level=BASE)
     for number, (version, level) in enumerate((("0.5.0", NEXT_LEVEL), ("0.4.0", BASE)), 1):
         info.nodes.append(NodeInfo(number, f"n{number}", "", "", "", True, version, feature_level=level))  # type: ignore[arg-type]
-    assert ["node n2 (2) runs release 0.4.0: upgrade it"] == level_refusals(info, NEXT_LEVEL)
+    assert ["node n2 (2) runs release 0.4.0: upgrade it"] == feature_level_blockers(info, NEXT_LEVEL)
 
 
 def test_node_that_joins_while_the_level_is_raised_is_asked_first() -> None:
     """Its promise is missing: the change of the directory fails, and the operator asks again."""
-    entries = [DirectoryNode(number, f"n{number}", "", "", "") for number in (1, 2)]  # type: ignore[arg-type]
-    directory = first_directory(ClusterId(7), entries, 1, feature_level=BASE)
+    entries = [NodeMetadata(number, f"n{number}", "", "", "") for number in (1, 2)]  # type: ignore[arg-type]
+    directory = initial_metadata(ClusterId(7), entries, 1, feature_level=BASE)
     with pytest.raises(Unavailable, match="joined meanwhile"):
         with_feature_level(directory, NEXT_LEVEL, promised={entries[0].node})
     raised = with_feature_level(directory, NEXT_LEVEL, promised=set(directory.nodes))
-    assert NEXT_LEVEL == Directory.decode(raised.encode(), 2).feature_level
+    assert NEXT_LEVEL == ClusterMetadata.decode(raised.encode(), 2).feature_level
     assert raised is with_feature_level(raised, BASE, promised=set()), "it never falls"
 
 
-def test_node_that_returns_after_the_level_was_raised_promises_it(nodes: Nodes) -> None:
+def test_node_that_returns_after_the_level_was_raised_promises_it(nodes: InProcessCluster) -> None:
     """It was removed, so nobody asked it; its data directory is still that of the cluster."""
     absent = nodes.add()
     for change in ("node_join", "node_remove"):
@@ -156,20 +156,20 @@ def test_node_that_returns_after_the_level_was_raised_promises_it(nodes: Nodes) 
 
 def test_older_release_cannot_join_a_cluster_that_needs_a_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Refused before the directory lists it, with what to do."""
-    nodes = Nodes(3, init=False)
+    nodes = InProcessCluster(3, init=False)
     nodes.init(1, feature_level=NEXT_LEVEL)
     fresh = nodes.add()
     monkeypatch.setattr("raftcache.node.node.NEWEST", BASE)
     with pytest.raises(PreconditionFailed, match="start a newer release on it"):
         administer(nodes, nodes[1].administration.node_join(fresh.address))
-    assert fresh.node not in nodes[1].engine.directory.nodes
+    assert fresh.node not in nodes[1].engine.metadata.nodes
 
 
 def test_new_cluster_begins_with_what_all_its_nodes_know(monkeypatch: pytest.MonkeyPatch) -> None:
     """One node of an older release among the first keeps it at that release's level."""
     for known in (BASE, NEXT_LEVEL):
         monkeypatch.setattr("raftcache.node.node.NEWEST", known)
-        nodes = Nodes(3, init=False)
+        nodes = InProcessCluster(3, init=False)
         administer(nodes, nodes[1].administration.init([node.address for node in nodes], 1))
         assert {known} == {node.engine.feature_level for node in nodes}
         assert {known} == {required(node) for node in nodes}

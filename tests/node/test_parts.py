@@ -9,13 +9,13 @@ from typing import cast
 
 import pytest
 
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
-from raftcache.shard.env import Network, OnReply, Surroundings
-from raftcache.shard.raft_groups.ready_queue import Agenda
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.raft_groups.replica_gc import ASK_EVERY_TICKS, Departures
+from raftcache.shard.env import Env, Network, OnReply
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.replica_gc import POLL_EVERY_TICKS, ReplicaGc
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.answers import wrap
 from raftcache.shard.rpc.kinds import KIND_LEADER, KIND_STATUS
@@ -50,11 +50,11 @@ class Questions:
         return node != HERE
 
 
-def surroundings(questions: Questions, scheduler: Scheduler | None = None) -> Surroundings:
+def surroundings(questions: Questions, scheduler: Scheduler | None = None) -> Env:
     def nothing(*_: object) -> None:
         raise AssertionError("this part uses no disk, and cannot end the process")
 
-    return Surroundings(
+    return Env(
         settings=EngineSettings(),
         limits=KvLimits(),
         clock=ManualClock(),
@@ -70,15 +70,16 @@ def surroundings(questions: Questions, scheduler: Scheduler | None = None) -> Su
     )
 
 
-def directory() -> Directory:
+def directory() -> ClusterMetadata:
     """Three nodes, each with a replica of the one shard."""
-    return first_directory(ClusterId(7), [DirectoryNode(NodeId(n), f"n{n}", "", "", "") for n in (1, 2, 3)], 1)
+    return initial_metadata(ClusterId(7), [NodeMetadata(NodeId(n), f"n{n}", "", "", "") for n in (1, 2, 3)], 1)
 
 
 def replica(number: int, commit: int = 0) -> Replica:
     """What these parts see of one."""
     return cast(
-        Replica, SimpleNamespace(replica_id=ReplicaId(number), raft=SimpleNamespace(commit=commit), wake=lambda: None)
+        Replica,
+        SimpleNamespace(replica_id=ReplicaId(number), raft=SimpleNamespace(commit=commit), unquiesce=lambda: None),
     )
 
 
@@ -88,15 +89,15 @@ def test_turn_is_asked_for_once_until_it_runs() -> None:
     scheduler, turns = Scheduler(), []
 
     def turn() -> None:
-        agenda.turn_begins()
+        agenda.on_turn_started()
         turns.append(list(agenda.now))
         agenda.now.clear()
 
-    agenda = Agenda(scheduler, turn)
+    agenda = ReadyQueue(scheduler, turn)
     for _ in range(2):
-        agenda.touch(replica(1))
-        agenda.touch(replica(2))
-        agenda.wake()
+        agenda.add(replica(1))
+        agenda.add(replica(2))
+        agenda.schedule_turn()
         while scheduler.step():
             pass
     assert [[1, 2], [1, 2]] == turns
@@ -104,25 +105,25 @@ def test_turn_is_asked_for_once_until_it_runs() -> None:
 
 def test_replica_that_is_replaced_is_forgotten_wherever_it_waits() -> None:
     """Its old object would displace the new one of its id, whose work nobody would do."""
-    agenda, old = Agenda(Scheduler(), lambda: None), replica(1)
+    agenda, old = ReadyQueue(Scheduler(), lambda: None), replica(1)
     for waiting in (agenda.now, agenda.after_sync, agenda.next_turn):
         waiting[old.replica_id] = old
-    agenda.forget(old.replica_id)
+    agenda.remove(old.replica_id)
     assert ({}, {}, {}) == (agenda.now, agenda.after_sync, agenda.next_turn)
 
 
 def test_leader_that_nobody_knows_is_asked_for_once_at_a_time() -> None:
     """A thousand requests for its shard make one question; an answer that names nobody is no news."""
     questions, found = Questions(), list[ShardId]()
-    places = Places(directory().nodes[HERE], directory(), surroundings(questions))
+    places = ReplicaRegistry(directory().nodes[HERE], directory(), surroundings(questions))
     for expected in (None, NodeId(3)):
         for _ in range(3):
-            places.learned_leader(SHARD, None, found.append)
+            places.update_leader_hint(SHARD, None, found.append)
         (asked,) = questions.asked
         assert KIND_LEADER == asked.kind
         questions.asked.clear()
         asked.answer((expected or 0).to_bytes(8, "little"))
-        assert expected == places.leader_node(SHARD)
+        assert expected == places.remote_leader(SHARD)
     assert [SHARD] == found
 
 
@@ -139,19 +140,19 @@ def test_leader_that_nobody_knows_is_asked_for_once_at_a_time() -> None:
 def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(told: dict[str, object], left: bool) -> None:
     """A leader that was replaced without noticing may never have heard of it."""
     questions, news = Questions(), list[bool]()
-    places = Places(directory().nodes[HERE], directory(), surroundings(questions))
+    places = ReplicaRegistry(directory().nodes[HERE], directory(), surroundings(questions))
     places.replicas[ReplicaId(5)] = replica(5, commit=9)
-    departures = Departures(surroundings(questions), places, on_left=lambda: news.append(True))
+    departures = ReplicaGc(surroundings(questions), places, on_left=lambda: news.append(True))
     unlisted = {ReplicaId(5): SHARD}
-    assert [] == departures.gone(unlisted)
+    assert [] == departures.collectable(unlisted)
     assert [(2, KIND_STATUS), (3, KIND_STATUS)] == [(asked.node, asked.kind) for asked in questions.asked]
     report = {"shard": SHARD, "role": "leader", "commit": 9, "last": 10, "configured": 1}
     report |= {"voters": [1], "voters_outgoing": [], "learners": []}
     report |= told
     questions.asked[0].answer(Unavailable("it is down"))
     questions.asked[1].answer(wrap({"replicas": [report]}))
-    assert (departures.gone(unlisted), news) == (([5], [True]) if left else ([], []))
+    assert (departures.collectable(unlisted), news) == (([5], [True]) if left else ([], []))
     questions.asked.clear()
-    for _ in range(ASK_EVERY_TICKS):
+    for _ in range(POLL_EVERY_TICKS):
         departures.tick()
     assert left == (not questions.asked), "nobody is asked again about what is settled"

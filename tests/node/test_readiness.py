@@ -3,14 +3,14 @@
 import pytest
 
 from raftcache.errors import StorageFull
-from raftcache.server.http.readiness import checks
+from raftcache.server.http.readiness import readiness_checks
 from raftcache.statemachine.operations import Delete
-from tests.framework.nodes.cluster import Node, Nodes
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
 
 
-def unmet(node: Node) -> list[str]:
+def unmet(node: InProcessNode) -> list[str]:
     """The names of the checks that make the node answer `/readyz` with 503."""
-    return [check.name for check in checks(node.host, draining=False) if not check.ok]
+    return [check.name for check in readiness_checks(node.host, draining=False) if not check.ok]
 
 
 @pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
@@ -18,7 +18,7 @@ def unmet(node: Node) -> list[str]:
 @pytest.mark.parametrize("share", [2, 100], ids=["below its reserve", "nearly used up"])
 def test_a_full_cluster_stays_ready(resource: str, share: int, restarted: bool) -> None:
     """Replicas fill up together, and a load balancer without a ready node would pass on neither reads nor deletes."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.put(nodes.lead(), b"k")
     reserve = nodes.settings.disk_free_bytes_min if resource == "disk_free" else nodes.settings.memory_reserve_bytes
     for node in nodes:
@@ -26,17 +26,17 @@ def test_a_full_cluster_stays_ready(resource: str, share: int, restarted: bool) 
         if restarted:
             node.stop()
             node.start()
-    nodes.until(lambda: all(node.engine.room.refusing for node in nodes), "every node to be full")
+    nodes.until(lambda: all(node.engine.space_guard.write_refusal for node in nodes), "every node to be full")
     leader = nodes.lead()
     nodes.until(lambda: not any(unmet(node) for node in nodes), "every node to be ready")
     assert isinstance(nodes.put(leader, b"more").result, StorageFull)
     assert b"v" == nodes.get(leader, b"k").result.entry.value
-    assert any("is full" in check.detail for check in checks(leader.host, draining=False))
+    assert any("is full" in check.detail for check in readiness_checks(leader.host, draining=False))
 
 
 def test_a_full_node_among_others_serves_every_request() -> None:
     """It forwards to leaders that have room, so there is no reason to keep clients away from it."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     full = nodes.lead()
     full.disk_free = nodes.settings.disk_free_bytes_min // 2
     nodes.until(lambda: not full.leads() and not unmet(full), "it to hand over, and be ready")

@@ -64,8 +64,8 @@ GUARDS = [
         "core.test_ready::test_promises_wait_and_the_rest_leaves_at_once",
         (
             (
-                "self._owed.messages_after_persist.append(VoteReply(candidate,",
-                "self._owed.messages.append(VoteReply(candidate,",
+                "self._output.messages_after_persist.append(\n            VoteReply(candidate,",
+                "self._output.messages.append(VoteReply(candidate,",
             ),
         ),
     ),
@@ -74,8 +74,8 @@ GUARDS = [
         "core.test_ready::test_vote_request_leaves_only_when_the_own_vote_is_durable",
         (
             (
-                "queue = self._owed.messages if pre else self._owed.messages_after_persist",
-                "queue = self._owed.messages",
+                "queue = self._output.messages if pre else self._output.messages_after_persist",
+                "queue = self._output.messages",
             ),
         ),
     ),
@@ -106,8 +106,8 @@ GUARDS = [
         "test_paper::test_messages_of_an_old_term_change_nothing",
         (
             (
-                "        self._answer_lower(message)\n        return False",
-                "        self._answer_lower(message)\n        return True",
+                "        self._reject_lower_term(message)\n        return False",
+                "        self._reject_lower_term(message)\n        return True",
             ),
         ),
         arguments={"role": Role.FOLLOWER},
@@ -140,7 +140,7 @@ GUARDS = [
     Guard(
         "whoever hears a leader refuses candidates",
         "test_pitfalls::test_pitfall_11_leader_cannot_be_stolen_while_it_is_heard",
-        (("if not message.transfer and self._hears_a_leader():", "if False:"),),
+        (("if not message.transfer and self._in_vote_embargo():", "if False:"),),
         arguments={"pre": True, "transfer": False},
     ),
     Guard(
@@ -165,8 +165,8 @@ GUARDS = [
         "core.test_snapshots::test_replica_without_its_state_votes_but_does_not_campaign",
         (
             (
-                "if self.log.state_lost or self.log.restoring or self.in_limbo or self.log.hangs:",
-                "if self.log.restoring or self.in_limbo or self.log.hangs:",
+                "if self.log.state_lost or self.log.restoring or self.log_incomplete or self.log.write_stalled:",
+                "if self.log.restoring or self.log_incomplete or self.log.write_stalled:",
             ),
         ),
     ),
@@ -214,8 +214,8 @@ GUARDS = [
         "test_pitfalls::test_pitfall_21_duplicates_do_not_acknowledge_ahead_of_the_disk",
         (
             (
-                "        queue = self._owed.messages_after_persist\n        if queue:",
-                "        queue = self._owed.messages\n        if queue:",
+                "        queue = self._output.messages_after_persist\n        if queue:",
+                "        queue = self._output.messages\n        if queue:",
             ),
         ),
     ),
@@ -280,7 +280,7 @@ GUARDS = [
     Guard(
         "a truncated write does not count",
         "core.test_ready::test_truncated_write_is_not_counted_when_it_finishes",
-        (("            write.reach = min(write.reach, keep)", "            pass"),),
+        (("            write.last_index = min(write.last_index, keep)", "            pass"),),
         module="log",
     ),
     Guard(
@@ -305,7 +305,7 @@ GUARDS = [
     Guard(
         "a read needs a quorum's answers",
         "core.test_reads::test_read_waits_for_a_quorum_of_heartbeat_answers",
-        (("self._reads.confirm(self._answered_position())", "self._reads.confirm(self._reads.position)"),),
+        (("self._reads.confirm(self._quorum_position())", "self._reads.confirm(self._reads.position)"),),
     ),
     # --- Leases ---------------------------------------------------------------------------------------------------------
     Guard(
@@ -316,22 +316,22 @@ GUARDS = [
     Guard(
         "a hand-over ends the lease",
         "core.test_leases::test_hand_over_ends_the_lease_for_the_term",
-        (("self._successor_called = True", "pass"),),
+        (("self._timeout_now_sent = True", "pass"),),
     ),
     Guard(
         "a restart ends no promise",
         "core.test_leases::test_restarted_voter_keeps_what_it_may_have_promised",
-        (("self._heard_ns = now_ns", "self._heard_ns = now_ns - 10**12"),),
+        (("self._leader_contact_ns = now_ns", "self._leader_contact_ns = now_ns - 10**12"),),
     ),
     Guard(
         "a new term ends no promise",
         "core.test_leases::test_new_term_does_not_end_the_promise",
-        (("granted = not self._hears_a_leader()", "pass"),),
+        (("granted = not self._in_vote_embargo()", "pass"),),
     ),
     Guard(
         "a campaign begins with a vote that may be given",
         "core.test_leases::test_voter_keeps_its_promise_to_itself",
-        (("or not self.promotable() or self._hears_a_leader():", "or not self.promotable():"),),
+        (("or not self.promotable() or self._in_vote_embargo():", "or not self.promotable():"),),
     ),
     Guard(
         "reads end with the leadership",
@@ -505,12 +505,13 @@ def test_guard_that_has_moved_is_noticed() -> None:
 
 
 def test_every_guard_names_a_test_of_its_own_rule() -> None:
-    """Rules are told once, and the tests exist."""
+    """Rules are told once, their tests exist, and their patches still fit the source."""
     rules = [guard.rule for guard in GUARDS]
     assert len(rules) == len(set(rules))
     assert len(rules) >= 15
     for guard in GUARDS:
         resolve(guard.noticed_by)
+        patched(guard.module, guard.patches)
 
 
 # --- Tests that only the guards need -----------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
-from raftcache.raft.messages import Configuration, Entry, EntryKind, HardState, Role
+from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, Role
 from tests.framework.raft.cluster import entry, ids
 from tests.framework.raft.invariants import (
     GHOST_INVARIANTS,
@@ -341,6 +341,6 @@ def test_quorum_needs_a_majority_of_each_half() -> None:
 def test_entry_kinds_belong_to_the_identity_of_an_entry() -> None:
     """An empty entry and a command at one position are different entries, though both have no data."""
     ghost = Ghost()
-    ghost.check_log_matching(Entry(Term(2), Index(3), EntryKind.EMPTY, b""), Term(1))
+    ghost.check_log_matching(LogEntry(Term(2), Index(3), EntryKind.EMPTY, b""), Term(1))
     with pytest.raises(InvariantViolated, match="check_log_matching"):
-        ghost.check_log_matching(Entry(Term(2), Index(3), EntryKind.COMMANDS, b""), Term(1))
+        ghost.check_log_matching(LogEntry(Term(2), Index(3), EntryKind.COMMANDS, b""), Term(1))

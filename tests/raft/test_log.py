@@ -7,13 +7,13 @@ from hypothesis import strategies as st
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft import log as log_module
 from raftcache.raft.log import RaftLog
-from raftcache.raft.messages import Configuration, Entry, SnapshotMeta
+from raftcache.raft.messages import Configuration, LogEntry, SnapshotMeta
 from tests.framework.raft.memory_storage import Storage, entry
 
 VOTERS = Configuration(voters=(ReplicaId(1),))
 
 
-Write = tuple[int, list[Entry], SnapshotMeta | None, bool]
+Write = tuple[int, list[LogEntry], SnapshotMeta | None, bool]
 
 
 class Bench:
@@ -26,7 +26,7 @@ class Bench:
         self.model = Storage()
         self.in_flight: list[Write] = []
         self.number = 0
-        self.applied: list[Entry] = []
+        self.applied: list[LogEntry] = []
 
     def append(self, count: int, term: int) -> None:
         new = [entry(self.log.last_index + 1 + at, max(term, self.log.last_term)) for at in range(count)]
@@ -53,7 +53,7 @@ class Bench:
 
     def take(self, also: bool) -> None:
         self.number += 1
-        entries, snapshot, keeps_log = self.log.take_unwritten(self.number, also=also)
+        entries, snapshot, keeps_log = self.log.take_unwritten(self.number, has_hard_state=also)
         if entries or snapshot is not None or also:
             self.storage.write(entries, snapshot, keeps_log)
             self.in_flight.append((self.number, entries, snapshot, keeps_log))
@@ -80,12 +80,12 @@ class Bench:
         assert model.term(model.last_index()) == log.last_term
         assert model.first_index() == log.first_index()
         assert log.applied <= log.applying <= log.commit <= log.last_index
-        assert log.durable <= log.handed <= log.last_index
+        assert log.durable <= log.writing <= log.last_index
         for index in range(model.start, model.last_index() + 2):
             assert model.term(Index(index)) == log.term(Index(index)), index
         if model.held and not log.restoring:
             lo, hi = model.first_index(), Index(model.last_index() + 1)
-            collected: list[Entry] = []
+            collected: list[LogEntry] = []
             while lo < hi:
                 collected += log.entries(lo, hi, 3)
                 lo = Index(collected[-1].index + 1)
@@ -207,7 +207,7 @@ def test_state_brought_back_keeps_the_log() -> None:
     log.state_lost = True
     assert not log.can_apply()
     log.restore_state(SnapshotMeta(Index(2), Term(1), VOTERS))
-    entries, snapshot, keeps_log = log.take_unwritten(1, also=False)
+    entries, snapshot, keeps_log = log.take_unwritten(1, has_hard_state=False)
     assert ([], True) == (entries, keeps_log)
     assert snapshot is not None
     assert not log.can_apply()

@@ -3,13 +3,13 @@
 import pytest
 
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.log_repair import OPEN_END, Span, next_fetch, spans_of
+from raftcache.raft.log_repair import OPEN_END, TermSpan, next_fetch, spans_of
 from tests.framework.raft.memory_storage import entry
 from tests.framework.raft.single_replica import TIMEOUT, Solo, heartbeat
 from tests.raft.core.test_limbo import lost_tail
 
 
-def spans(terms: str, after: int = 0) -> list[Span]:
+def spans(terms: str, after: int = 0) -> list[TermSpan]:
     """Of a log whose entries from index 1 on have these terms."""
     return spans_of(lambda index: Term(int(f"0{terms}"[index])), after=Index(after), last=Index(len(terms)))
 
@@ -27,7 +27,7 @@ def spans(terms: str, after: int = 0) -> list[Span]:
     ],
 )
 def test_the_next_fetch_leads_to_the_best_reachable_entry(
-    own: str, offered: list[Span], floor: tuple[Term, Index] | None, fetched: tuple[int, int] | None
+    own: str, offered: list[TermSpan], floor: tuple[Term, Index] | None, fetched: tuple[int, int] | None
 ) -> None:
     """Logs are written as the terms of their entries."""
     fetch = next_fetch((Term(0), Index(0)), spans(own), {ReplicaId(2): offered}, floor)
@@ -46,7 +46,7 @@ def test_a_heartbeat_does_not_commit_entries_that_may_have_come_back() -> None:
 def test_only_the_leader_of_its_term_lowers_a_floor(end: tuple[Term, Index], floor: tuple[int, int]) -> None:
     """An earlier one does not know what was acknowledged since."""
     solo = Solo(term=3, vote_floor=(3, OPEN_END))
-    solo.raft.lower_floor(end)
+    solo.raft.lower_vote_floor(end)
     assert floor == solo.raft.vote_floor
 
 
@@ -64,10 +64,10 @@ def test_mending_raises_the_term_and_acknowledges_nothing() -> None:
     solo = lost_tail()
     for _ in range(2 * TIMEOUT):
         solo.tick()
-    solo.raft.mend(Term(3), [entry(6, 4)])
+    solo.raft.repair_log(Term(3), [entry(6, 4)])
     assert 5 == solo.raft.last_index
-    solo.raft.mend(Term(2), [entry(6, 4)])
-    assert (4, False, []) == (solo.raft.term, solo.raft.in_limbo, solo.turn())
+    solo.raft.repair_log(Term(2), [entry(6, 4)])
+    assert (4, False, []) == (solo.raft.term, solo.raft.log_incomplete, solo.turn())
 
 
 def test_mending_replaces_no_entry_of_a_log_that_reaches_its_floor() -> None:
@@ -75,6 +75,6 @@ def test_mending_replaces_no_entry_of_a_log_that_reaches_its_floor() -> None:
     solo = lost_tail()
     for _ in range(2 * TIMEOUT):
         solo.tick()
-    solo.raft.mend(Term(2), [entry(6, 4)])
-    solo.raft.mend(Term(2), [entry(6, 3)])
+    solo.raft.repair_log(Term(2), [entry(6, 4)])
+    solo.raft.repair_log(Term(2), [entry(6, 3)])
     assert 4 == solo.raft.log.last_term

@@ -151,7 +151,7 @@ class LogModel(RuleBasedStateMachine):
     @rule()
     def take(self) -> None:
         self.number += 1
-        entries, snapshot, _ = self.log.take_unwritten(self.number, also=False)
+        entries, snapshot, _ = self.log.take_unwritten(self.number, has_hard_state=False)
         assert snapshot is None
         expected = [(i, t) for i, t in self.twin if i > self.handed]
         assert [(e.index, e.term) for e in entries] == expected

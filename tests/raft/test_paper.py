@@ -12,10 +12,10 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import (
     Append,
     AppendReply,
-    Entry,
     EntryKind,
     Heartbeat,
     HeartbeatReply,
+    LogEntry,
     Message,
     RequestVote,
     Role,
@@ -43,7 +43,7 @@ def shell_in(role: Role, **options: object) -> Shell:
     return shell
 
 
-def append(to: int, from_: int, term: int, previous: tuple[int, int], *entries: Entry, commit: int = 0) -> Append:
+def append(to: int, from_: int, term: int, previous: tuple[int, int], *entries: LogEntry, commit: int = 0) -> Append:
     """An append after `previous` = (index, term)."""
     return Append(
         ReplicaId(to), ReplicaId(from_), Term(term), Index(previous[0]), Term(previous[1]), Index(commit), list(entries)
@@ -216,7 +216,7 @@ def test_leader_appends_and_sends_with_the_position_before() -> None:
     shell.run()
     index = shell.propose(b"x")
     appends = only(shell.run(), Append)
-    expected = Entry(Term(2), index, EntryKind.COMMANDS, b"x")
+    expected = LogEntry(Term(2), index, EntryKind.COMMANDS, b"x")
     assert [(a.to, a.previous_index, a.previous_term, a.entries) for a in appends if a.entries] == [
         (peer, index - 1, 2, [expected]) for peer in ids(2, 3)
     ]

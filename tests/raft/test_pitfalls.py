@@ -20,12 +20,12 @@ from raftcache.raft.messages import (
     Append,
     AppendReply,
     Configuration,
-    Entry,
     EntryKind,
     HardState,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LogEntry,
     ReadIndexReply,
     RequestVote,
     Role,
@@ -807,7 +807,7 @@ def test_pitfall_04_configuration_entry_of_a_deposed_leader_reaches_nobody() -> 
     data = encode_configuration(joint)
     shell.deliver(
         Append(
-            ONE, TWO, Term(2), Index(1), Term(1), Index(1), [Entry(Term(2), Index(2), EntryKind.CONFIGURATION, data)]
+            ONE, TWO, Term(2), Index(1), Term(1), Index(1), [LogEntry(Term(2), Index(2), EntryKind.CONFIGURATION, data)]
         )
     )
     shell.deliver(Append(ONE, THREE, Term(3), Index(1), Term(1), Index(1), [entry(3, 2)]))

@@ -63,10 +63,10 @@ def test_forwarded_reads_are_answered_by_position() -> None:
     first = reads.open_batch(tick=0)
     reads.add(3)
     second = reads.open_batch(tick=0)
-    assert [] == reads.answer(1)
-    assert [3] == reads.answer(second)
-    assert [1, 2] == reads.answer(first)
-    assert [] == reads.answer(first)
+    assert [] == reads.on_reply(1)
+    assert [3] == reads.on_reply(second)
+    assert [1, 2] == reads.on_reply(first)
+    assert [] == reads.on_reply(first)
     assert 0 == len(reads)
 
 

@@ -8,13 +8,13 @@ from typing import NoReturn
 
 import pytest
 
-from raftcache.catalog.metadata import Directory, DirectoryNode
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.clock import SystemClock
 from raftcache.errors import IdentityMismatch, RaftCacheError, Unavailable
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta
 from raftcache.server.address_book import SAVE_EVERY_NS, SYNC_EVERY_NS
-from raftcache.server.peer_handler import EARLY_NS, SETTLED_NS, HostHandler
+from raftcache.server.peer_handler import ESTABLISHED_NS, STARTUP_GRACE_NS, NodePeerHandler
 from raftcache.storage.data_directory import ADDRESSES, DataDirectory
 from raftcache.storage.fs.disk import exit_process
 from raftcache.storage.peer_progress import PEER_PROGRESS, PeerProgressFile
@@ -42,14 +42,14 @@ def handler(
     listed: str = "10.0.0.9:7401",
     clock: ManualClock | None = None,
     fatal: Callable[[str], NoReturn] = exit_process,
-) -> tuple[HostHandler, FakeNetwork]:
+) -> tuple[NodePeerHandler, FakeNetwork]:
     disk = disk or SimulatedDisk(Random(1))
     data = DataDirectory.open(disk, "data", process_id=1, new_node_id=lambda: NodeId(1))
-    made = HostHandler(data, clock=clock or SystemClock(), run_blocking=run_inline, fatal=fatal)
+    made = NodePeerHandler(data, clock=clock or SystemClock(), run_blocking=run_inline, fatal=fatal)
     network = FakeNetwork()
-    entry = DirectoryNode(TWO, "n2", listed, listed, listed)
-    engine = SimpleNamespace(directory=Directory(ClusterId(5), 1, {TWO: entry}))
-    made.host = SimpleNamespace(engine=engine, network=network, node=NodeId(1), moved=False)  # type: ignore[assignment]
+    entry = NodeMetadata(TWO, "n2", listed, listed, listed)
+    engine = SimpleNamespace(metadata=ClusterMetadata(ClusterId(5), 1, {TWO: entry}))
+    made.host = SimpleNamespace(engine=engine, network=network, node=NodeId(1), address_changed=False)  # type: ignore[assignment]
     return made, network
 
 
@@ -161,13 +161,13 @@ def test_life_in_which_a_node_was_met_survives_a_restart() -> None:
     assert {TWO: (77, 5, 6)} == again.book.met
 
 
-def advanced(disk: SimulatedDisk, clock: ManualClock) -> HostHandler:
+def advanced(disk: SimulatedDisk, clock: ManualClock) -> NodePeerHandler:
     """A node that has met another one at (77, 5, 6), and has heard since that it is at (77, 9, 9)."""
     made, _ = handler(disk, clock=clock)
     made.book.met[TWO] = (77, 5, 6)
     made.on_connected(TWO, MOVED)
     made.book.met[TWO] = (77, 9, 9)
-    made.on_met(TWO)
+    made.on_durable_position(TWO)
     return made
 
 
@@ -225,7 +225,7 @@ def test_progress_waits_for_a_sync_that_hangs() -> None:
     made.on_housekeeping()
     operations = disk.operations
     made.book.met[TWO] = (77, 12, 9)
-    made.on_met(TWO)
+    made.on_durable_position(TWO)
     assert operations == disk.operations
     hanging[0]()
     disk.kill()
@@ -251,10 +251,10 @@ def test_node_on_a_copy_ends_and_does_not_start_again() -> None:
         raise SystemExit
 
     made, _ = handler(disk, fatal=fatal)
-    nodes = made.host.engine.directory.nodes  # type: ignore[union-attr]
+    nodes = made.host.engine.metadata.nodes  # type: ignore[union-attr]
     nodes[NodeId(1)] = nodes[TWO]
     with pytest.raises(SystemExit):
-        made.on_copy("an old copy", TWO, 7)
+        made.on_stale_copy("an old copy", TWO, 7)
     assert ["an old copy"] == ended
     disk.crash(Random(1), power_cut=True)
     with pytest.raises(IdentityMismatch, match="an old copy"):
@@ -269,35 +269,35 @@ def test_node_that_works_with_a_majority_is_not_ended_by_a_newcomer() -> None:
         ended.append(reason)
         raise SystemExit
 
-    def start() -> HostHandler:
+    def start() -> NodePeerHandler:
         made, network = handler(disk, clock=clock, fatal=fatal)
-        made._data.lives.begin(1, 1)
+        made._data.boot_ids.begin(1, 1)
         network.up.add(TWO)
         engine = made.host.engine  # type: ignore[union-attr]
-        engine.directory.nodes.update({NodeId(node): engine.directory.nodes[TWO] for node in (1, 3)})
+        engine.metadata.nodes.update({NodeId(node): engine.metadata.nodes[TWO] for node in (1, 3)})
         made.on_connected(TWO, MOVED)
         return made
 
     made = start()
-    clock.advance_ns(SETTLED_NS)
-    made.on_copy("an old copy", NodeId(3), 7)
+    clock.advance_ns(ESTABLISHED_NS)
+    made.on_stale_copy("an old copy", NodeId(3), 7)
     assert [] == ended
     # It is known for what it is after a restart, too.
     made._data.close()
     again = start()
-    again.on_copy("an old copy", NodeId(3), 7)
+    again.on_stale_copy("an old copy", NodeId(3), 7)
     with pytest.raises(SystemExit):
-        again.on_copy("an old copy", NodeId(3), 8)
+        again.on_stale_copy("an old copy", NodeId(3), 8)
 
 
 def test_address_at_which_a_node_was_found_is_dialed_next() -> None:
     """All may have moved at once, so that an operator has to say where one is. Of a node that is connected we know better."""
     made, network = handler()
     made.on_connected(TWO, ("10.0.0.3", 7401))
-    made.on_found(TWO, MOVED)
+    made.on_address_learned(TWO, MOVED)
     assert MOVED == made.address_of(TWO)
     network.up.add(TWO)
-    made.on_found(TWO, ("10.0.0.4", 7401))
+    made.on_address_learned(TWO, ("10.0.0.4", 7401))
     assert MOVED == made.address_of(TWO)
 
 
@@ -306,11 +306,11 @@ def test_known_node_at_a_new_address_waits_where_all_are_starting() -> None:
     clock = ManualClock()
     made, _ = handler(clock=clock)
     assert made.host is not None
-    assert made.is_early(TWO, MOVED)
-    assert not made.is_early(TWO, ("10.0.0.9", 7401))
-    assert not made.is_early(NodeId(9), MOVED), "a node that nobody knows has just joined"
-    made.host.moved = True
-    assert not made.is_early(TWO, MOVED)
-    made.host.moved = False
-    clock.advance_ns(EARLY_NS)
-    assert not made.is_early(TWO, MOVED)
+    assert made.must_wait_for_original(TWO, MOVED)
+    assert not made.must_wait_for_original(TWO, ("10.0.0.9", 7401))
+    assert not made.must_wait_for_original(NodeId(9), MOVED), "a node that nobody knows has just joined"
+    made.host.address_changed = True
+    assert not made.must_wait_for_original(TWO, MOVED)
+    made.host.address_changed = False
+    clock.advance_ns(STARTUP_GRACE_NS)
+    assert not made.must_wait_for_original(TWO, MOVED)

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.config.settings import Config, Listen, Node
-from raftcache.server.http.server import Request
-from raftcache.server.http.supervisor_pages import HostPages, host_checks, merge_metrics
-from raftcache.server.supervisor import next_pause
+from raftcache.config.settings import Config, ListenSection, NodeSection
+from raftcache.server.http.server import HttpRequest
+from raftcache.server.http.supervisor_pages import SupervisorPages, host_checks, merge_metrics
+from raftcache.server.supervisor import next_backoff
 from tests.framework.processes.ports import free_port
 
 READY = "ready\n"
@@ -31,12 +31,12 @@ asyncio.run(stall())
 """
 SUPERVISES = """
 import asyncio, os, signal, sys
-from raftcache.config.settings import Config, Listen, Node
+from raftcache.config.settings import Config, ListenSection, NodeSection
 from raftcache.server import supervisor
 
 data_dir, port, prelude, script = sys.argv[1:]
 exec(prelude)
-config = Config(node=Node(name="h", processes=2, data_dir=data_dir), listen=Listen(admin=f"127.0.0.1:{port}"))
+config = Config(node=NodeSection(name="h", processes=2, data_dir=data_dir), listen=ListenSection(admin=f"127.0.0.1:{port}"))
 host = supervisor.Supervisor(config, ["/bin/sh", "-c", script], lambda _: signal.raise_signal(signal.SIGTERM))
 print("clean" if asyncio.run(host.run()) else "failed", end="")
 """
@@ -51,8 +51,8 @@ def supervise(data: Path, script: str, *, prelude: str = "") -> subprocess.Compl
 
 def test_pauses_double_up_to_a_limit_until_a_node_is_steady() -> None:
     """A node that fails a second after each start is not restarted in a tight loop."""
-    assert [0.25, 0.5, 30, 30] == [next_pause(last, served_seconds=1) for last in (0, 0.25, 16, 30)]
-    assert 0.25 == next_pause(30, served_seconds=60)
+    assert [0.25, 0.5, 30, 30] == [next_backoff(last, served_seconds=1) for last in (0, 0.25, 16, 30)]
+    assert 0.25 == next_backoff(30, served_seconds=60)
 
 
 @pytest.mark.long
@@ -92,14 +92,14 @@ def test_metrics_are_merged_by_family() -> None:
     ] == merge_metrics({"h:1": text, "h:2": "", "h:3": text}).splitlines()
 
 
-def pages_of(node_port: int) -> HostPages:
-    listen = Listen(admin=f"127.0.0.1:{node_port - Listen().port_step}")
-    return HostPages(Config(node=Node(name="h"), listen=listen), lambda: ["h.1"])
+def pages_of(node_port: int) -> SupervisorPages:
+    listen = ListenSection(admin=f"127.0.0.1:{node_port - ListenSection().port_step}")
+    return SupervisorPages(Config(node=NodeSection(name="h"), listen=listen), lambda: ["h.1"])
 
 
 def test_a_redirect_keeps_the_callers_name_for_the_host() -> None:
     """The advertised one may mean nothing there."""
-    answer = pages_of(7412)(Request(b"GET", b"/", b"", "", keep_alive=False, host="db:7402"))
+    answer = pages_of(7412)(HttpRequest(b"GET", b"/", b"", "", keep_alive=False, host="db:7402"))
     assert (("Location", "http://db:7412/"),) == answer.headers
 
 
@@ -113,7 +113,7 @@ async def test_a_node_that_dies_in_a_scrape_is_down() -> None:
 
     async with await asyncio.start_server(die, "127.0.0.1", 0) as node:
         port = node.sockets[0].getsockname()[1]
-        answer = await pages_of(port)(Request(b"GET", b"/metrics", b"", "", keep_alive=False))
+        answer = await pages_of(port)(HttpRequest(b"GET", b"/metrics", b"", "", keep_alive=False))
     assert [f'up{{instance="127.0.0.1:{port}"}} 0'] == answer.body.decode().splitlines()[1:]
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from tests.simulation.faults.plan import BUDGETS, Plan, draw_plan
 from tests.simulation.run import Verdict, run
 from tests.simulation.shrink import shrink
-from tests.simulation.world.timeline import Lanes
+from tests.simulation.world.timeline import Timeline
 
 
 @dataclass(slots=True)
@@ -108,7 +108,7 @@ def replay(arguments: argparse.Namespace) -> int:
         print(replace(plan, faults=()))
         for place, fault in enumerate(plan.faults):
             print(f"{place:4}  {fault}")
-    lanes = Lanes(plan.nodes + plan.spares)
+    lanes = Timeline(plan.nodes + plan.spares)
     verdict = run(arguments.seed, plan, lanes)
     if verdict.problems or arguments.lanes:
         print(lanes.draw())
@@ -135,7 +135,7 @@ def explain(plan: Plan, verdict: Verdict, *, budget_s: float) -> None:
     print(f"seed {plan.seed} FAILED; replay it with: {command}\n  {problem}")
     print(f"its script has {len(plan.faults)} faults; looking for the shortest that fails ...", flush=True)
     small, kept = shrink(plan, problem, budget_s=budget_s)
-    lanes = Lanes(plan.nodes + plan.spares)
+    lanes = Timeline(plan.nodes + plan.spares)
     again = run(plan.seed, small, lanes)
     calm = [
         f"{name}={getattr(small, name)}"

@@ -19,7 +19,7 @@ from tests.simulation.workloads.features import features_of
 from tests.simulation.workloads.jobs import unhealed
 from tests.simulation.workloads.operator import Operator
 from tests.simulation.workloads.pipelines import Pipeline
-from tests.simulation.world.timeline import Lanes
+from tests.simulation.world.timeline import Timeline
 from tests.simulation.world.world import Problem, World
 
 HEAL_MS = 20_000
@@ -60,7 +60,7 @@ class Verdict:
         return self.acknowledged + self.increments
 
 
-def run(seed: int, plan: Plan | None = None, lanes: Lanes | None = None) -> Verdict:
+def run(seed: int, plan: Plan | None = None, lanes: Timeline | None = None) -> Verdict:
     """Runs the seed, or a part of its plan; the same input always comes to the same verdict and trace hash."""
     # What one world leaves is collected before the next, and not in the middle of it: a tenth of the time otherwise.
     gc.collect()
@@ -71,7 +71,7 @@ def run(seed: int, plan: Plan | None = None, lanes: Lanes | None = None) -> Verd
         gc.enable()
 
 
-def _run(seed: int, plan: Plan | None, lanes: Lanes | None) -> Verdict:
+def _run(seed: int, plan: Plan | None, lanes: Timeline | None) -> Verdict:
     world = World(seed, plan, lanes)
     actors = _Actors(world)
     verdict = Verdict(seed)
@@ -173,7 +173,7 @@ def _hope(world: World, actors: _Actors) -> None:
     world.heal(frozenset(world.nodes))
     world.run_until(world.now_ns + HOPE_MS * MS)
     engines = [node.engine for node in world.nodes.values() if node.engine is not None]
-    led = {replica.shard for engine in engines for replica in engine.replicas.values() if replica.leads}
+    led = {replica.shard for engine in engines for replica in engine.replicas.values() if replica.is_leader}
     if len(led) <= world.plan.shards:
         world.ghost.count("worlds with a stopped shard")
     actors.stop()

@@ -21,8 +21,8 @@ from functools import wraps
 from typing import Any
 
 from raftcache.catalog.changes import job_steps, membership
-from raftcache.catalog.metadata import DirectoryNode
-from raftcache.catalog.placement import Site
+from raftcache.catalog.metadata import NodeMetadata
+from raftcache.catalog.placement import Locality
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot, Term
@@ -33,45 +33,45 @@ from raftcache.raft.log import RaftLog
 from raftcache.raft.messages import (
     AppendReply,
     Configuration,
-    Entry,
     EntryKind,
     HardState,
     Heartbeat,
+    LogEntry,
     Ready,
     RequestVote,
     Role,
 )
 from raftcache.raft.quorum import joint_index, majority_of
-from raftcache.shard.cache.clock_sync import Poll, Timekeeping
+from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
 from raftcache.shard.raft_groups import log_writer
-from raftcache.shard.raft_groups.coalesced_heartbeats import SentRoll
-from raftcache.shard.raft_groups.leader_transfer import Leaderships
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.quiesce import Sleep
-from raftcache.shard.raft_groups.space_guard import DiskRoom
+from raftcache.shard.raft_groups.coalesced_heartbeats import QuiescedLeaders
+from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.quiesce import Quiescer
+from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.repair import log_refill
-from raftcache.shard.repair.scrub import Scrub
+from raftcache.shard.repair.scrub import Scrubber
 from raftcache.shard.replica import reads as node_reads
-from raftcache.shard.replica.pending_requests import Requests
-from raftcache.shard.replica.reads import Reads
+from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.state.flusher import StateUpkeep
-from raftcache.shard.state.snapshots import Snapshots
+from raftcache.shard.state.flusher import Flusher
+from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.watch import hub
-from raftcache.shard.watch.feed import Feed
-from raftcache.shard.watch.watcher import Cursor, Events
-from raftcache.statemachine.machine import Machine
+from raftcache.shard.watch.feed import ShardFeed
+from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model import layout
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.operations import SessionStamp
 from raftcache.statemachine.tables import leases, sessions
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
-from raftcache.statemachine.tables.sessions import Session, Sessions
-from raftcache.storage.boot_ids import Lives
+from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
 from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal import format, hard_state, recovery, salvage
-from raftcache.storage.wal.format import BatchHeader, Position
+from raftcache.storage.wal.format import WalBatchHeader, WalPosition
 from raftcache.storage.wal.hard_state import HardStateFiles
 from raftcache.storage.wal.replica_log import ReplicaLog
 from raftcache.storage.wal.wal import Wal
@@ -150,22 +150,22 @@ def infect(name: str) -> None:
 
 @_bug("sleepers do not notice that pulses or their answers have ended", "TiKV #16429", "tests")
 def sleeps_through_silence(patches: Patches) -> None:
-    patches.set(Sleep, "_notice_silence", lambda self: None)
+    patches.set(Quiescer, "_unquiesce_after_silence", lambda self: None)
 
 
 @_bug("pulses go on naming a leader that has woken or stopped", "a node that lives need not lead", "tests")
 def pulse_outlives_leader(patches: Patches) -> None:
-    patches.set(SentRoll, "remove", lambda self, follower: None)
+    patches.set(QuiescedLeaders, "remove", lambda self, follower: None)
 
 
 @_bug("a follower that wakes begins its election timeout anew", "TiKV #18916", "tests")
 def silence_forgotten(patches: Patches) -> None:
-    heard = patches.set(Raft, "heard_leader", lambda self, at_ns, ticks_ago: heard(self, at_ns, ticks_ago=0))
+    heard = patches.set(Raft, "note_leader_contact", lambda self, at_ns, ticks_ago: heard(self, at_ns, ticks_ago=0))
 
 
 @_bug("sleepers do not notice a pause of their process", "the age of a stale read", "tests")
 def sleeps_through_pause(patches: Patches) -> None:
-    patches.set(Sleep, "_notice_pause", lambda self, now_ns: setattr(self, "_running_ns", now_ns))
+    patches.set(Quiescer, "_unquiesce_after_pause", lambda self, now_ns: setattr(self, "_running_ns", now_ns))
 
 
 @_bug("the disk says that it has synced, and has not", "a controller that lies; pitfall 20")
@@ -195,7 +195,7 @@ def checkpoint_not_synced(patch: Patches) -> None:
 def log_without_checksums(patch: Patches) -> None:
     original = format.read_batch
 
-    def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHeader | None:
+    def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> WalBatchHeader | None:
         checked = original(content, offset, seed, base)
         if checked is not None or offset + format.BATCH_HEADER_BYTES > len(content):
             return checked
@@ -203,7 +203,7 @@ def log_without_checksums(patch: Patches) -> None:
         end = offset + format.BATCH_HEADER_BYTES + length
         if magic != format.BATCH_MAGIC or end > len(content):
             return None
-        return BatchHeader(offset, end, crc, previous, sequence, synced)
+        return WalBatchHeader(offset, end, crc, previous, sequence, synced)
 
     patch.set(recovery, "read_batch", read_batch)
 
@@ -224,11 +224,11 @@ def truncation_not_replayed(patch: Patches) -> None:
 def watermarks_ignored(patch: Patches) -> None:
     original = format.read_batch
 
-    def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHeader | None:
+    def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> WalBatchHeader | None:
         found = original(content, offset, seed, base)
         if found is None:
             return None
-        return BatchHeader(found.offset, found.end, found.crc, found.previous_crc, found.sequence, Position(0))
+        return WalBatchHeader(found.offset, found.end, found.crc, found.previous_crc, found.sequence, WalPosition(0))
 
     patch.set(recovery, "read_batch", read_batch)
 
@@ -252,8 +252,8 @@ def last_batch_taken_for_torn(patch: Patches) -> None:
 
 @_bug("a restart ends limbo", "a floor that lives in memory", "minority")
 def floor_not_persisted(patch: Patches) -> None:
-    original = hard_state._encode_ledger
-    patch.set(hard_state, "_encode_ledger", lambda ledger: original(replace(ledger, floors={})))
+    original = hard_state._encode_summary
+    patch.set(hard_state, "_encode_summary", lambda summary: original(replace(summary, floors={})))
 
 
 @_bug("a gap is taken to hide nothing that no later record names", "a floor that is too low", "minority")
@@ -282,12 +282,12 @@ def no_mending(patch: Patches) -> None:
 
 @_bug("a replica that lost the end of its log waits for a new term", "limbo for ever under a stable leader", "minority")
 def open_floor_stays(patch: Patches) -> None:
-    patch.set(Raft, "lower_floor", lambda self, end: None)
+    patch.set(Raft, "lower_vote_floor", lambda self, end: None)
 
 
 @_bug("a damaged segment stays on the disk", "damage adds up until a majority has it", "minority")
 def segment_not_vacated(patch: Patches) -> None:
-    patch.set(Wal, "vacate", lambda self: None)
+    patch.set(Wal, "evacuate", lambda self: None)
 
 
 @_bug("the second copy of the hard state is never read", "one file for term and vote", "minority")
@@ -305,7 +305,7 @@ def checksum_without_segment(patch: Patches) -> None:
 
 @_bug("damage below a checkpoint costs the entries after it", "limbo without need", "tests")
 def checkpoint_bridges_no_gap(patch: Patches) -> None:
-    patch.set(Wal, "rejoin", lambda self, replica: None)
+    patch.set(Wal, "reattach_remnants", lambda self, replica: None)
 
 
 @_bug("a replica in limbo votes by what is left of its log", "Alagappan et al., FAST 2018", "model")
@@ -320,7 +320,7 @@ def limbo_campaigns(patch: Patches) -> None:
 
 @_bug("mending replaces entries of a sound log", "they may be acknowledged", "model")
 def sound_log_mended(patch: Patches) -> None:
-    patch.set(Raft, "mend", _with_floor((Term(log_repair.OPEN_END), log_repair.OPEN_END), Raft.mend))
+    patch.set(Raft, "repair_log", _with_floor((Term(log_repair.OPEN_END), log_repair.OPEN_END), Raft.repair_log))
 
 
 def _with_floor(floor: log_repair.LogEnd | None, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -337,10 +337,10 @@ def _with_floor(floor: log_repair.LogEnd | None, method: Callable[..., Any]) -> 
 @_bug("the floor goes as soon as the log reaches it", "the log may be a dead branch", "model")
 def floor_forgotten_early(patch: Patches) -> None:
     def leave(self: Raft) -> None:
-        if not self.in_limbo:
+        if not self.log_incomplete:
             self.vote_floor = None
 
-    patch.set(Raft, "_maybe_leave_limbo", leave)
+    patch.set(Raft, "_maybe_clear_vote_floor", leave)
 
 
 @_bug("a deposed leader lowers a floor", "it does not know what its successors were promised", "model")
@@ -348,7 +348,7 @@ def floor_lowered_by_anybody(patch: Patches) -> None:
     def lower_floor(self: Raft, end: log_repair.LogEnd) -> None:
         self.vote_floor = self.vote_floor and min(self.vote_floor, end)
 
-    patch.set(Raft, "lower_floor", lower_floor)
+    patch.set(Raft, "lower_vote_floor", lower_floor)
 
 
 @_bug("a heartbeat commits a truncated entry that came back", "the leader's `match` outlives the damage", "model")
@@ -396,7 +396,7 @@ def promise_before_fsync(patch: Patches) -> None:
 @_bug("a follower acknowledges what it has, not what is durable", "pitfall 21; yugabyte #32875")
 def ack_above_durable(patch: Patches) -> None:
     def acknowledge(self: Raft, index: Index) -> None:
-        self._owed.messages.append(AppendReply(self.leader, self.id, self.term, index))
+        self._output.messages.append(AppendReply(self.leader, self.id, self.term, index))
 
     patch.set(Raft, "_acknowledge", acknowledge)
 
@@ -451,7 +451,7 @@ def commit_of_old_term(patch: Patches) -> None:
 
 @_bug("every Append cuts the log behind it", "pitfall 19")
 def truncate_always(patch: Patches) -> None:
-    def drop_known(self: Raft, entries: list[Entry]) -> list[Entry]:
+    def drop_known(self: Raft, entries: list[LogEntry]) -> list[LogEntry]:
         first = entries[0].index
         if self.log.commit < first <= self.log.last_index:
             self.log.truncate(first)
@@ -460,7 +460,7 @@ def truncate_always(patch: Patches) -> None:
             self._adopt_latest_configuration()
         return [entry for entry in entries if entry.index > self.log.last_index]
 
-    patch.set(Raft, "_drop_known", drop_known)
+    patch.set(Raft, "_skip_known_entries", drop_known)
 
 
 @_bug("heartbeats carry a commit index that the follower's log need not agree with", "Raft figure 2, AppendEntries 5")
@@ -469,7 +469,7 @@ def heartbeat_commit_unclamped(patch: Patches) -> None:
         for peer in self.progress:
             if peer != self.id and not (voters_only and not is_voter(self.configuration, peer)):
                 position, commit = self._reads.position, self.log.commit
-                self._owed.messages.append(Heartbeat(peer, self.id, self.term, commit, position, False))
+                self._output.messages.append(Heartbeat(peer, self.id, self.term, commit, position, False))
 
     patch.set(Raft, "_broadcast_heartbeat", broadcast)
 
@@ -479,10 +479,10 @@ def heartbeat_commit_unclamped(patch: Patches) -> None:
 
 @_bug("a leader answers reads at once, without asking whether it still leads", "pitfall 17")
 def stale_leader_reads(patch: Patches) -> None:
-    def read_at_once(self: Reads, now_ns: int, *, by_lease: bool) -> None:
-        self._readable.extend(self.release())
+    def read_at_once(self: PendingReads, now_ns: int, *, by_lease: bool) -> None:
+        self._readable.extend(self.take_queued())
 
-    patch.set(Reads, "ask", read_at_once)
+    patch.set(PendingReads, "start_round", read_at_once)
 
 
 @_bug("a new leader serves reads before it has committed in its term", "pitfall 13; etcd #7331")
@@ -511,13 +511,13 @@ def lease_by_an_old_clock(patch: Patches) -> None:
 
 @_bug("voters vote although they have just heard a leader", "thesis §4.2.3, on which leases rely", "leases")
 def promise_ignored(patch: Patches) -> None:
-    patch.set(Raft, "_hears_a_leader", lambda self: self.role is Role.LEADER)
+    patch.set(Raft, "_in_vote_embargo", lambda self: self.role is Role.LEADER)
 
 
 @_bug("leases and promises last as long as each node's own election timeout", "release 0.2.0; TiKV #9728", "tests")
 def lease_by_own_timeout(patch: Patches) -> None:
-    patch.set(RaftConfig, "promise_ns", property(lambda self: self.election_timeout_ticks * self.tick_ns))
-    patch.set(RaftConfig, "lease_ns", property(lambda self: self.promise_ns * 9 // 10))
+    patch.set(RaftConfig, "vote_embargo_ns", property(lambda self: self.election_timeout_ticks * self.tick_ns))
+    patch.set(RaftConfig, "lease_ns", property(lambda self: self.vote_embargo_ns * 9 // 10))
 
 
 @_bug("a learner's answer counts for a read", "pitfall 33, on the way of a read")
@@ -531,7 +531,7 @@ def learner_confirms_reads(patch: Patches) -> None:
         )
         for done in self._reads.confirm(echoed[-majority_of(len(self.configuration.voters))]):
             for read in done.reads:
-                self._answer_read(read.origin, read.context, done.index)
+                self._release_read(read.origin, read.context, done.index)
 
     patch.set(Raft, "_confirm_reads", confirm_reads)
 
@@ -545,13 +545,13 @@ def keep_alive_not_stored(patch: Patches) -> None:
         if namespace != leases.LEASES:
             original(self, key, namespace, lifetime)
 
-    original = patch.set(KeyTable, "retime", retime)
+    original = patch.set(KeyTable, "set_lifetime", retime)
 
 
 @_bug("the newest claim holds a lock", "a lock recipe that sorts its waiters the wrong way round")
 def newest_claim_holds(patch: Patches) -> None:
     def queue(table: KeyTable, name: bytes) -> list[int]:
-        return [lease for lease in reversed(leases.claims(table, name)) if leases.lives(table, lease)]
+        return [lease for lease in reversed(leases.claims(table, name)) if leases.is_alive(table, lease)]
 
     patch.set(leases, "queue", queue)
 
@@ -575,7 +575,7 @@ def rewritten_victim_evicted(patch: Patches) -> None:
 @_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`")
 def victims_chosen_at_apply(patch: Patches) -> None:
     def evict(self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int) -> None:
-        ranking = self.rankings.get(namespace)
+        ranking = self.eviction_policies.get(namespace)
         original(self, keys if ranking is None else ranking.victims(len(keys)), namespace, chosen_at)
 
     original = patch.set(KeyTable, "evict", evict)
@@ -586,16 +586,16 @@ def victims_chosen_at_apply(patch: Patches) -> None:
 
 @_bug("a new leader takes its wall clock for the shard's time", "Redis: a replica with a fast clock is promoted")
 def time_by_wall_clock(patch: Patches) -> None:
-    def settle(self: Timekeeping, replica: Replica, poll: Poll, now_ns: int) -> None:
+    def settle(self: ClockSync, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
         original(self, replica, poll, now_ns)
-        replica.time.settle(max(replica.time.now_ms(now_ns), self._clock.wall_ms()), now_ns, poll.term)
+        replica.clock.sync(max(replica.clock.now_ms(now_ns), self._clock.wall_ms()), now_ns, poll.term)
 
-    original = patch.set(Timekeeping, "_settle", settle)
+    original = patch.set(ClockSync, "_set_shard_time", settle)
 
 
 @_bug("a leader hides keys by its own estimate of the time", "the next leader brings them back")
 def expired_by_estimate(patch: Patches) -> None:
-    patch.set(Machine, "hid_early", False)
+    patch.set(StateMachine, "hid_early", False)
 
 
 @_bug("reads do not write the renewal of a sliding TTL to the log", "etcd: keep-alives are not replicated")
@@ -608,27 +608,27 @@ def renewal_not_logged(patch: Patches) -> None:
 
 @_bug("events for a watcher without room are dropped", "etcd #17529: a starved stream loses events")
 def slow_watcher_skipped(patch: Patches) -> None:
-    def tell(self: Feed, cursor: Cursor, events: Events, through: int) -> None:
-        if cursor.watcher.sink.has_room():
+    def tell(self: ShardFeed, cursor: WatchCursor, events: WatchEvents, through: int) -> None:
+        if cursor.watcher.sink.accepts_events():
             original(self, cursor, events, through)
 
-    original = patch.set(Feed, "_tell", tell)
+    original = patch.set(ShardFeed, "_send_events", tell)
 
 
 @_bug("a watcher that comes back goes on from now", "Redis: keyspace notifications are lost between connections")
 def watch_resumes_from_now(patch: Patches) -> None:
-    patch.set(hub, "Cursor", lambda *given, from_now: Cursor(*given, from_now=True))
+    patch.set(hub, "WatchCursor", lambda *given, from_now: WatchCursor(*given, from_now=True))
 
 
 @_bug("a watcher begins at the revision of the nearest replica", "a follower that lags reports old writes as news")
 def now_of_a_follower(patch: Patches) -> None:
-    def confirm(self: hub.Watches, feed: Feed, cursors: list[Cursor], reply: Any) -> Any:
-        replica = self._places.local(feed.shard)
+    def confirm(self: hub.WatchHub, feed: ShardFeed, cursors: list[WatchCursor], reply: Any) -> Any:
+        replica = self._registry.local(feed.shard)
         if replica is not None and replica.machine is not None and all(cursor.from_now for cursor in cursors):
             reply.result.revision = replica.machine.revision
         return original(self, feed, cursors, reply)
 
-    original = patch.set(hub.Watches, "_confirm", confirm)
+    original = patch.set(hub.WatchHub, "_confirm", confirm)
 
 
 # --- Retries, states, snapshots -----------------------------------------------------------------------------------------
@@ -636,23 +636,23 @@ def now_of_a_follower(patch: Patches) -> None:
 
 @_bug("the state machine forgets what it answered to a session", "pitfall 31; etcd #14890")
 def no_dedup(patch: Patches) -> None:
-    admit = Sessions.admit
+    admit = SessionTable.admit
 
-    def forgetful(self: Sessions, stamp: SessionStamp, index: Index, position: int) -> object:
+    def forgetful(self: SessionTable, stamp: SessionStamp, index: Index, position: int) -> object:
         session = self._sessions.get(stamp.session)
         if session is not None:
             session.unfold_runs()
             session.replies.pop(stamp.sequence, None)
         return admit(self, stamp, index, position)
 
-    patch.set(Sessions, "admit", forgetful)
+    patch.set(SessionTable, "admit", forgetful)
 
 
 @_bug("a session forgets one reply more than was acknowledged", "off by one; found by review")
 def one_reply_too_many(patch: Patches) -> None:
-    acknowledge = Sessions._acknowledge
+    acknowledge = SessionTable._acknowledge
 
-    def forgetful(self: Sessions, session: Session, first_unacked: int) -> None:
+    def forgetful(self: SessionTable, session: ShardSession, first_unacked: int) -> None:
         acknowledge(self, session, first_unacked)
         session.unfold_runs()
         reply = session.replies.pop(first_unacked, None)
@@ -660,7 +660,7 @@ def one_reply_too_many(patch: Patches) -> None:
             session.reply_bytes -= sessions._size(reply)
             self._reply_bytes -= sessions._size(reply)
 
-    patch.set(Sessions, "_acknowledge", forgetful)
+    patch.set(SessionTable, "_acknowledge", forgetful)
 
 
 @_bug(
@@ -669,7 +669,7 @@ def one_reply_too_many(patch: Patches) -> None:
 def acknowledgements_forgotten(patch: Patches) -> None:
     decode = sessions._decode
 
-    def forgetful(key: bytes, record: bytes) -> Session:
+    def forgetful(key: bytes, record: bytes) -> ShardSession:
         session = decode(key, record)
         session.first_unacked = 1
         return session
@@ -679,7 +679,7 @@ def acknowledgements_forgotten(patch: Patches) -> None:
 
 @_bug("a write that was proposed and lost its leader is reported as failed", "'when in doubt, indefinite'; Raft §8")
 def failed_instead_of_unknown(patch: Patches) -> None:
-    patch.set(Requests, "end", Requests.refuse)
+    patch.set(PendingRequests, "fail", PendingRequests.refuse)
 
 
 @_bug("writes with conditions are not among the changes that subscribers get", "a second way to write")
@@ -711,22 +711,22 @@ def writes_untold(patch: Patches) -> None:
 
 @_bug("a state comes back with an applied index that is one behind its data", "pitfall 42; etcd 3.5")
 def applied_index_apart(patch: Patches) -> None:
-    original = Lifecycle._load
+    original = ReplicaLifecycle._load_state
 
     def load(
-        self: Lifecycle, replica_id: ReplicaId, shard: ShardId, log: ReplicaLog, state: StateStore
-    ) -> Machine | None:
+        self: ReplicaLifecycle, replica_id: ReplicaId, shard: ShardId, log: ReplicaLog, state: StateStore
+    ) -> StateMachine | None:
         machine = original(self, replica_id, shard, log, state)
         if machine is not None and log.start_index < machine.applied_index <= log.last_index():
             machine.applied_index = Index(machine.applied_index - 1)
         return machine
 
-    patch.set(Lifecycle, "_load", load)
+    patch.set(ReplicaLifecycle, "_load_state", load)
 
 
 @_bug("a checkpoint is taken before all records of its state are stored", "RocksDB #13652")
 def checkpoint_of_a_mixture(patch: Patches) -> None:
-    def flush(self: StateUpkeep, replica: Replica, then: Callable[[], None]) -> None:
+    def flush(self: Flusher, replica: Replica, then: Callable[[], None]) -> None:
         machine = replica.machine
         if machine is not None and not (machine.storing or machine.mid_entry):
             machine.begin_flush()
@@ -734,19 +734,19 @@ def checkpoint_of_a_mixture(patch: Patches) -> None:
             self._storing[replica.replica_id] = replica
         then()
 
-    patch.set(StateUpkeep, "flush", flush)
+    patch.set(Flusher, "flush", flush)
 
 
 @_bug("a snapshot leaves out the sessions", "pitfall 24")
 def sessions_left_out(patch: Patches) -> None:
-    original = Snapshots.install
+    original = SnapshotTransfers.install
 
-    def install(self: Snapshots, replica: Replica, ready: Ready) -> None:
+    def install(self: SnapshotTransfers, replica: Replica, ready: Ready) -> None:
         original(self, replica, ready)
         if replica.machine is not None:
-            replica.machine._sessions = Sessions(replica.machine._sessions._limits)
+            replica.machine._sessions = SessionTable(replica.machine._sessions._limits)
 
-    patch.set(Snapshots, "install", install)
+    patch.set(SnapshotTransfers, "install", install)
 
 
 # --- Shortage ---------------------------------------------------------------------------------------------------------
@@ -754,30 +754,30 @@ def sessions_left_out(patch: Patches) -> None:
 
 @_bug("a leader stays on a disk that is full or stuck", "hashicorp/raft #503; dqlite #589", "tests")
 def bad_disk_keeps_leading(patch: Patches) -> None:
-    patch.set(Leaderships, "_leave_bad_disk", lambda self: None)
+    patch.set(LeaderTransfers, "_shed_leaderships", lambda self: None)
 
 
 @_bug("a leader takes deletes that its followers have no room for", "release 0.2.0", "tests")
 def last_room_spent_on_deletes(patch: Patches) -> None:
-    patch.set(DiskRoom, "refusal_of_deletes", lambda self, replica: self.refusing if self.refusing_deletes else "")
+    patch.set(SpaceGuard, "delete_refusal", lambda self, replica: self.write_refusal if self.refuses_deletes else "")
 
 
 @_bug("a disk counts as fast while it answers within a tick", "release 0.2.0", "tests")
 def outpaced_disk_unnoticed(patch: Patches) -> None:
-    patch.set(Leaderships, "_compare_pace", lambda self: None)
+    patch.set(LeaderTransfers, "_compare_latency", lambda self: None)
 
 
 @_bug("entries pile up in memory before a stuck disk", "release 0.2.0", "tests")
 def backlog_unbounded(patch: Patches) -> None:
-    patch.set(log_writer, "backlogged", lambda waiting, bytes_max: set())
+    patch.set(log_writer, "backlogged_replicas", lambda waiting, bytes_max: set())
 
 
 @_bug("a node takes writes until the kernel kills it", "release 0.2.0", "tests")
 def memory_unwatched(patch: Patches) -> None:
-    def check_memory(self: DiskRoom) -> None:
-        self.refusing, self._log.starved = self.disk_low, self._disk_starved
+    def check_memory(self: SpaceGuard) -> None:
+        self.write_refusal, self._log.starved_reason = self.disk_low, self._disk_starved
 
-    patch.set(DiskRoom, "check_memory", check_memory)
+    patch.set(SpaceGuard, "check_memory", check_memory)
 
 
 # --- Membership ---------------------------------------------------------------------------------------------------------
@@ -829,7 +829,7 @@ def joint_configuration_skipped(patch: Patches) -> None:
 
 @_bug("a configuration that was truncated stays in force", "thesis §4.1; pitfall 4")
 def truncated_configuration_stays(patch: Patches) -> None:
-    def drop_known(self: Raft, entries: list[Entry]) -> list[Entry]:
+    def drop_known(self: Raft, entries: list[LogEntry]) -> list[LogEntry]:
         for at, entry in enumerate(entries):
             if entry.index > self.log.last_index:
                 return entries[at:]
@@ -838,7 +838,7 @@ def truncated_configuration_stays(patch: Patches) -> None:
                 return entries[at:]
         return []
 
-    patch.set(Raft, "_drop_known", drop_known)
+    patch.set(Raft, "_skip_known_entries", drop_known)
 
 
 @_bug("a shard borrows room before its lender has given it up", "shares add up to the limit at most")
@@ -851,21 +851,21 @@ def share_lent_twice(patch: Patches) -> None:
 
 @_bug("a new replica takes a voter's place before it has any data", "thesis §4.2.1", "planner")
 def empty_learner_promoted(patch: Patches) -> None:
-    patch.set(membership, "catch_up", lambda raft, learner, lag_entries_max: "")
+    patch.set(membership, "learner_lag", lambda raft, learner, lag_entries_max: "")
 
 
 @_bug("nodes of one host count as different hosts", "replicas of a shard never share a host", "planner")
 def hosts_ignored(patch: Patches) -> None:
-    patch.set(DirectoryNode, "site", property(lambda self: Site(self.zone, self.rack)))
-    patch.set(DirectoryNode, "host_key", property(lambda self: self.name))
+    patch.set(NodeMetadata, "locality", property(lambda self: Locality(self.zone, self.rack)))
+    patch.set(NodeMetadata, "host_key", property(lambda self: self.name))
 
 
 @_bug("the catalog's own voters are not healed", "nothing heals without the catalog", "planner")
 def catalog_not_healed(patch: Patches) -> None:
-    def heal(self: Any) -> planner.Steps:
+    def heal(self: Any) -> planner.Decisions:
         return (step for step in original(self) if getattr(step, "shard", None) != 0)
 
-    original = patch.set(planner._Draft, "heal", heal)
+    original = patch.set(planner._Planner, "heal", heal)
 
 
 @_bug("a replica moves to any node that has fewer", "CockroachDB #104292", "planner")
@@ -878,7 +878,7 @@ def balance_without_margin(patch: Patches) -> None:
 
 @_bug("live records are verified only when a client reads them", "release 0.2.0", "tests")
 def scrub_skips_records(patch: Patches) -> None:
-    patch.set(Scrub, "_live_records", lambda self, replica: iter(()))
+    patch.set(Scrubber, "_check_live_records", lambda self, replica: iter(()))
 
 
 @_bug("files are verified in the page cache, and not on the disk", "fsyncgate, 2018", "tests")
@@ -892,7 +892,7 @@ def scrub_reads_the_cache(patch: Patches) -> None:
 
 @_bug("a process on a copy of a node's directory is taken for the node", "etcd #13509")
 def copy_let_in(patch: Patches) -> None:
-    patch.set(Lives, "lived", lambda self, met: True)
+    patch.set(BootHistory, "has_reached", lambda self, met: True)
 
 
 @_bug(
@@ -901,7 +901,7 @@ def copy_let_in(patch: Patches) -> None:
     "tests",
 )
 def any_stranger_succeeds(patch: Patches) -> None:
-    patch.set(node_replacement, "takes_the_place", lambda directory, listed, found, realm: True)
+    patch.set(node_replacement, "is_automatic_successor", lambda metadata, listed, found, realm: True)
 
 
 @_bug(
@@ -915,4 +915,4 @@ def queue_ignores_the_dead(patch: Patches) -> None:
 
 @_bug("a voter leaves before its successor has the data", "thesis §4.2.1; tests/controller/test_job_runner.py", "tests")
 def empty_learner_takes_over(patch: Patches) -> None:
-    patch.set(membership, "catch_up", lambda raft, learner, lag_entries_max: "")
+    patch.set(membership, "learner_lag", lambda raft, learner, lag_entries_max: "")

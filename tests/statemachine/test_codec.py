@@ -19,7 +19,7 @@ from raftcache.statemachine.codec import (
     encode_operation,
     encode_outcome,
     encode_result,
-    run_of,
+    put_run_of,
     time_of_day_of,
 )
 from raftcache.statemachine.model import result_codec
@@ -71,7 +71,7 @@ def test_neighbours_of_one_session_survive_their_bytes() -> None:
 
 def test_puts_by_column_survive_their_bytes() -> None:
     """Between others, with one stamp for all; the stamp stays that of the first."""
-    run = run_of(PutMany([b"a", b"bb"], [b"", b"1"]), SessionStamp(7, 5, 2))
+    run = put_run_of(PutMany([b"a", b"bb"], [b"", b"1"]), SessionStamp(7, 5, 2))
     batch = [
         Command(Put(b"k", b"v"), slot_of(b"k")),
         run,

@@ -17,7 +17,7 @@ from raftcache.statemachine.operations import (
     Operation,
     Transaction,
 )
-from raftcache.statemachine.operations.operation import KINDS, KeyOperation
+from raftcache.statemachine.operations.operation import OPERATION_BY_TAG, KeyOperation
 from tests.framework.statemachine.strategies import COMMANDS, OPERATIONS
 
 LONG = b"x" * 10_000
@@ -45,7 +45,7 @@ def test_what_is_compared_counts() -> None:
 
 
 @pytest.mark.interpreted
-@pytest.mark.parametrize("kind", [kind for kind in KINDS.values() if issubclass(kind, KeyOperation)])
+@pytest.mark.parametrize("kind", [kind for kind in OPERATION_BY_TAG.values() if issubclass(kind, KeyOperation)])
 def test_everything_long_counts(kind: type[KeyOperation]) -> None:
     """Also of an operation that is new, and that no other test here names."""
     operation = kind(**{field.name: LONG for field in fields(kind) if field.type in (bytes, bytes | None)})  # type: ignore[arg-type]
@@ -58,7 +58,7 @@ def test_a_transaction_may_be_answered_by_its_larger_branch() -> None:
     assert 20 == Transaction(then=reads).reply_bytes_max(10) == Transaction(otherwise=reads).reply_bytes_max(10)
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS.values() if not kind.writes()])
+@pytest.mark.parametrize("kind", [kind for kind in OPERATION_BY_TAG.values() if not kind.writes()])
 def test_what_only_reads_adds_nothing(kind: type[Operation]) -> None:
     """Else it would be refused where a disk is full."""
     assert not kind.grows()

@@ -8,7 +8,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from raftcache.ids import Term
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.indexes.expiry import BLOCK_MARKS_MAX, EXTEND_RECORDS, ExpiryOrder
+from raftcache.statemachine.indexes.expiry import BLOCK_ITEMS_MAX, EXTEND_RECORDS, ScoredKeySet
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import (
     Append,
@@ -197,9 +197,9 @@ TestExpiring.settings = settings(deadline=None, stateful_step_count=30)
 @given(st.randoms(use_true_random=True))
 def test_order_of_many_blocks_is_that_of_a_sorted_set(dice) -> None:  # type: ignore[no-untyped-def]
     """Blocks are split, emptied at the front, in the middle and at the end, and filled again."""
-    order, model = ExpiryOrder(), set[tuple[int, bytes]]()
+    order, model = ScoredKeySet(), set[tuple[int, bytes]]()
     for _ in range(3):
-        for mark in [(dice.randrange(1, 100), b"%d" % dice.randrange(99)) for _ in range(3 * BLOCK_MARKS_MAX)]:
+        for mark in [(dice.randrange(1, 100), b"%d" % dice.randrange(99)) for _ in range(3 * BLOCK_ITEMS_MAX)]:
             order.add(*mark)
             model.add(mark)
         lo = dice.randrange(-30, 70)

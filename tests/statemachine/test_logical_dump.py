@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.statemachine.logical_dump import CHUNK_BYTES, dump, load
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import Put
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import Shard
@@ -47,7 +47,7 @@ def test_a_shard_survives_the_stream() -> None:
     records = MemoryRecords()
     load(pieces, records)
     assert everything(shard.records) == everything(records)
-    machine = Machine(records, shard.limits)
+    machine = StateMachine(records, shard.limits)
     assert shard.machine.state_hash == machine.state_hash
 
 

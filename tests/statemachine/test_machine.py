@@ -5,7 +5,7 @@ import pytest
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Index, Revision, Slot, Term
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.machine import Flushed, Machine
+from raftcache.statemachine.machine import FlushedPosition, StateMachine
 from raftcache.statemachine.model import limits as kv_limits
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, seal
 from raftcache.statemachine.model.limits import KvLimits
@@ -501,7 +501,7 @@ def test_the_state_survives_its_records(shard: Shard) -> None:
     shard.run(Put(b"a", b"1"), Put(b"b", b"2"), Delete(b"a"), at_ms=77)
     shard.open()
 
-    def said(machine: Machine) -> tuple[object, ...]:
+    def said(machine: StateMachine) -> tuple[object, ...]:
         return (
             machine.applied_index, machine.applied_term, machine.revision, machine.clock_ms, machine.record_count,
             machine.state_hash, machine.ranges, machine.epoch, machine.shard, machine.configuration,
@@ -540,12 +540,12 @@ def test_nobody_starts_from_a_mixture() -> None:
             assert machine.flushed is None
             assert not verify(records).ok
             with pytest.raises(Corruption, match="has no record b'Mstate'"):
-                Machine(records, KvLimits())
+                StateMachine(records, KvLimits())
             machine.store_some(3)
-    assert machine.flushed == Flushed(Index(4), TERM, b"members")
+    assert machine.flushed == FlushedPosition(Index(4), TERM, b"members")
     assert [] == verify(records).problems
     assert 5 == machine.applied_index
-    assert 4 == Machine(records, KvLimits()).applied_index
+    assert 4 == StateMachine(records, KvLimits()).applied_index
     shard.reload()
 
 
@@ -618,7 +618,7 @@ def test_records_of_a_newer_release_stop_the_replica(shard: Shard, version: int)
     state = records.get(STATE_KEY) or b""
     records.put(STATE_KEY, seal(STATE_KEY, bytes([version]) + state[1:-8]))
     with pytest.raises(UnsupportedVersion):
-        Machine(records, KvLimits())
+        StateMachine(records, KvLimits())
 
 
 def test_records_with_reserved_fields_are_read_and_overwritten(shard: Shard) -> None:
@@ -644,5 +644,5 @@ def test_a_missing_meta_record_is_corruption(shard: Shard) -> None:
         records = shard.records.copy()
         records.delete(key)
         with pytest.raises(Corruption, match="has no record"):
-            Machine(records, KvLimits())
+            StateMachine(records, KvLimits())
         assert not verify(records).ok

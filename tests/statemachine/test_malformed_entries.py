@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Command, Commit, Failure, Put
+from raftcache.statemachine.operations import Command, Failure, OptimisticCommit, Put
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import Shard
 from tests.framework.statemachine.strategies import COMMANDS
@@ -71,7 +71,7 @@ def test_damaged_and_senseless_batches_stop_or_apply_alike(commands: list[Comman
 
 def test_misrouted_command_without_keys_is_refused() -> None:
     """There is no key that the error could name."""
-    command = Command(Commit(slot_of(b"a"), [], [], b""), slot_of(b"b"))
+    command = Command(OptimisticCommit(slot_of(b"a"), [], [], b""), slot_of(b"b"))
     (result,) = prepared().apply(encode_batch([command], proposed_ms=0))
     assert isinstance(result, Failure)
     assert "another slot" in result.message
@@ -90,7 +90,7 @@ def test_a_batch_that_is_none_stops_the_replica() -> None:
         shard.apply(b"\1no batch")
     # The next start finds the state before the entry, and can apply what a better release makes of it.
     shard.records.rollback()
-    machine = Machine(shard.records, KvLimits())
+    machine = StateMachine(shard.records, KvLimits())
     assert (3, 2) == (machine.applied_index, machine.revision)
 
 

@@ -39,7 +39,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.verification import verify
 from tests.framework.statemachine.shard import Shard
-from tests.simulation.checkers.change_feed import Picture
+from tests.simulation.checkers.change_feed import ChangeFeedCopy
 
 WINDOW = 4
 SESSIONS_MAX = 3
@@ -247,7 +247,7 @@ def test_the_machine_agrees_with_its_twin(
     """Every result, the keys, the changes, the revision and the sessions are the twin's, whatever is sent, flushed or reloaded."""
     shard = Shard(limits=LIMITS)
     twin = Twin()
-    picture = Picture(shard.machine)
+    picture = ChangeFeedCopy(shard.machine)
     opened: list[int] = []
 
     def session_of(number: int) -> int:
@@ -277,7 +277,7 @@ def test_the_machine_agrees_with_its_twin(
         elif afterwards == "reload":
             assert "" == picture.problem()
             shard.reload()
-            picture = Picture(shard.machine)
+            picture = ChangeFeedCopy(shard.machine)
     assert "" == picture.problem()
     assert [twin.keys[key] for key in sorted(twin.keys)] == shard.scan(Scan(b"")).entries
     assert len(twin.sessions) == shard.machine.session_count

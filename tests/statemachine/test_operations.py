@@ -7,11 +7,11 @@ import pytest
 from raftcache.statemachine import operations
 from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.operations import (
-    Access,
-    Census,
     Get,
     GetResult,
+    KeyAccess,
     KeyOperation,
+    KeyspaceRead,
     Operation,
     SessionStamp,
     Transaction,
@@ -19,8 +19,8 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, VALUE, FieldReader, FieldWriter
-from raftcache.statemachine.operations.operation import KINDS, TAGS
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.operations.operation import OPERATION_BY_TAG, TAG_BY_OPERATION
+from raftcache.statemachine.tables.write_set import WriteSet
 from raftcache.version import BUILD
 from tests.framework.statemachine.shard import Shard
 
@@ -36,7 +36,7 @@ class Append(KeyOperation):
     value: bytes
     namespace: int = 0
 
-    def evaluate(self, state: Evaluation) -> WriteResult:
+    def evaluate(self, state: WriteSet) -> WriteResult:
         entry = state.get(self.key)
         state.put(self.key, (b"" if entry is None else entry.value) + self.value)
         return WriteResult(state.revision)
@@ -52,8 +52,8 @@ class Append(KeyOperation):
 
 def test_a_new_operation_needs_its_class_and_its_place_in_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
     """It goes through the log, under a session, inside a transaction, and between nodes."""
-    monkeypatch.setitem(KINDS, 200, Append)
-    monkeypatch.setitem(TAGS, Append, 200)
+    monkeypatch.setitem(OPERATION_BY_TAG, 200, Append)
+    monkeypatch.setitem(TAG_BY_OPERATION, Append, 200)
     shard = Shard()
     stamp = SessionStamp(shard.open(), 1, 1)
     assert [WriteResult(1), WriteResult(1)] == [shard.one(Append(b"k", b"a"), stamp) for _ in range(2)]  # type: ignore[arg-type]
@@ -63,7 +63,7 @@ def test_a_new_operation_needs_its_class_and_its_place_in_the_list(monkeypatch: 
     assert b"ab" == shard.value(b"k")
     assert "INVALID_REQUEST" == shard.refused(Append(b"", b"")).reason
     assert Append(b"k", b"c") == decode_operation(encode_operation(Append(b"k", b"c")))
-    assert [Access(b"k", b"k\0", reads=True, writes=True)] == list(Append(b"k", b"c").accesses())
+    assert [KeyAccess(b"k", b"k\0", reads=True, writes=True)] == list(Append(b"k", b"c").accesses())
     shard.assert_verified()
 
 
@@ -72,7 +72,7 @@ def test_every_operation_is_listed() -> None:
     exported = [getattr(operations, name) for name in operations.__all__]
     kinds = {kind for kind in exported if isinstance(kind, type) and issubclass(kind, Operation)}
     assert (
-        kinds - {Operation, KeyOperation, operations.KeyUpkeep, Census, operations.LeaseOperation}
-        == set(KINDS.values())
-        == set(TAGS)
+        kinds - {Operation, KeyOperation, operations.MaintenanceOperation, KeyspaceRead, operations.LeaseOperation}
+        == set(OPERATION_BY_TAG.values())
+        == set(TAG_BY_OPERATION)
     )

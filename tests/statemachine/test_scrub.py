@@ -6,10 +6,10 @@ from collections.abc import Callable
 import pytest
 
 from raftcache.errors import Corruption
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, expiry_of
 from raftcache.statemachine.operations import Delete, Put
-from raftcache.statemachine.scrub import STEP_RECORDS, Audit
+from raftcache.statemachine.scrub import STEP_RECORDS, LiveStateCheck
 from raftcache.statemachine.tables.sessions import SessionStamp, session_key
 from tests.framework.statemachine.shard import Shard
 
@@ -24,8 +24,8 @@ def filled() -> Shard:
     return shard
 
 
-def audit_all(machine: Machine, between: Callable[[], object] = lambda: None) -> None:
-    audit = Audit(machine.table)
+def audit_all(machine: StateMachine, between: Callable[[], object] = lambda: None) -> None:
+    audit = LiveStateCheck(machine.table)
     for _ in range(100):
         audit.step()
         if audit.done:

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.errors import BatchTooLarge
 from raftcache.ids import Index, Revision, Slot
-from raftcache.shard.watch.history import History
+from raftcache.shard.watch.history import WatchHistory
 from raftcache.statemachine import scan
 from raftcache.statemachine.codec import PutRun, encode_batch
 from raftcache.statemachine.machine import PUTS_AT_ONCE
@@ -34,7 +34,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.tables import changes, write_set
 from raftcache.statemachine.tables import keys as key_table
-from raftcache.statemachine.tables.changes import ChangeKind, Changes
+from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.leases import LEASES, key_of
 from tests.framework.statemachine.shard import TERM, Shard
 
@@ -53,7 +53,7 @@ def test_entry_that_pauses_everywhere_equals_one_that_does_not() -> None:
     outcomes = []
     for work_bytes_max in (1, 1 << 40):
         shard = filled()
-        machine, told = shard.machine, Changes()
+        machine, told = shard.machine, ChangeList()
         machine.subscribe(lambda _, step, told=told: told.extend(step))  # type: ignore[misc]
         run = PutRun(KEYS, [b"run"] * len(KEYS), [], SessionStamp(shard.open(), 1, 1), True)
         commands: list[Command | PutRun] = [
@@ -112,7 +112,7 @@ def test_small_puts_over_large_values_pause_after_each(numbered: bool) -> None:
 )
 def test_write_to_a_key_of_an_expired_lease_ends_the_lease_in_steps(write: Command) -> None:
     """All keys of the lease expire at the revision of the first write, and no step reads all their values."""
-    value, keys, shard, told = bytes(1 << 20), KEYS[:16], Shard(), Changes()
+    value, keys, shard, told = bytes(1 << 20), KEYS[:16], Shard(), ChangeList()
     granted = shard.one(GrantLease(keys[0], 1_000))
     assert isinstance(granted, LeaseResult)
     shard.run(*[Put(key, value, lease=granted.lease) for key in keys])
@@ -151,7 +151,7 @@ def test_transaction_ends_every_expired_lease_that_it_meets() -> None:
 
 def test_expired_lease_ends_before_the_next_of_many_puts() -> None:
     """Its keys expire at the revision of the put that meets it, and not at that of a later put."""
-    shard, told = with_leases(1), Changes()
+    shard, told = with_leases(1), ChangeList()
     shard.machine.subscribe(lambda _, step: told.extend(step))
     revision = shard.machine.revision + 1
     shard.run(PutMany([KEYS[0], KEYS[9]], [b"new"] * 2), at_ms=2_000)
@@ -219,8 +219,8 @@ def test_expired_values_count_against_the_limit_of_a_transaction(monkeypatch: py
 )
 def test_upkeep_stops_after_its_bytes(upkeep: Operation, at_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader chooses keys without knowing their sizes, so each replica stops at the same key."""
-    monkeypatch.setattr(key_table, "UPKEEP_RECORD_BYTES_MAX", 10 * len(VALUE))
-    shard, told = filled(lambda key: Put(key, VALUE, ttl_ms=100, ttl_kind=TtlKind.SLIDING)), Changes()
+    monkeypatch.setattr(key_table, "MAINTENANCE_RECORD_BYTES_MAX", 10 * len(VALUE))
+    shard, told = filled(lambda key: Put(key, VALUE, ttl_ms=100, ttl_kind=TtlKind.SLIDING)), ChangeList()
     shard.machine.subscribe(lambda _, step: told.extend(step))
     shard.run(upkeep, at_ms=at_ms)
     assert KEYS[:10] == told.keys
@@ -232,7 +232,7 @@ def test_scan_without_values_ends_after_the_bytes_that_it_verifies(
     asked: Scan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A page of keys, or their count, says where to go on when the values behind them have cost enough."""
-    monkeypatch.setattr(scan, "UNSHOWN_BYTES_MAX", 10 * len(VALUE))
+    monkeypatch.setattr(scan, "SKIPPED_BYTES_MAX", 10 * len(VALUE))
     page = filled().scan(asked)
     assert (9, True, KEYS[9]) == (page.count, page.more, page.next_key)
 
@@ -245,7 +245,7 @@ def test_end_of_a_large_lease_does_not_keep_all_its_values(monkeypatch: pytest.M
     granted = shard.one(GrantLease(KEYS[0], 1_000))
     assert isinstance(granted, LeaseResult)
     shard.run(*[Put(key, VALUE, lease=granted.lease) for key in KEYS])
-    history, sizes = History(shard.machine), []
+    history, sizes = WatchHistory(shard.machine), []
     shard.machine.subscribe(lambda _, step: sizes.append((step.data_bytes, history.add(step))))
     shard.one(RevokeLease(granted.lease))
     assert 0 == shard.machine.record_count
@@ -267,7 +267,7 @@ def test_end_of_a_large_lease_pauses_and_stays_atomic(revoked: bool) -> None:
     commands = [Command(end, slot_of(keys[0]) if revoked else SHARD_WIDE)]
     data = encode_batch(commands, proposed_ms=whole.machine.clock_ms + (0 if revoked else 2_000))
     machine, index = paused.machine, Index(whole.machine.applied_index + 1)
-    reported: list[Changes] = []
+    reported: list[ChangeList] = []
     machine.subscribe(lambda _, step: reported.append(step))
     work_bytes = [machine.table.work_bytes]
     results = machine.apply(index, TERM, data, 1)

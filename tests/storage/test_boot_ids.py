@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.errors import Corruption, IdentityMismatch, StorageFull
 from raftcache.ids import ClusterId, NodeId
-from raftcache.storage.boot_ids import LIVES, Lives
+from raftcache.storage.boot_ids import BOOT_IDS, BootHistory
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.wal.wal import Wal, WalConfig
 from tests.framework.fakes.disk import SimulatedDisk
@@ -29,20 +29,20 @@ def test_directory_has_lived_every_life_of_its_own() -> None:
     for number in range(20):
         data, wal = start(disk)
         wal.mark_synced()
-        met.append((data.lives.number, *wal.durable()))
-        assert all(map(data.lives.lived, met))
+        met.append((data.boot_ids.boot_id, *wal.durable()))
+        assert all(map(data.boot_ids.has_reached, met))
         disk.crash(Random(number), power_cut=number % 2 == 0)
     assert len({life for life, _, _ in met}) == len(met)
 
 
 def test_crash_loop_does_not_push_out_the_life_that_others_remember(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that cannot start on a full disk for days, or ends right after its start, is not a copy when it is mended."""
-    monkeypatch.setattr("raftcache.storage.boot_ids.LIVES_MAX", 10)
+    monkeypatch.setattr("raftcache.storage.boot_ids.BOOT_IDS_MAX", 10)
     disk = SimulatedDisk(Random(1))
     data, wal = start(disk)
     for _ in range(100):
         wal._save_hard_state()
-    met = (data.lives.number, *wal.durable())
+    met = (data.boot_ids.boot_id, *wal.durable())
     for number in range(60):
         disk.crash(Random(number))
         # Enough for small files, and not for a segment.
@@ -50,7 +50,7 @@ def test_crash_loop_does_not_push_out_the_life_that_others_remember(monkeypatch:
         with suppress(StorageFull):
             start(disk)
     disk.crash(Random(1))
-    assert start(disk)[0].lives.lived(met)
+    assert start(disk)[0].boot_ids.has_reached(met)
 
 
 def test_copy_has_not_lived_what_came_after_it() -> None:
@@ -62,10 +62,10 @@ def test_copy_has_not_lived_what_came_after_it() -> None:
     lives = []
     for disk in (original, copy):
         data, wal = start(disk)
-        lives.append((data.lives.number, *wal.durable()))
+        lives.append((data.boot_ids.boot_id, *wal.durable()))
         disk.crash(Random(1))
-    assert [True, False] == list(map(start(original)[0].lives.lived, lives))
-    assert [False, True] == list(map(start(copy)[0].lives.lived, lives))
+    assert [True, False] == list(map(start(original)[0].boot_ids.has_reached, lives))
+    assert [False, True] == list(map(start(copy)[0].boot_ids.has_reached, lives))
 
 
 def test_copy_of_a_running_disk_does_not_catch_up_by_starting() -> None:
@@ -75,19 +75,19 @@ def test_copy_of_a_running_disk_does_not_catch_up_by_starting() -> None:
     copy = original.survivor()
     for _ in range(3):
         wal._save_hard_state()
-    met = (data.lives.number, *wal.durable())
+    met = (data.boot_ids.boot_id, *wal.durable())
     for _ in range(9):
-        assert not start(copy)[0].lives.lived(met)
+        assert not start(copy)[0].boot_ids.has_reached(met)
         copy.crash(Random(1))
     original.crash(Random(1))
-    assert start(original)[0].lives.lived(met)
+    assert start(original)[0].boot_ids.has_reached(met)
 
 
 def test_copy_that_was_found_out_does_not_start_again() -> None:
     """Or it would come in when its original is away for a moment. The reason is what the operator reads."""
     disk = SimulatedDisk(Random(1))
     data, _ = start(disk)
-    data.lives.renounce("a copy of node 1; start on an empty directory")
+    data.boot_ids.mark_stale("a copy of node 1; start on an empty directory")
     disk.crash(Random(1), power_cut=True)
     with pytest.raises(IdentityMismatch, match="a copy of node 1; start on an empty directory"):
         start(disk)
@@ -97,10 +97,10 @@ def test_what_was_staging_does_not_come_back() -> None:
     """Any directory may enter a realm. Out of it, its log would overrule the original's, and its word would end healthy nodes."""
     disk = SimulatedDisk(Random(1))
     for realm in ("", "staging", "staging"):
-        Lives(disk, ".", realm=realm).begin(1, 1)
+        BootHistory(disk, ".", realm=realm).begin(1, 1)
     for realm in ("", "other"):
         with pytest.raises(IdentityMismatch, match="has run in the realm 'staging'"):
-            Lives(disk, ".", realm=realm)
+            BootHistory(disk, ".", realm=realm)
 
 
 def test_damaged_lives_are_refused_with_words() -> None:
@@ -108,17 +108,17 @@ def test_damaged_lives_are_refused_with_words() -> None:
     disk = SimulatedDisk(Random(1))
     start(disk)
     disk.crash(Random(1))
-    disk.flip_bit(f"data/{LIVES}", 20, 1)
-    disk.flip_bit(f"data/{LIVES}.mirror", 20, 1)
+    disk.flip_bit(f"data/{BOOT_IDS}", 20, 1)
+    disk.flip_bit(f"data/{BOOT_IDS}.mirror", 20, 1)
     with pytest.raises(Corruption, match="damaged"):
         start(disk)
 
 
 def test_list_of_lives_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """The oldest go first."""
-    monkeypatch.setattr("raftcache.storage.boot_ids.LIVES_MAX", 3)
+    monkeypatch.setattr("raftcache.storage.boot_ids.BOOT_IDS_MAX", 3)
     disk = SimulatedDisk(Random(1))
     for number in range(1, 7):
-        lives = Lives(disk, ".", lambda number=number: number)  # type: ignore[misc]
+        lives = BootHistory(disk, ".", lambda number=number: number)  # type: ignore[misc]
         lives.begin(number, number)
-    assert [3, 4, 5, 6] == [number for number in range(1, 7) if lives.lived((number, 0, 0))]
+    assert [3, 4, 5, 6] == [number for number in range(1, 7) if lives.has_reached((number, 0, 0))]

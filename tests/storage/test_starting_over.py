@@ -7,16 +7,16 @@ from random import Random
 
 import pytest
 
-from raftcache.catalog.metadata import Directory, DirectoryNode
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.errors import ConfigError, Corruption, PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
-from raftcache.server.node_files import DiskHome
-from raftcache.server.quarantine_gc import OldData
-from raftcache.storage.boot_ids import LIVES
+from raftcache.server.node_files import DiskNodeFiles
+from raftcache.server.quarantine_gc import QuarantineGc
+from raftcache.storage.boot_ids import BOOT_IDS
 from raftcache.storage.data_directory import ADDRESSES, IDENTITY, NO_CLUSTER, DataDirectory, read_identity
 from raftcache.storage.fs.disk import OsDisk, read_file, write_file_atomically
 from raftcache.storage.fs.mirrored import MIRROR, seal, unseal
-from raftcache.storage.quarantine import discard, kept, set_aside
+from raftcache.storage.quarantine import discard, list_quarantined, quarantine
 from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
 from tests.framework.storage.log_model import SMALL, fatal
 
@@ -34,7 +34,7 @@ def live(disk: SimulatedDisk, *, renounce: bool = False) -> DataDirectory:
     data.set_cluster(CLUSTER)
     data.open_log(SMALL, fatal=fatal).close()
     if renounce:
-        data.lives.renounce("an old copy")
+        data.boot_ids.mark_stale("an old copy")
     data.close()
     return data
 
@@ -46,13 +46,13 @@ def disk() -> SimulatedDisk:
 
 
 @pytest.mark.parametrize("damage", ["flipped", "empty", "gone", "old"])
-@pytest.mark.parametrize("name", [IDENTITY, IDENTITY + MIRROR, LIVES, LIVES + MIRROR])
+@pytest.mark.parametrize("name", [IDENTITY, IDENTITY + MIRROR, BOOT_IDS, BOOT_IDS + MIRROR])
 def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, name: str, damage: str) -> None:
     """The node is who it was, knows its last life, and has two good copies again."""
     path = f"data/{name}"
     live(disk)
     old = read_file(disk, path)
-    last = live(disk).lives.number
+    last = live(disk).boot_ids.boot_id
     if damage == "flipped":
         disk.flip_bit(path, 20, 1)
     elif damage == "gone":
@@ -60,7 +60,7 @@ def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, nam
     else:
         write_file_atomically(disk, path, old if damage == "old" else b"")
     data = live(disk)
-    assert (3, True) == (data.identity.incarnation, data.lives.lived((last, 0, 0)))
+    assert (3, True) == (data.identity.incarnation, data.boot_ids.has_reached((last, 0, 0)))
     assert ([path] if damage in ("flipped", "empty") else []) == data.damaged
     first = path.removesuffix(MIRROR)
     assert read_file(disk, first) == read_file(disk, first + MIRROR)
@@ -70,23 +70,23 @@ def test_damaged_address_book_accuses_nobody(disk: SimulatedDisk) -> None:
     """With a wrong digit, a healthy peer would be told that it is a copy."""
     data, path, met = start(disk), f"data/{ADDRESSES}", {OLD: (123, 456, 789)}
     data.save_addresses({}, {}, met)
-    assert met == data.met()
+    assert met == data.peer_progress()
     for offset in range(len(read_file(disk, path))):
         disk.flip_bit(path, offset, 0)
-        assert {} == data.met()
+        assert {} == data.peer_progress()
         disk.flip_bit(path, offset, 0)
-    assert met == data.met()
+    assert met == data.peer_progress()
 
 
-@pytest.mark.parametrize("name", [IDENTITY, LIVES])
+@pytest.mark.parametrize("name", [IDENTITY, BOOT_IDS])
 def test_directory_starts_over_if_both_copies_are_damaged(disk: SimulatedDisk, name: str) -> None:
     """It cannot prove who it is."""
     live(disk)
     for copy in (name, name + MIRROR):
         disk.flip_bit(f"data/{copy}", 20, 1)
     data = start(disk)
-    assert (NEW, [ASIDE]) == (data.identity.node, kept(disk, "data"))
-    assert name in data.started_over
+    assert (NEW, [ASIDE]) == (data.identity.node, list_quarantined(disk, "data"))
+    assert name in data.quarantine_reason
 
 
 def test_starting_over_survives_a_power_cut_at_every_step(disk: SimulatedDisk) -> None:
@@ -103,7 +103,7 @@ def test_starting_over_survives_a_power_cut_at_every_step(disk: SimulatedDisk) -
         except SimulatedCrash:
             copy.crash(Random(steps), power_cut=True)
         identity = start(copy).identity
-        assert (NEW, NO_CLUSTER, [ASIDE]) == (identity.node, identity.cluster, kept(copy, "data"))
+        assert (NEW, NO_CLUSTER, [ASIDE]) == (identity.node, identity.cluster, list_quarantined(copy, "data"))
         assert (OLD, names) == (read_identity(copy, ASIDE).node, copy.listdir(ASIDE))
     assert steps > len(names)
 
@@ -111,14 +111,14 @@ def test_starting_over_survives_a_power_cut_at_every_step(disk: SimulatedDisk) -
 def test_old_data_is_kept_until_its_cluster_has_replaced_it(disk: SimulatedDisk) -> None:
     """Not while the old node is listed, nor by the word of another cluster or of a lost directory; and `init` does not hide it."""
     live(disk, renounce=True)
-    home = DiskHome(disk, start(disk), SMALL, fatal)
+    home = DiskNodeFiles(disk, start(disk), SMALL, fatal)
     with pytest.raises(PreconditionFailed, match="raftcache recover"):
-        home.save_plan(Directory(ClusterId(6), 1))
-    old_data = OldData(disk, "data")
+        home.save_plan(ClusterMetadata(ClusterId(6), 1))
+    old_data = QuarantineGc(disk, "data")
     for cluster, members in ((CLUSTER, [OLD, NEW]), (ClusterId(6), [NEW]), (CLUSTER, []), (CLUSTER, [NEW])):
         assert ASIDE in old_data.notices()[0]
-        listed = {node: DirectoryNode(node, "", "", "", "") for node in members}
-        old_data.discard_replaced(Directory(cluster, 9, listed), NEW)
+        listed = {node: NodeMetadata(node, "", "", "", "") for node in members}
+        old_data.discard_replaced(ClusterMetadata(cluster, 9, listed), NEW)
     assert ([], []) == (old_data.notices(), disk.listdir("data/set-aside"))
 
 
@@ -148,7 +148,7 @@ def test_discarding_follows_no_link_to_another_volume(tmp_path: Path) -> None:
     segment.parent.mkdir()
     segment.touch()
     (data / "log").symlink_to(segment.parent)
-    set_aside(OsDisk(), str(data))
+    quarantine(OsDisk(), str(data))
     discard(OsDisk(), str(tmp_path / ASIDE))
     assert (True, []) == (segment.exists(), list(data.glob("set-aside/*")))
 
@@ -158,7 +158,7 @@ def test_second_start_over_keeps_the_first_data(disk: SimulatedDisk) -> None:
     for _ in range(2):
         live(disk, renounce=True)
     start(disk)
-    assert [ASIDE, "data/set-aside/2"] == kept(disk, "data")
+    assert [ASIDE, "data/set-aside/2"] == list_quarantined(disk, "data")
 
 
 def test_lost_write_of_the_identity_takes_nothing_back(disk: SimulatedDisk, next_level: int) -> None:
@@ -192,7 +192,7 @@ def test_mount_point_leaves_the_directory_whole(disk: SimulatedDisk, name: str) 
     assert NEW == start(disk).identity.node
 
 
-@pytest.mark.parametrize("names", list(combinations([IDENTITY, LIVES + MIRROR, ADDRESSES], 2)))
+@pytest.mark.parametrize("names", list(combinations([IDENTITY, BOOT_IDS + MIRROR, ADDRESSES], 2)))
 def test_swapped_small_files_count_as_damaged(disk: SimulatedDisk, names: tuple[str, str]) -> None:
     """Their checksums are right."""
     live(disk).save_addresses({})
@@ -200,4 +200,4 @@ def test_swapped_small_files_count_as_damaged(disk: SimulatedDisk, names: tuple[
     for path, content in zip(paths, [read_file(disk, path) for path in reversed(paths)], strict=True):
         write_file_atomically(disk, path, content)
     data = start(disk)
-    assert (OLD, {}, paths) == (data.identity.node, data.met(), data.damaged)
+    assert (OLD, {}, paths) == (data.identity.node, data.peer_progress(), data.damaged)

@@ -5,14 +5,14 @@ from dataclasses import replace
 import pytest
 from google.protobuf.message import Message
 
-from raftcache.gateway.grpc.server.handlers import Refusal
-from raftcache.shard.replica.tracing import TracedSubmit
+from raftcache.gateway.grpc.server.handlers import ErrorStatus
+from raftcache.shard.replica.tracing import TracingSubmitter
 from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.v1 import kv_pb2, lease_pb2
 from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
-from tests.framework.nodes.cluster import TIMEOUT_NS, Asked, Nodes
+from tests.framework.nodes.cluster import TIMEOUT_NS, InProcessCluster, PendingRequest
 from tests.gateway.grpc.kv.test_service import Caller, get_item, put_item
 from tests.telemetry.test_tracing import recorded
 
@@ -38,8 +38,8 @@ def test_every_request_of_a_call_is_a_child_of_the_callers_span(
     """The caller has decided that the call is sampled, so the node's ratio of 0 does not count."""
     monkeypatch.setattr(NobodyPeer, "metadata", {"traceparent": SAMPLED})
     node, (tracer, exporter) = MemoryNode(), recorded(0.0)
-    caller = Caller(node, replace(node.gateway(), node=TracedSubmit(node, tracer), tracing=True))
-    assert not isinstance(caller.answer(method, message), Refusal)
+    caller = Caller(node, replace(node.gateway(), node=TracingSubmitter(node, tracer), tracing=True))
+    assert not isinstance(caller.answer(method, message), ErrorStatus)
     parents = [(span.context.trace_id, span.parent.span_id) for span in exporter.get_finished_spans() if span.parent]
     assert [(TRACE, CALLER_SPAN)] * len(node.requests) == parents != []
 
@@ -47,13 +47,13 @@ def test_every_request_of_a_call_is_a_child_of_the_callers_span(
 def spans_of_a_forwarded_put(traceparent: str, *, ratio: float) -> list[tuple[str, str]]:
     """The name of each span in the caller's trace, and the name of its parent."""
     tracer, exporter = recorded(ratio)
-    nodes = Nodes(3, tracer=tracer)
+    nodes = InProcessCluster(3, tracer=tracer)
     leader = nodes.lead()
     follower = next(node for node in nodes if node is not leader)
     assert follower.host is not None
     deadline_ns = follower.clock.monotonic_ns() + TIMEOUT_NS
-    asked = Asked(Request(0, Put(b"k", b"v"), slot_of(b"k"), deadline_ns, traceparent=traceparent))
-    TracedSubmit(follower.host, tracer).submit([asked.request], asked)
+    asked = PendingRequest(Request(0, Put(b"k", b"v"), slot_of(b"k"), deadline_ns, traceparent=traceparent))
+    TracingSubmitter(follower.host, tracer).submit([asked.request], asked)
     nodes.until(lambda: bool(asked.replies), "the put is answered")
     assert isinstance(asked.result, WriteResult)
     spans = exporter.get_finished_spans()

@@ -8,24 +8,24 @@ import pytest
 from raftcache.server import journal_file
 from raftcache.server.journal_file import EVENTS_FILE, JournalFile
 from raftcache.storage.fs.disk import OsDisk
-from raftcache.telemetry.events import LIMIT_MAX, Event, EventFilter, without_keys
-from raftcache.telemetry.journal import BYTES_MAX, FOLDS_MAX, SINGLES_MAX, Journal
-from raftcache.telemetry.names import EVENTS, Level
-from raftcache.telemetry.problem_times import TROUBLES
+from raftcache.telemetry.events import LIMIT_MAX, EventFilter, JournalEvent, redact_keys
+from raftcache.telemetry.journal import AGGREGATES_MAX, BYTES_MAX, UNMERGED_MAX, EventJournal
+from raftcache.telemetry.names import EVENTS, EventLevel
+from raftcache.telemetry.problem_times import PROBLEM_EVENTS
 
 ALL = EventFilter(limit=LIMIT_MAX)
 
 
-def new_journal(bytes_max: int = BYTES_MAX) -> Journal:
-    return Journal(7, "n7", itertools.count(1).__next__, run="a", bytes_max=bytes_max)
+def new_journal(bytes_max: int = BYTES_MAX) -> EventJournal:
+    return EventJournal(7, "n7", itertools.count(1).__next__, run="a", bytes_max=bytes_max)
 
 
-def events(journal: Journal, wanted: EventFilter = ALL) -> list[Event]:
+def events(journal: EventJournal, wanted: EventFilter = ALL) -> list[JournalEvent]:
     journal.end_round()
-    return [Event.decode(line) for line in journal.select(wanted)]
+    return [JournalEvent.decode(line) for line in journal.select(wanted)]
 
 
-def loaded(directory: Path) -> Journal:
+def loaded(directory: Path) -> EventJournal:
     journal = new_journal()
     JournalFile(OsDisk(), str(directory), journal).load()
     return journal
@@ -37,7 +37,7 @@ def test_a_storm_is_folded_without_losing_count_shards_or_reasons() -> None:
     for shard in range(1000):
         journal.record("leader_elected", {"shard": shard, "term": shard, "reason": f"n{shard % 2} fell silent"})
     found = events(journal)
-    assert (SINGLES_MAX + 2, 1000) == (len(found), sum(event.count for event in found))
+    assert (UNMERGED_MAX + 2, 1000) == (len(found), sum(event.count for event in found))
     assert [{"reason": "n1 fell silent"}] == [event.fields for event in events(journal, EventFilter(shard=777))]
 
 
@@ -46,7 +46,7 @@ def test_a_storm_of_different_reasons_is_bounded_too() -> None:
     journal = new_journal()
     for number in range(200):
         journal.record("client_refused", {"reason": number})
-    assert SINGLES_MAX + FOLDS_MAX + 1 == len(events(journal))
+    assert UNMERGED_MAX + AGGREGATES_MAX + 1 == len(events(journal))
 
 
 def test_frequent_events_never_displace_a_rare_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,7 +71,7 @@ def test_frequent_events_never_displace_a_rare_one(tmp_path: Path, monkeypatch: 
         (ALL, [1, 2, 3]),
         (EventFilter(limit=1), [3]),
         (EventFilter(since_ms=2), [2, 3]),
-        (EventFilter(level=Level.WARNING), [2]),
+        (EventFilter(level=EventLevel.WARNING), [2]),
         (EventFilter(names=("node_started",), node="7"), [1]),
         (EventFilter(shard=0, node="n7"), [3]),
         (EventFilter(node="n8"), []),
@@ -100,13 +100,13 @@ def test_keys_in_error_messages_are_hidden(key: bytes) -> None:
 def test_a_name_that_ends_in_b_uncovers_no_key(name: str) -> None:
     """It looks like the start of a key, which the real key's first quote would end."""
     for key in (b"secret", b"it's secret"):
-        assert "secret" not in without_keys(f"{name}: {key!r} is damaged")
-    assert "'node-b' is down" == without_keys("'node-b' is down")
+        assert "secret" not in redact_keys(f"{name}: {key!r} is damaged")
+    assert "'node-b' is down" == redact_keys("'node-b' is down")
 
 
 def test_what_is_no_event_is_refused() -> None:
     """Kept, it would make every later list fail."""
-    line = Event("a", 1, Level.INFO, "x", 1, "n", 1, [5], {}).encode()
+    line = JournalEvent("a", 1, EventLevel.INFO, "x", 1, "n", 1, [5], {}).encode()
     new_journal().merge([line])
     for bad in ("", "1 a []", "1 a {}", f"-{line}", f"{line}\n", line.replace("[5]", "[-5]"), line.replace("20", "21")):
         with pytest.raises(ValueError):
@@ -141,4 +141,4 @@ def test_a_full_disk_gets_its_events_later(tmp_path: Path, monkeypatch: pytest.M
 
 def test_troubles_begin_and_end_with_events_that_exist() -> None:
     """A misspelt one would leave a time unknown, or wrong."""
-    assert {"leader_lost"} == {name for each in TROUBLES for name in (*each.begins, *each.ends)} - set(EVENTS)
+    assert {"leader_lost"} == {name for each in PROBLEM_EVENTS for name in (*each.begins, *each.ends)} - set(EVENTS)

@@ -8,8 +8,8 @@ import warnings
 
 import pytest
 
-from raftcache.telemetry.logging import LINES_WAITING_MAX, REPEATING_KEYS_MAX, REPEATS_MAX, WINDOW_NS, Logging
-from raftcache.telemetry.names import EVENTS, Level
+from raftcache.telemetry.logging import LINES_WAITING_MAX, REPEATING_KEYS_MAX, REPEATS_MAX, WINDOW_NS, EventLogger
+from raftcache.telemetry.names import EVENTS, EventLevel
 from tests.framework.fakes.clock import ManualClock
 
 
@@ -19,7 +19,7 @@ class Log:
     def __init__(self, *, level: str = "debug", format: str = "json", stream: io.BytesIO | None = None) -> None:
         self.clock = ManualClock(wall_ms=1_700_000_000_123)
         self.stream = stream or io.BytesIO()
-        self.logging = Logging(
+        self.logging = EventLogger(
             stream=self.stream,
             level=level,
             format=format,
@@ -102,7 +102,7 @@ def test_less_severe_events_than_the_level_are_not_written() -> None:
     log = Log(level="warning")
     log.logging.event("node_started")
     log.logging.event("state_lost")
-    log.logging.level = Level.INFO
+    log.logging.level = EventLevel.INFO
     log.logging.event("node_started")
     assert ["state_lost", "node_started"] == [line["event"] for line in log.lines()]
 
@@ -203,7 +203,7 @@ def test_a_log_that_nobody_reads_costs_lines_and_no_time() -> None:
 def test_libraries_words_and_pythons_warnings_come_out_here() -> None:
     """With the logger's name, the message and, for an error, the traceback; and only while routed."""
     log = Log(level="info")
-    with log.logging.routed_stdlib():
+    with log.logging.capture_stdlib_logging():
         logging.getLogger("some.library").warning("no %s", "luck")
         logging.getLogger("some.library").debug("chatter")
         try:
@@ -230,4 +230,4 @@ def test_libraries_words_and_pythons_warnings_come_out_here() -> None:
 @pytest.mark.parametrize("level", ["debug", "info", "warning", "error"])
 def test_every_level_of_the_settings_is_a_level(level: str) -> None:
     """The setting's choices and the enumeration agree."""
-    assert Level[level.upper()] is Log(level=level).logging.level
+    assert EventLevel[level.upper()] is Log(level=level).logging.level

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raftcache.telemetry.loop_lag import INTERVAL_SECONDS, LoopLag
+from raftcache.telemetry.loop_lag import INTERVAL_SECONDS, LoopLagMonitor
 from raftcache.telemetry.metrics import NS_PER_SECOND
 from tests.framework.fakes.clock import ManualClock
 
@@ -24,7 +24,7 @@ async def test_a_late_timer_is_observed_as_lag_and_a_long_one_as_a_stall() -> No
     clock = ManualClock()
     observed = Observed()
     stalls: list[int] = []
-    lag = LoopLag(observed, clock.monotonic_ns, on_stall=stalls.append)
+    lag = LoopLagMonitor(observed, clock.monotonic_ns, on_stall=stalls.append)
     lag.start()
     clock.advance_ns(int(INTERVAL_SECONDS * NS_PER_SECOND) + 2 * NS_PER_SECOND)
     await observed.told.wait()

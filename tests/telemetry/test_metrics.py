@@ -10,8 +10,8 @@ from prometheus_client.core import HistogramMetricFamily
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftcache.telemetry import names
-from raftcache.telemetry.logging import Logging
-from raftcache.telemetry.metrics import Metrics, NodeCollector, Tally, new_registry, render
+from raftcache.telemetry.logging import EventLogger
+from raftcache.telemetry.metrics import FastHistogram, Metrics, NodeCollector, new_registry, render
 from raftcache.telemetry.names import MetricKind
 from raftcache.telemetry.observer import TelemetryObserver
 from raftcache.telemetry.samples import NodeSample, PeerSample, ShardSample
@@ -147,7 +147,7 @@ def test_a_tally_says_what_the_librarys_histogram_says(amounts: list[float]) -> 
     """Bounds belong to their buckets, and what is beyond the last is counted too."""
     registry = CollectorRegistry()
     theirs = Histogram("amount", "About it.", ("label",), buckets=BOUNDS, registry=registry).labels("a")
-    ours = Tally(BOUNDS)
+    ours = FastHistogram(BOUNDS)
     for amount in amounts:
         theirs.observe(amount)
         ours.observe(amount)
@@ -210,6 +210,6 @@ def test_the_process_is_measured_too() -> None:
     assert b"python_gc_collections_total" in body
 
 
-def quiet_log() -> Logging:
+def quiet_log() -> EventLogger:
     """A log that nobody reads."""
-    return Logging(stream=io.BytesIO(), level="error", format="json", monotonic_ns=lambda: 0, wall_ms=lambda: 0)
+    return EventLogger(stream=io.BytesIO(), level="error", format="json", monotonic_ns=lambda: 0, wall_ms=lambda: 0)

@@ -8,13 +8,13 @@ import pytest
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import Unavailable
 from raftcache.ids import NodeId
-from raftcache.storage.boot_ids import Lives
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
     PROTOCOL_VERSION_MAX,
     HelloRefusal,
+    HelloRefusalReason,
     HelloReply,
-    Refused,
     encode_hello_reply,
     encode_refusal,
 )
@@ -32,7 +32,7 @@ async def meet(one: Node, two: Node) -> None:
 
 
 async def end(net: Rig, node: Node) -> None:
-    await node.network.aclose(patience_ms=200)
+    await node.network.aclose(timeout_ms=200)
     net.nodes.remove(node)
 
 
@@ -122,7 +122,7 @@ async def test_node_is_let_in_again_when_its_last_life_has_ended_without_a_word(
         await old.read_kind(FrameType.HELLO_REPLY)
         await one.until(lambda: one.heard("connected", 2) == 1)
         disk = SimulatedDisk(Random(2))
-        lives = Lives(disk, ".", lambda: 7)
+        lives = BootHistory(disk, ".", lambda: 7)
         lives.begin(1, 1)
         again = await net.node(2, disk=disk)
         await again.beat_until(1, lambda: bool(one.messages))
@@ -133,9 +133,9 @@ async def test_node_that_starts_lets_no_member_in() -> None:
     """Before its log is open it cannot tell whether it is itself."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
-        lives, one.network._local.lives = one.network._local.lives, None
+        lives, one.network._local.boot_ids = one.network._local.boot_ids, None
         await two.beat_until(1, lambda: "node 1 is starting" in two.reported("peer_unreachable"))
-        one.network._local.lives = lives
+        one.network._local.boot_ids = lives
         await two.beat_until(1, lambda: bool(one.messages))
 
 
@@ -208,8 +208,8 @@ async def test_node_is_known_before_it_has_anything_to_say() -> None:
     """One that leads nothing and follows others sends nothing first; a copy of it must not be taken for it."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
-        two.network.greet([ONE])
-        await one.until(lambda: one.met.get(TWO) == (two.lives.number, *two.durable))
+        two.network.connect_to([ONE])
+        await one.until(lambda: one.met.get(TWO) == (two.lives.boot_id, *two.durable))
 
 
 async def test_how_far_a_disk_is_never_goes_back() -> None:
@@ -217,9 +217,9 @@ async def test_how_far_a_disk_is_never_goes_back() -> None:
     async with rig() as net:
         one = await net.node(1)
         for life in ((7, 500, 9), (7, 499, 8), (7, 400, 10)):
-            one.network._local.remember(TWO, life)
+            one.network._local.record_position(TWO, life)
         assert one.met == {TWO: (7, 500, 10)}
-        one.network._local.remember(TWO, (8, 1, 1))
+        one.network._local.record_position(TWO, (8, 1, 1))
         assert one.met == {TWO: (8, 1, 1)}, "another life has another log"
 
 
@@ -230,7 +230,10 @@ async def test_node_is_taken_for_a_twin_only_if_it_is_kept_out_all_the_time() ->
     async def play(peer: HandPeer) -> None:
         await peer.read_kind(FrameType.HELLO)
         if refuses.pop(0):
-            peer.write(FrameType.REFUSE, encode_refusal(HelloRefusal(Refused.TWIN, "node 1 is running elsewhere")))
+            peer.write(
+                FrameType.REFUSE,
+                encode_refusal(HelloRefusal(HelloRefusalReason.DUPLICATE_NODE, "node 1 is running elsewhere")),
+            )
             peer.finish()
         else:
             peer.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(hand_identity(2), PROTOCOL_VERSION_MAX)))

@@ -12,29 +12,29 @@ from raftcache.transport.handshake import (
     ANY_NODE,
     NO_CLUSTER,
     PROTOCOL_VERSION_MAX,
+    ConnectionPurpose,
     Hello,
     HelloRefusal,
+    HelloRefusalReason,
     HelloReply,
-    Identity,
-    Purpose,
-    Refused,
+    PeerIdentity,
+    check_hello,
+    check_hello_reply,
     decode_hello,
     decode_hello_reply,
     decode_refusal,
     encode_hello,
     encode_hello_reply,
     encode_refusal,
-    judge_hello,
-    judge_reply,
     same_cluster,
 )
 
-MINE = Identity(ClusterId(70), NodeId(1), 5, ("127.0.0.1", 7401), 8 << 20)
-THEIRS = Identity(ClusterId(70), NodeId(2), 3, ("127.0.0.1", 7411), 8 << 20)
-HELLO = Hello(THEIRS, NodeId(1), Purpose.LINK)
+MINE = PeerIdentity(ClusterId(70), NodeId(1), 5, ("127.0.0.1", 7401), 8 << 20)
+THEIRS = PeerIdentity(ClusterId(70), NodeId(2), 3, ("127.0.0.1", 7411), 8 << 20)
+HELLO = Hello(THEIRS, NodeId(1), ConnectionPurpose.LINK)
 
 identities = st.builds(
-    Identity,
+    PeerIdentity,
     cluster=st.integers(0, 2**63 - 1).map(ClusterId),
     node=st.integers(1, 2**63 - 1).map(NodeId),
     incarnation=st.integers(0, 2**63 - 1),
@@ -45,27 +45,39 @@ identities = st.builds(
 
 def test_right_node_of_the_right_cluster_is_welcome() -> None:
     """The usual case: the reply carries the acceptor's own identity."""
-    assert judge_hello(HELLO, MINE, newest_incarnation=3) == HelloReply(MINE, PROTOCOL_VERSION_MAX)
-    assert judge_reply(HelloReply(THEIRS, PROTOCOL_VERSION_MAX), MINE, NodeId(2), newest_incarnation=3) is None
+    assert check_hello(HELLO, MINE, newest_incarnation=3) == HelloReply(MINE, PROTOCOL_VERSION_MAX)
+    assert check_hello_reply(HelloReply(THEIRS, PROTOCOL_VERSION_MAX), MINE, NodeId(2), newest_incarnation=3) is None
 
 
 @pytest.mark.parametrize(
     ("hello", "why", "words"),
     [
-        (replace(HELLO, identity=replace(THEIRS, cluster=ClusterId(71))), Refused.CLUSTER, "belongs to cluster 70"),
-        (replace(HELLO, target=NodeId(9)), Refused.TARGET, "belongs to node 1, not to node 9"),
-        (replace(HELLO, identity=replace(THEIRS, incarnation=2)), Refused.INCARNATION, "restored from a copy"),
-        (replace(HELLO, identity=replace(THEIRS, node=NodeId(1))), Refused.SELF, "dialed by its own id"),
-        (replace(HELLO, version_min=8, version_max=9), Refused.VERSION, "speaks 8 to 9: upgrade the older one"),
-        (replace(HELLO, version_min=0, version_max=0), Refused.VERSION, "speaks 0 to 0"),
+        (
+            replace(HELLO, identity=replace(THEIRS, cluster=ClusterId(71))),
+            HelloRefusalReason.CLUSTER,
+            "belongs to cluster 70",
+        ),
+        (replace(HELLO, target=NodeId(9)), HelloRefusalReason.TARGET, "belongs to node 1, not to node 9"),
+        (
+            replace(HELLO, identity=replace(THEIRS, incarnation=2)),
+            HelloRefusalReason.INCARNATION,
+            "restored from a copy",
+        ),
+        (replace(HELLO, identity=replace(THEIRS, node=NodeId(1))), HelloRefusalReason.SELF, "dialed by its own id"),
+        (
+            replace(HELLO, version_min=8, version_max=9),
+            HelloRefusalReason.VERSION,
+            "speaks 8 to 9: upgrade the older one",
+        ),
+        (replace(HELLO, version_min=0, version_max=0), HelloRefusalReason.VERSION, "speaks 0 to 0"),
     ],
     ids=["cluster", "target", "incarnation", "self", "newer version", "older version"],
 )
-def test_wrong_dialer_is_refused_with_the_reason(hello: Hello, why: Refused, words: str) -> None:
+def test_wrong_dialer_is_refused_with_the_reason(hello: Hello, why: HelloRefusalReason, words: str) -> None:
     """Each mismatch has its code, and words that an operator can act on."""
-    verdict = judge_hello(hello, MINE, newest_incarnation=3)
+    verdict = check_hello(hello, MINE, newest_incarnation=3)
     assert isinstance(verdict, HelloRefusal)
-    assert verdict.why is why
+    assert verdict.reason is why
     assert words in verdict.explanation
 
 
@@ -82,18 +94,18 @@ def test_wrong_dialer_is_refused_with_the_reason(hello: Hello, why: Refused, wor
 )
 def test_wrong_acceptor_is_left(reply: HelloReply, error: type) -> None:
     """The dialer checks too: an acceptor that checks nothing gets no Raft messages either."""
-    assert type(judge_reply(reply, MINE, NodeId(2), newest_incarnation=3)) is error
+    assert type(check_hello_reply(reply, MINE, NodeId(2), newest_incarnation=3)) is error
 
 
 def test_newer_life_of_a_node_is_welcome() -> None:
     """A restart is not a mismatch."""
-    assert isinstance(judge_hello(HELLO, MINE, newest_incarnation=0), HelloReply)
+    assert isinstance(check_hello(HELLO, MINE, newest_incarnation=0), HelloReply)
 
 
 def test_release_that_also_speaks_newer_versions_is_welcome() -> None:
     """During an upgrade the common version is spoken, and what a newer HELLO says besides is ignored."""
     hello = replace(HELLO, version_max=9)
-    assert judge_hello(hello, MINE, newest_incarnation=0) == HelloReply(MINE, PROTOCOL_VERSION_MAX)
+    assert check_hello(hello, MINE, newest_incarnation=0) == HelloReply(MINE, PROTOCOL_VERSION_MAX)
     assert decode_hello(encode_hello(hello)[:-1] + b', "new": [1]}') == hello
     with pytest.raises(ProtocolError):
         decode_hello(encode_hello(HELLO) + b"new fields")
@@ -110,8 +122,10 @@ def test_release_below_the_feature_level_is_refused() -> None:
     newer = replace(THEIRS, feature_level=2)
     for theirs, fits in ((THEIRS, False), (newer, True), (replace(THEIRS, cluster=NO_CLUSTER), True)):
         hello = decode_hello(encode_hello(replace(HELLO, identity=theirs)))
-        verdict = judge_hello(hello, MINE, newest_incarnation=0, level=2)
-        error = judge_reply(HelloReply(theirs, PROTOCOL_VERSION_MAX), MINE, NodeId(2), newest_incarnation=0, level=2)
+        verdict = check_hello(hello, MINE, newest_incarnation=0, level=2)
+        error = check_hello_reply(
+            HelloReply(theirs, PROTOCOL_VERSION_MAX), MINE, NodeId(2), newest_incarnation=0, level=2
+        )
         if fits:
             assert isinstance(verdict, HelloReply)
             assert error is None
@@ -131,27 +145,27 @@ def test_release_without_a_common_version_is_told_before_the_rest_is_read() -> N
 def test_node_without_a_cluster_may_only_bootstrap(mine: int, theirs: int) -> None:
     """It is let in, for `init` and `join`, but the two do not count as one cluster."""
     me, them = replace(MINE, cluster=ClusterId(mine)), replace(THEIRS, cluster=ClusterId(theirs))
-    hello = Hello(them, ANY_NODE, Purpose.ERRAND)
-    assert isinstance(judge_hello(hello, me, newest_incarnation=0), HelloReply)
-    assert judge_reply(HelloReply(them, PROTOCOL_VERSION_MAX), me, ANY_NODE, newest_incarnation=0) is None
+    hello = Hello(them, ANY_NODE, ConnectionPurpose.ONE_SHOT)
+    assert isinstance(check_hello(hello, me, newest_incarnation=0), HelloReply)
+    assert check_hello_reply(HelloReply(them, PROTOCOL_VERSION_MAX), me, ANY_NODE, newest_incarnation=0) is None
     assert not same_cluster(me, them)
 
 
 def test_refusals_become_the_errors_that_the_dialer_reports() -> None:
     """The class survives the wire as well as the words."""
     for why, error in (
-        (Refused.VERSION, UnsupportedVersion),
-        (Refused.BUSY, Overloaded),
-        (Refused.CLUSTER, IdentityMismatch),
-        (Refused.TARGET, IdentityMismatch),
+        (HelloRefusalReason.VERSION, UnsupportedVersion),
+        (HelloRefusalReason.BUSY, Overloaded),
+        (HelloRefusalReason.CLUSTER, IdentityMismatch),
+        (HelloRefusalReason.TARGET, IdentityMismatch),
     ):
         refusal = decode_refusal(encode_refusal(HelloRefusal(why, "because")))
         assert type(refusal.as_error()) is error
         assert refusal.as_error().message == "because"
 
 
-@given(identities, st.integers(0, 2**63 - 1), st.sampled_from(Purpose))
-def test_introductions_survive_the_wire(identity: Identity, target: int, purpose: Purpose) -> None:
+@given(identities, st.integers(0, 2**63 - 1), st.sampled_from(ConnectionPurpose))
+def test_introductions_survive_the_wire(identity: PeerIdentity, target: int, purpose: ConnectionPurpose) -> None:
     """Both sides of the handshake round-trip."""
     hello = Hello(identity, NodeId(target), purpose)
     assert decode_hello(encode_hello(hello)) == hello

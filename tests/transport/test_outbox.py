@@ -4,7 +4,7 @@ from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Message, VoteReply
 from raftcache.transport.codec import decode_section
 from raftcache.transport.frames import FrameParser, FrameType
-from raftcache.transport.outbox import SECTION_BYTES_MAX, TURN_BYTES, URGENT_BYTES_MAX, Call, Outbox
+from raftcache.transport.outbox import QUANTUM_BYTES, SECTION_BYTES_MAX, URGENT_BYTES_MAX, Outbox, RpcFrame
 from tests.framework.network.peers import append, heartbeat
 
 MIB = 1 << 20
@@ -139,34 +139,34 @@ def test_calls_and_appends_take_turns() -> None:
     outbox = Outbox()
     for index in range(1, 20):
         outbox.add_message(ShardId(1), append(index, 200_000))
-        assert outbox.add_call(Call(FrameType.REQUEST, [bytes(200_000)]))
+        assert outbox.add_rpc_frame(RpcFrame(FrameType.REQUEST, [bytes(200_000)]))
     order = [kind for kind, _ in frames_of(outbox.take(4 * MIB))]
     runs = [order[0]]
     for kind in order[1:]:
         if kind is not runs[-1]:
             runs.append(kind)
-    assert len(runs) >= 2 * MIB // TURN_BYTES // 2
+    assert len(runs) >= 2 * MIB // QUANTUM_BYTES // 2
     assert max(order[i : i + 4].count(FrameType.REQUEST) for i in range(len(order) - 4)) <= 3
 
 
 def test_cancelled_call_never_leaves_and_a_taken_one_says_so() -> None:
-    """`handed_over` is what makes an outcome indefinite; a call that was withdrawn in time stays definite."""
+    """`sent` is what makes an outcome indefinite; a call that was withdrawn in time stays definite."""
     outbox = Outbox()
-    calls = [Call(FrameType.REQUEST, [b"x"]) for _ in range(3)]
+    calls = [RpcFrame(FrameType.REQUEST, [b"x"]) for _ in range(3)]
     for call in calls:
-        outbox.add_call(call)
+        outbox.add_rpc_frame(call)
     calls[1].cancelled = True
     assert len(frames_of(outbox.take(MIB))) == 2
-    assert [call.handed_over for call in calls] == [True, False, True]
+    assert [call.sent for call in calls] == [True, False, True]
     assert outbox.is_empty()
-    assert outbox.call_bytes_waiting == 0
+    assert outbox.rpc_bytes_waiting == 0
 
 
 def test_full_call_lane_refuses() -> None:
     """Requests are refused, not dropped: their owner is told at once."""
-    outbox = Outbox(call_bytes_max=1000)
-    assert outbox.add_call(Call(FrameType.REQUEST, [bytes(900)]))
-    assert not outbox.add_call(Call(FrameType.REQUEST, [bytes(200)]))
+    outbox = Outbox(rpc_bytes_max=1000)
+    assert outbox.add_rpc_frame(RpcFrame(FrameType.REQUEST, [bytes(900)]))
+    assert not outbox.add_rpc_frame(RpcFrame(FrameType.REQUEST, [bytes(200)]))
 
 
 def test_control_frames_come_first() -> None:

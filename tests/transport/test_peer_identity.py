@@ -11,11 +11,11 @@ from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
     NO_CLUSTER,
     HelloRefusal,
-    Refused,
+    HelloRefusalReason,
     decode_refusal,
     encode_refusal,
 )
-from raftcache.transport.requests import Status
+from raftcache.transport.requests import ResponseStatus
 from tests.framework.network.peers import (
     CLUSTER,
     FAST,
@@ -104,7 +104,7 @@ async def test_older_life_of_a_node_is_refused() -> None:
         await newer.read_kind(FrameType.HELLO_REPLY)
         older = await net.dial(one, hand_identity(2, incarnation=4))
         refusal = decode_refusal(await older.read_kind(FrameType.REFUSE))
-        assert refusal.why is Refused.INCARNATION
+        assert refusal.reason is HelloRefusalReason.INCARNATION
         newer.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
         await one.until(lambda: len(one.messages) == 1)
 
@@ -132,7 +132,7 @@ async def test_newer_release_is_refused_with_both_versions() -> None:
 
     async def play(peer: HandPeer) -> None:
         await peer.read_kind(FrameType.HELLO)
-        peer.write(FrameType.REFUSE, encode_refusal(HelloRefusal(Refused.VERSION, "node 2 speaks 4 to 5")))
+        peer.write(FrameType.REFUSE, encode_refusal(HelloRefusal(HelloRefusalReason.VERSION, "node 2 speaks 4 to 5")))
 
     async with listen_by_hand(play) as address, rig() as net:
         one = await net.node(1)
@@ -200,7 +200,7 @@ async def test_member_guards_its_own_door(kind: int) -> None:
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write(FrameType.REQUEST, b"\1\0\0\0\0\0\0\0" + bytes([kind]))
         response = await peer.read_kind(FrameType.RESPONSE)
-        expected = Status.ANSWER if kind == KIND_IDENTIFY else Status.NOT_INITIALISED
+        expected = ResponseStatus.OK if kind == KIND_IDENTIFY else ResponseStatus.NOT_INITIALISED
         assert response[8] == expected
         peer.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
         assert await peer.read_to_the_end() == []

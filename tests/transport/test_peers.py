@@ -99,7 +99,7 @@ async def test_failed_dials_are_reported_once_per_streak() -> None:
         await one.beat_until(2, lambda: traffic.dial_failures >= 5)
         assert len(one.reported("peer_unreachable")) <= 1
         status = one.network.status()[0]
-        assert status.state in (LinkState.RESTING, LinkState.DIALING, LinkState.IDLE)
+        assert status.state in (LinkState.BACKOFF, LinkState.DIALING, LinkState.IDLE)
         assert status.error
 
 

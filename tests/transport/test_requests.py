@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import (
-    ANSWER_DROPPED,
+    RESPONSE_DROPPED,
     BatchTooLarge,
     DeadlineExpired,
     OutcomeUnknown,
@@ -18,9 +18,15 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.time_budget import TURN_BUDGET_NS, SharedBudget
 from raftcache.transport import inbound, requests
 from raftcache.transport.frames import FrameType
-from raftcache.transport.inbound import SMALL_ANSWER_BYTES
+from raftcache.transport.inbound import SMALL_RESPONSE_BYTES
 from raftcache.transport.local_node import Respond
-from raftcache.transport.requests import CALL_OVERHEAD_BYTES, Status, decode_request, encode_goodbye, encode_response
+from raftcache.transport.requests import (
+    RPC_HEADER_BYTES,
+    ResponseStatus,
+    decode_request,
+    encode_goodbye,
+    encode_response,
+)
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.network.peers import (
     FAST,
@@ -182,7 +188,7 @@ async def test_acceptor_bounds_what_it_takes() -> None:
         for number in (1, 2, 3):
             peer.write(FrameType.REQUEST, bytes([number, 0, 0, 0, 0, 0, 0, 0, KIND_ECHO]))
         response = await peer.read_kind(FrameType.RESPONSE)
-        assert (response[0], response[8]) == (3, Status.OVERLOADED)
+        assert (response[0], response[8]) == (3, ResponseStatus.OVERLOADED)
 
 
 async def test_request_larger_than_a_frame_is_refused() -> None:
@@ -211,7 +217,7 @@ async def test_lesser_frame_size_of_the_two_counts() -> None:
         await one.until(lambda: ("peer_message_too_large", {"peer": TWO, "frame_bytes_max": 200_000}) in one.reports)
 
 
-@pytest.mark.parametrize("more", [-CALL_OVERHEAD_BYTES, 0, 1, 4 * MIB])
+@pytest.mark.parametrize("more", [-RPC_HEADER_BYTES, 0, 1, 4 * MIB])
 async def test_answer_larger_than_a_frame_comes_in_parts(more: int) -> None:
     """And the others between them."""
     answers = [bytes([1]) * (MIB + more), b"small", bytes([3]) * (MIB + more)]
@@ -228,7 +234,7 @@ async def test_answer_larger_than_a_frame_comes_in_parts(more: int) -> None:
 @pytest.mark.interpreted
 async def test_answer_larger_than_any_is_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     """It was carried out; only the answer does not fit."""
-    monkeypatch.setattr(inbound, "ANSWER_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(inbound, "RESPONSE_BYTES_MAX", 2 * MIB)
     async with rig() as net:
         one, two = await net.pair(replace(FAST, frame_bytes_max=MIB))
         two.answering = False
@@ -237,14 +243,14 @@ async def test_answer_larger_than_any_is_an_unknown_outcome(monkeypatch: pytest.
         two.unanswered[0](bytes(2 * MIB + 1))
         with pytest.raises(OutcomeUnknown, match="carried it out") as caught:
             await asked
-        assert ANSWER_DROPPED == caught.value.metadata
+        assert RESPONSE_DROPPED == caught.value.metadata
 
 
 async def test_answers_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -> None:
     """Here 4 MiB may wait. The link is Raft's, and everybody else's requests': small answers pass, and nothing is cut off."""
-    answers = [bytes(MIB + MIB // 2)] * 5 + [bytes(SMALL_ANSWER_BYTES)] * 2
+    answers = [bytes(MIB + MIB // 2)] * 5 + [bytes(SMALL_RESPONSE_BYTES)] * 2
     async with rig() as net:
-        one, two = await net.pair(replace(FAST, frame_bytes_max=MIB, call_bytes_max=MIB))
+        one, two = await net.pair(replace(FAST, frame_bytes_max=MIB, rpc_bytes_max=MIB))
         two.answering = False
         asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in answers]
         await two.until(lambda: len(two.unanswered) == len(answers))
@@ -261,13 +267,13 @@ async def test_answers_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -
 @pytest.mark.interpreted
 async def test_peer_whose_answer_has_no_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """Parts are kept, so there is a limit to them."""
-    monkeypatch.setattr(requests, "ANSWER_BYTES_MAX", 1_000)
+    monkeypatch.setattr(requests, "RESPONSE_BYTES_MAX", 1_000)
 
     async def play(peer: HandPeer) -> None:
         await peer.accept(2)
         request_id, _, _ = decode_request(await peer.read_kind(FrameType.REQUEST))
         for _ in range(3):
-            call = encode_response(request_id, Status.PART, bytes(400))
+            call = encode_response(request_id, ResponseStatus.PART, bytes(400))
             peer.write(call.kind, b"".join(call.buffers))
         await peer.read_to_the_end()
 
@@ -287,7 +293,7 @@ async def test_peer_that_leaves_tells_what_it_did_not_take() -> None:
         ids = [decode_request(await peer.read_kind(FrameType.REQUEST))[0] for _ in range(3)]
         peer.write(FrameType.GOODBYE, encode_goodbye(ids[1]))
         for request_id in ids[:2]:
-            call = encode_response(request_id, Status.ANSWER, b"fine")
+            call = encode_response(request_id, ResponseStatus.OK, b"fine")
             peer.write(call.kind, b"".join(call.buffers))
         assert [kind for kind in await peer.read_to_the_end() if kind is not FrameType.PING] == []
 
@@ -309,7 +315,7 @@ async def test_node_that_closes_answers_what_it_took() -> None:
         results: list[bytes | RaftCacheError] = []
         one.network.request(TWO, KIND_ECHO, b"x", results.append, soon_ns())
         await two.until(lambda: len(two.unanswered) == 1)
-        closing = asyncio.ensure_future(two.network.aclose(patience_ms=10_000))
+        closing = asyncio.ensure_future(two.network.aclose(timeout_ms=10_000))
         await asyncio.sleep(0)
         two.unanswered[0](b"still answered")
         await closing
@@ -320,7 +326,7 @@ async def test_node_that_closes_answers_what_it_took() -> None:
 async def test_peer_that_does_not_read_its_answers_is_no_longer_read() -> None:
     """Answers are bounded by taking no more requests, and in the end by cutting the peer off."""
     async with rig() as net:
-        settings = replace(FAST, call_bytes_max=MIB, idle_timeout_ms=300, requests_in_flight_max=1000)
+        settings = replace(FAST, rpc_bytes_max=MIB, idle_timeout_ms=300, requests_in_flight_max=1000)
         one = await net.node(1, settings)
         one.answering = False
         peer = await net.dial(one, hand_identity(2))
@@ -334,5 +340,5 @@ async def test_peer_that_does_not_read_its_answers_is_no_longer_read() -> None:
         # It never reads; what waits is bounded, and then the connection is gone.
         async with asyncio.timeout(60):
             for connection in one.network._listener.connections:
-                await connection.gone.wait()
+                await connection.closed.wait()
         assert traffic.bytes_sent < 60 * MIB

@@ -18,7 +18,7 @@ from raftcache.net import dial
 from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta, TimeoutNow
 from raftcache.transport.codec import encode_message
 from raftcache.transport.frames import FrameType
-from raftcache.transport.handshake import Purpose
+from raftcache.transport.handshake import ConnectionPurpose
 from raftcache.transport.snapshots import SnapshotSink, decode_begin, encode_begin
 from tests.framework.network.message_strategies import install_snapshots, shards, u64
 from tests.framework.network.peers import FAST, HandPeer, Node, Rig, hand_identity, heartbeat, listen_by_hand, rig
@@ -239,7 +239,7 @@ async def test_sender_that_dies_midway_leaves_nothing() -> None:
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, begin_snapshot=receiver.begin)
-        peer = await net.dial(two, hand_identity(1), purpose=Purpose.SNAPSHOT)
+        peer = await net.dial(two, hand_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
         peer.write(FrameType.SNAPSHOT_CHUNK, bytes(60))
@@ -310,7 +310,7 @@ async def test_sender_that_goes_silent_is_cut_off() -> None:
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, replace(FAST, snapshot_stall_ms=50), begin_snapshot=receiver.begin)
-        peer = await net.dial(two, hand_identity(1), purpose=Purpose.SNAPSHOT)
+        peer = await net.dial(two, hand_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
         assert await peer.read_to_the_end() == []
@@ -349,7 +349,7 @@ async def test_malformed_transfer_is_cut_off(frames: list[tuple[FrameType, bytes
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, begin_snapshot=receiver.begin)
-        peer = await net.dial(two, hand_identity(1), purpose=Purpose.SNAPSHOT)
+        peer = await net.dial(two, hand_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
         for kind, payload in frames:
             peer.write(kind, payload)
@@ -363,7 +363,7 @@ async def test_wrong_total_checksum_is_refused() -> None:
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, begin_snapshot=receiver.begin)
-        peer = await net.dial(two, hand_identity(1), purpose=Purpose.SNAPSHOT)
+        peer = await net.dial(two, hand_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=3, digest=b""))
         peer.write(FrameType.SNAPSHOT_CHUNK, b"abc")
@@ -409,7 +409,7 @@ async def test_newer_snapshot_for_a_replica_replaces_the_older() -> None:
     receiver = Receiver()
     async with rig() as net:
         one, two = await one_and_receiver(net, receiver)
-        old = await net.dial(two, hand_identity(3), purpose=Purpose.SNAPSHOT)
+        old = await net.dial(two, hand_identity(3), purpose=ConnectionPurpose.SNAPSHOT)
         await old.read_kind(FrameType.HELLO_REPLY)
         old.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
         await receiver.until(lambda: len(receiver.sinks) == 1)

@@ -14,13 +14,13 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.net.tls import (
     PeerTls,
     TlsFiles,
-    client_port_tls,
     first_to_expire,
-    peer_tls,
+    load_client_port_tls,
+    load_peer_tls,
 )
-from raftcache.net.tls_server import described
+from raftcache.net.tls_server import describe_certificate
 from raftcache.raft.messages import InstallSnapshot
-from raftcache.server.system.dev_ca import Issued, create_authority, issue_client, issue_node
+from raftcache.server.system.dev_ca import IssuedCertificate, create_authority, issue_client, issue_node
 from raftcache.transport.snapshots import SnapshotSink
 from tests.framework.network.peers import Node, outcome, rig, soon_ns
 from tests.transport.test_snapshots import Receiver, Source, transfer
@@ -81,8 +81,8 @@ async def test_nodes_with_certificates_of_one_authority_talk(directory: Path) ->
     """Messages, requests and snapshots all pass, encrypted, in both directions."""
     receiver = Receiver()
     async with rig() as net:
-        one = await net.node(1, tls=peer_tls(files(directory, "node-one")))
-        two = await net.node(2, tls=peer_tls(files(directory, "node-two")), begin_snapshot=receiver.begin)
+        one = await net.node(1, tls=load_peer_tls(files(directory, "node-one")))
+        two = await net.node(2, tls=load_peer_tls(files(directory, "node-two")), begin_snapshot=receiver.begin)
         await greet(one, two)
         assert await one.ask(2, bytes(1 << 20)) == b"answer to " + bytes(1 << 20)
         assert await transfer(one, Source(bytes(3 << 20)))
@@ -96,8 +96,8 @@ async def test_nodes_with_certificates_of_one_authority_talk(directory: Path) ->
 async def test_node_of_another_authority_is_refused(directory: Path, strangers: Path) -> None:
     """The dialer does not trust the acceptor, and says why."""
     async with rig() as net:
-        one = await net.node(1, tls=peer_tls(files(strangers, "node-one")))
-        two = await net.node(2, tls=peer_tls(files(directory, "node-two")))
+        one = await net.node(1, tls=load_peer_tls(files(strangers, "node-one")))
+        two = await net.node(2, tls=load_peer_tls(files(directory, "node-two")))
         assert "this node does not trust the other node's certificate: " in await refusal(one)
         assert ("none", "it refuses this node's certificate or TLS: unknown ca") == await refused_by(two)
         assert two.messages == []
@@ -107,7 +107,7 @@ async def test_stranger_that_trusts_us_is_refused_all_the_same(directory: Path, 
     """Its certificate is of another authority; that it accepts ours does not help it."""
     async with rig() as net:
         mixed = files(strangers, "node-one", authority=directory)
-        tls = peer_tls(files(directory, "node-two"))
+        tls = load_peer_tls(files(directory, "node-two"))
         one = await net.node(1, tls=PeerTls(tls.accept, unchecked_dial(mixed), tls.expires))
         two = await net.node(2, tls=tls)
         assert "unknown ca" in await refusal(one)
@@ -121,7 +121,7 @@ async def test_stranger_that_trusts_us_is_refused_all_the_same(directory: Path, 
 async def test_dialer_without_certificate_is_refused(directory: Path) -> None:
     """The peer port is always mutual."""
     async with rig() as net:
-        tls = peer_tls(files(directory, "node-two"))
+        tls = load_peer_tls(files(directory, "node-two"))
         dial = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         dial.check_hostname = False
         dial.load_verify_locations(directory / "ca.crt")
@@ -135,7 +135,7 @@ async def test_dialer_without_certificate_is_refused(directory: Path) -> None:
 async def test_client_certificate_does_not_open_the_peer_port(directory: Path) -> None:
     """It is of the right authority, but no node's: whoever may read keys may not vote."""
     async with rig() as net:
-        tls = peer_tls(files(directory, "node-two"))
+        tls = load_peer_tls(files(directory, "node-two"))
         dial = unchecked_dial(files(directory, "client-tool"))
         one = await net.node(1, tls=PeerTls(tls.accept, dial, tls.expires))
         two = await net.node(2, tls=tls)
@@ -153,11 +153,11 @@ async def test_certificate_that_only_openssl_accepts_ends_no_node(directory: Pat
         issue_node(shutil.copytree(directory, tmp_path, dirs_exist_ok=True), "odd")
     odd = files(tmp_path, "node-odd")
     with pytest.raises(ConfigError, match=r"node-odd\.crt is malformed"):
-        peer_tls(odd)
-    tls = peer_tls(files(directory, "node-two"))
+        load_peer_tls(odd)
+    tls = load_peer_tls(files(directory, "node-two"))
     tls.accept.load_cert_chain(odd.certificate, odd.key)
     async with rig() as net:
-        one = await net.node(1, tls=peer_tls(files(directory, "node-one")))
+        one = await net.node(1, tls=load_peer_tls(files(directory, "node-one")))
         await net.node(2, tls=tls)
         assert "malformed certificate" in await refusal(one)
         assert not await transfer(one, Source(b"state"))
@@ -166,7 +166,9 @@ async def test_certificate_that_only_openssl_accepts_ends_no_node(directory: Pat
 def test_certificate_of_an_unknown_version_is_described(directory: Path) -> None:
     """Anybody may show one, and the refusal is logged."""
     der = ssl.PEM_cert_to_DER_cert((directory / "node-one.crt").read_text())
-    assert described(der.replace(bytes.fromhex("a003020102"), bytes.fromhex("a003020107"), 1)).startswith("unreadable")
+    assert describe_certificate(der.replace(bytes.fromhex("a003020102"), bytes.fromhex("a003020107"), 1)).startswith(
+        "unreadable"
+    )
 
 
 @pytest.mark.interpreted
@@ -178,7 +180,7 @@ async def test_plain_dialer_at_a_tls_port_is_refused(
     monkeypatch.setattr("raftcache.transport.frames.crc32c", lambda *_: checksum)
     async with rig() as net:
         one = await net.node(1)
-        two = await net.node(2, tls=peer_tls(files(directory, "node-two")))
+        two = await net.node(2, tls=load_peer_tls(files(directory, "node-two")))
         await refusal(one)
         assert ("none", "it does not speak TLS") == await refused_by(two)
         assert two.messages == []
@@ -187,7 +189,7 @@ async def test_plain_dialer_at_a_tls_port_is_refused(
 async def test_tls_dialer_at_a_plain_port_is_refused(directory: Path) -> None:
     """The other way round: the plain side says what is likely wrong."""
     async with rig() as net:
-        one = await net.node(1, tls=peer_tls(files(directory, "node-one")))
+        one = await net.node(1, tls=load_peer_tls(files(directory, "node-one")))
         two = await net.node(2)
         await refusal(one)
         await two.until(lambda: bool(two.reported("peer_refused")))
@@ -201,8 +203,8 @@ async def test_snapshot_sender_checks_certificates_too(directory: Path, stranger
         raise AssertionError("nothing may arrive")
 
     async with rig() as net:
-        one = await net.node(1, tls=peer_tls(files(directory, "node-one")))
-        await net.node(2, tls=peer_tls(files(strangers, "node-one")), begin_snapshot=begin)
+        one = await net.node(1, tls=load_peer_tls(files(directory, "node-one")))
+        await net.node(2, tls=load_peer_tls(files(strangers, "node-one")), begin_snapshot=begin)
         assert not await transfer(one, Source(b"all the data"))
         assert "does not trust the other node's certificate" in one.reported("snapshot_not_sent")[0]
 
@@ -210,16 +212,16 @@ async def test_snapshot_sender_checks_certificates_too(directory: Path, stranger
 async def test_reloaded_certificates_count_for_new_connections(directory: Path, strangers: Path) -> None:
     """After a reload with another authority the port stays, old links stay, and who dials anew needs the new one."""
     async with rig() as net:
-        one = await net.node(1, tls=peer_tls(files(directory, "node-one")))
-        two = await net.node(2, tls=peer_tls(files(directory, "node-two")))
+        one = await net.node(1, tls=load_peer_tls(files(directory, "node-one")))
+        two = await net.node(2, tls=load_peer_tls(files(directory, "node-two")))
         await greet(one, two)
-        two.network.reload_tls(peer_tls(files(strangers, "node-one")))
+        two.network.reload_tls(load_peer_tls(files(strangers, "node-one")))
         assert await one.ask(2, b"still") == b"answer to still"
-        other = await net.node(3, tls=peer_tls(files(strangers, "node-one")))
+        other = await net.node(3, tls=load_peer_tls(files(strangers, "node-one")))
         count = len(two.messages)
         await other.beat_until(2, lambda: len(two.messages) > count)
         await two.beat_until(3, lambda: bool(other.messages))
-        late = await net.node(4, tls=peer_tls(files(directory, "node-one")))
+        late = await net.node(4, tls=load_peer_tls(files(directory, "node-one")))
         assert "does not trust the other node's certificate" in await refusal(late)
         ask = one.network.request_address
         answer = await outcome(lambda done: ask(one.address, 1, b"self", done, soon_ns()))
@@ -232,44 +234,44 @@ async def test_reloaded_certificates_count_for_new_connections(directory: Path, 
 def test_missing_file_is_named(directory: Path) -> None:
     """With what it was to be, and how to make one."""
     with pytest.raises(ConfigError, match=r"node-nine\.crt \(certificate chain\) does not exist.*raftcache certs"):
-        peer_tls(files(directory, "node-nine"))
+        load_peer_tls(files(directory, "node-nine"))
 
 
 def test_unreadable_file_is_named(directory: Path, tmp_path: Path) -> None:
     """A wrong owner or mode, or, as here, a directory."""
     with pytest.raises(ConfigError, match=r"\(private key\) cannot be read: Is a directory"):
-        peer_tls(TlsFiles(directory / "node-one.crt", tmp_path, directory / "ca.crt"))
+        load_peer_tls(TlsFiles(directory / "node-one.crt", tmp_path, directory / "ca.crt"))
 
 
 def test_key_of_another_certificate_is_named(directory: Path) -> None:
     """Both files are named, since either may be the wrong one."""
     mixed = TlsFiles(directory / "node-one.crt", directory / "node-two.key", directory / "ca.crt")
     with pytest.raises(ConfigError, match=r"node-two\.key is not the key of .*node-one\.crt"):
-        peer_tls(mixed)
+        load_peer_tls(mixed)
 
 
 def test_file_of_the_wrong_kind_is_named(directory: Path) -> None:
     """Certificate and key swapped, or an empty authority file."""
     with pytest.raises(ConfigError, match=r"node-one\.key holds no certificate"):
-        peer_tls(TlsFiles(directory / "node-one.key", directory / "node-one.crt", directory / "ca.crt"))
+        load_peer_tls(TlsFiles(directory / "node-one.key", directory / "node-one.crt", directory / "ca.crt"))
     with pytest.raises(ConfigError, match=r"node-one\.crt is not a private key"):
-        peer_tls(TlsFiles(directory / "node-one.crt", directory / "node-one.crt", directory / "ca.crt"))
+        load_peer_tls(TlsFiles(directory / "node-one.crt", directory / "node-one.crt", directory / "ca.crt"))
     with pytest.raises(ConfigError, match=r"ca\.key holds no certificate"):
-        peer_tls(TlsFiles(directory / "node-one.crt", directory / "node-one.key", directory / "ca.key"))
+        load_peer_tls(TlsFiles(directory / "node-one.crt", directory / "node-one.key", directory / "ca.key"))
 
 
 def test_expired_certificate_is_named_with_its_date(directory: Path) -> None:
     """At startup, not at the first failed handshake at night."""
     later = datetime.now(UTC) + timedelta(days=400)
     with pytest.raises(ConfigError, match=r"node-one\.crt: the certificate of CN=one expired at \d{4}-\d\d-\d\d"):
-        peer_tls(files(directory, "node-one"), now=later)
+        load_peer_tls(files(directory, "node-one"), now=later)
 
 
 def test_clock_that_is_behind_is_suspected(directory: Path) -> None:
     """A certificate that is not valid yet usually means a wrong clock."""
     earlier = datetime.now(UTC) - timedelta(days=1)
     with pytest.raises(ConfigError, match="check the clock"):
-        peer_tls(files(directory, "node-one"), now=earlier)
+        load_peer_tls(files(directory, "node-one"), now=earlier)
 
 
 def test_expired_authority_is_named(tmp_path: Path) -> None:
@@ -278,7 +280,7 @@ def test_expired_authority_is_named(tmp_path: Path) -> None:
     issue_node(tmp_path, "one")
     later = datetime.now(UTC) + timedelta(days=11)
     with pytest.raises(ConfigError, match=r"node-one\.crt: the certificate of CN=one expired"):
-        peer_tls(files(tmp_path, "node-one"), now=later)
+        load_peer_tls(files(tmp_path, "node-one"), now=later)
 
 
 def test_replaced_authority_may_end_in_the_file_of_both(tmp_path: Path) -> None:
@@ -289,19 +291,19 @@ def test_replaced_authority_may_end_in_the_file_of_both(tmp_path: Path) -> None:
     both = tmp_path / "ca.crt"
     both.write_bytes(b"".join((tmp_path / name / "ca.crt").read_bytes() for name in ("old", "new")))
     new = TlsFiles(tmp_path / "new" / "node-one.crt", tmp_path / "new" / "node-one.key", both)
-    peer_tls(new, now=datetime.now(UTC) + timedelta(days=11))
+    load_peer_tls(new, now=datetime.now(UTC) + timedelta(days=11))
     assert new.certificate == first_to_expire(new).path
 
 
 def test_client_certificate_is_none_for_a_node(directory: Path) -> None:
     """Said at startup by the node that was given it."""
     with pytest.raises(ConfigError, match="is a client's certificate"):
-        peer_tls(files(directory, "client-tool"))
+        load_peer_tls(files(directory, "client-tool"))
 
 
 def test_expiry_is_known_for_the_metric(directory: Path) -> None:
     """`raftcache_cert_expiry_timestamp_seconds` comes from here."""
-    assert peer_tls(files(directory, "node-one")).expires > datetime.now(UTC) + timedelta(days=300)
+    assert load_peer_tls(files(directory, "node-one")).expires > datetime.now(UTC) + timedelta(days=300)
 
 
 def handshake(accept: ssl.SSLContext, dial: ssl.SSLContext, host: str) -> tuple[ssl.SSLObject, ssl.SSLObject]:
@@ -322,7 +324,7 @@ def handshake(accept: ssl.SSLContext, dial: ssl.SSLContext, host: str) -> tuple[
 
 def test_client_port_is_mutual_and_speaks_h2(directory: Path) -> None:
     """TLS 1.3, ALPN, and the name that was dialed is checked."""
-    accept = client_port_tls(files(directory, "node-one")).context("h2")
+    accept = load_client_port_tls(files(directory, "node-one")).context("h2")
     dial = unchecked_dial(files(directory, "client-tool", authority=directory))
     dial.check_hostname = True
     dial.set_alpn_protocols(["h2"])
@@ -337,21 +339,21 @@ def test_client_port_refuses_strangers(directory: Path, strangers: Path) -> None
     """A client's certificate must be of the configured authority, unless anybody is to connect."""
     dial = unchecked_dial(files(strangers, "node-one", authority=directory))
     with pytest.raises(ssl.SSLError):
-        handshake(client_port_tls(files(directory, "node-one")).context(), dial, "localhost")
+        handshake(load_client_port_tls(files(directory, "node-one")).context(), dial, "localhost")
     anybody = replace(files(directory, "node-one"), authority=None)
-    handshake(client_port_tls(anybody).context(), dial, "localhost")
+    handshake(load_client_port_tls(anybody).context(), dial, "localhost")
 
 
 def test_files_of_the_client_port_are_checked_before_they_are_used(directory: Path) -> None:
     """A missing file is an error with its name, and not a port that refuses everybody."""
     with pytest.raises(ConfigError, match="node-nine"):
-        client_port_tls(files(directory, "node-nine"))
+        load_client_port_tls(files(directory, "node-nine"))
 
 
 def test_issued_files_are_what_the_settings_want(tmp_path: Path) -> None:
     """What the authority returns can be put into the settings as it is."""
     create_authority(tmp_path)
-    issued: Issued = issue_node(tmp_path, "one")
-    assert peer_tls(TlsFiles(issued.certificate, issued.key, issued.authority)).expires == issued.expires.replace(
+    issued: IssuedCertificate = issue_node(tmp_path, "one")
+    assert load_peer_tls(TlsFiles(issued.certificate, issued.key, issued.authority)).expires == issued.expires.replace(
         microsecond=0
     )

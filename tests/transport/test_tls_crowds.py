@@ -28,7 +28,7 @@ HANDSHAKES_MAX = 4
 )
 async def test_peer_does_not_wait_behind_strangers(sent: bytes, source: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer that dials after a hundred strangers gets in when at most one of them has left, although none ever times out."""
-    for name in ("CROWDED_SECONDS", "FAREWELL_SECONDS"):
+    for name in ("CONTENDED_HANDSHAKE_SECONDS", "ALERT_LINGER_SECONDS"):
         monkeypatch.setattr(tls_server, name, 600)
     authority = Authority()
     issued = authority.issue("node.test")

@@ -17,7 +17,7 @@ from faults.campaigns.ledger import Ledger, Writer
 from faults.campaigns.results import WRITES, Results, Round
 from faults.incident import SCRUBBING
 from faults.runner import HARNESS_ERRORS, compare_replicas
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.cluster import REPLICAS, Cluster
 from faults.system.processes import wait_until
 from raftcache import AsyncClient, RaftCacheError
@@ -49,7 +49,7 @@ SETTINGS = {
 class Stage:
     """A cluster under load."""
 
-    scene: Scene
+    scene: NemesisContext
     writers: list[Writer]
 
     def hurry(self, hurried: bool) -> None:
@@ -118,7 +118,7 @@ async def _stage(campaign: Campaign, folder: Path, seed: str, bug: str) -> Async
         )
         stack.push_async_callback(cluster.close)
         await cluster.start()
-        scene = Scene(cluster, random.Random(f"{seed}/nemesis"))
+        scene = NemesisContext(cluster, random.Random(f"{seed}/nemesis"))
         client = AsyncClient([node.address for node in cluster.nodes], timeout=campaign.request_seconds)
         await stack.enter_async_context(client)
         ledger = Ledger(scene.counts, scene.problems)

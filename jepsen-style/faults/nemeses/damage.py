@@ -8,7 +8,7 @@ from functools import partial
 
 from faults.incident import SCRUBBING, Incident
 from faults.nemeses.nemesis import nemesis
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.damage import FLIP, WAYS
 
 PLACES_MAX = 10
@@ -16,11 +16,11 @@ PLACES_MAX = 10
 damaging = partial(nemesis, hold=(0.1, 1.0), nodes_min=3, chaos=False, settings=SCRUBBING)
 
 
-def _incident(scene: Scene) -> Incident:
+def _incident(scene: NemesisContext) -> Incident:
     return Incident(scene, scene.dice.choice(scene.nodes))
 
 
-def _ways(scene: Scene) -> list[str]:
+def _ways(scene: NemesisContext) -> list[str]:
     return scene.dice.choices(WAYS, k=scene.dice.randint(1, PLACES_MAX))
 
 
@@ -29,7 +29,7 @@ def _told(incident: Incident) -> str:
 
 
 @damaging("damage")
-async def damage_stopped(scene: Scene) -> AsyncIterator[str]:
+async def damage_stopped(scene: NemesisContext) -> AsyncIterator[str]:
     """Flipped bits, truncations, zeroed pages, swapped chunks and old copies in the files of a node that is down."""
     incident = _incident(scene)
     old = await incident.old_files()
@@ -40,7 +40,7 @@ async def damage_stopped(scene: Scene) -> AsyncIterator[str]:
 
 
 @damaging("damage-running")
-async def damage_running(scene: Scene) -> AsyncIterator[str]:
+async def damage_running(scene: NemesisContext) -> AsyncIterator[str]:
     """The same under a running node; half of the time a leader is killed before the repair."""
     incident, leader = _incident(scene), await scene.leader()
     incident.strike(_ways(scene), old=await incident.old_files())
@@ -51,7 +51,7 @@ async def damage_running(scene: Scene) -> AsyncIterator[str]:
 
 
 @damaging("damage-witness")
-async def damage_witness(scene: Scene) -> AsyncIterator[str]:
+async def damage_witness(scene: NemesisContext) -> AsyncIterator[str]:
     """The leader dies, and bits flip on the only other node that has its newest writes."""
     incident = _incident(scene)
     await incident.strike_last_witness([FLIP] * PLACES_MAX)
@@ -60,7 +60,7 @@ async def damage_witness(scene: Scene) -> AsyncIterator[str]:
 
 
 @damaging("amnesia")
-async def amnesia(scene: Scene) -> AsyncIterator[str]:
+async def amnesia(scene: NemesisContext) -> AsyncIterator[str]:
     """A node comes back without its votes, on an old copy of its directory, or on an empty one."""
     incident = _incident(scene)
     forget = scene.dice.choice([incident.lose_votes, incident.restore_directory, incident.lose_directory])

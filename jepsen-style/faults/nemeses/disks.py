@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 
 from faults.nemeses.nemesis import nemesis
 from faults.nemeses.nodes import start
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.disks import Loop, Thin
 from faults.system.processes import Node, came_true
 
@@ -18,7 +18,7 @@ def _disk(node: Node) -> Loop:
     return node.volume
 
 
-async def _power_cut(scene: Scene, victims: Sequence[Node]) -> AsyncIterator[str]:
+async def _power_cut(scene: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
     logged = {node: node.log.stat().st_size for node in victims}
     # The disks first: between a kill and a cut the kernel would go on writing back.
     for node in victims:
@@ -36,27 +36,27 @@ async def _power_cut(scene: Scene, victims: Sequence[Node]) -> AsyncIterator[str
 
 
 @nemesis("power-cut-one", needs=("power-cut",), volume="loop", hold=(0.2, 4.0))
-async def power_cut_one(scene: Scene) -> AsyncIterator[str]:
+async def power_cut_one(scene: NemesisContext) -> AsyncIterator[str]:
     """A node at random loses power: what its disk had not synced is gone."""
     async for said in _power_cut(scene, scene.some(1)):
         yield said
 
 
 @nemesis("power-cut-leader", needs=("power-cut",), volume="loop", hold=(0.2, 4.0))
-async def power_cut_leader(scene: Scene) -> AsyncIterator[str]:
+async def power_cut_leader(scene: NemesisContext) -> AsyncIterator[str]:
     """The node that leads a shard loses power."""
     async for said in _power_cut(scene, [await scene.leader()]):
         yield said
 
 
 @nemesis("power-cut-all", needs=("power-cut",), volume="loop", hold=(0.1, 1.0))
-async def power_cut_all(scene: Scene) -> AsyncIterator[str]:
+async def power_cut_all(scene: NemesisContext) -> AsyncIterator[str]:
     """All nodes lose power at once."""
     async for said in _power_cut(scene, scene.nodes):
         yield said
 
 
-async def _fatal(scene: Scene, node: Node) -> None:
+async def _fatal(scene: NemesisContext, node: Node) -> None:
     """Until the node has ended by itself, as it must. A node that has nothing to write may live on."""
     await came_true(lambda: not node.running, NOTICE_SECONDS)
     if node.exit_status == FATAL_STATUS:
@@ -66,7 +66,7 @@ async def _fatal(scene: Scene, node: Node) -> None:
 
 
 @nemesis("sync-fails", needs=("power-cut",), volume="loop", hold=(0.1, 1.0))
-async def sync_fails(scene: Scene) -> AsyncIterator[str]:
+async def sync_fails(scene: NemesisContext) -> AsyncIterator[str]:
     """The disk of a running node dies: its next sync fails, and the node must end at once."""
     victim = scene.dice.choice(scene.nodes)
     if victim.running:
@@ -81,7 +81,7 @@ async def sync_fails(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("disk-eio", needs=("thin-disk",), volume="thin", hold=(0.1, 1.0))
-async def disk_eio(scene: Scene) -> AsyncIterator[str]:
+async def disk_eio(scene: NemesisContext) -> AsyncIterator[str]:
     """The device under a file system fails for new blocks: EIO once, after which the kernel forgets the data."""
     victim = scene.dice.choice(scene.nodes)
     disk = _disk(victim)
@@ -98,7 +98,7 @@ async def disk_eio(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("disk-full", needs=("power-cut",), volume="loop", hold=(2.0, 6.0))
-async def disk_full(scene: Scene) -> AsyncIterator[str]:
+async def disk_full(scene: NemesisContext) -> AsyncIterator[str]:
     """No room on the disks of some nodes. They refuse writes, hand over, and go on when there is room."""
     victims = scene.some(scene.dice.randint(1, len(scene.nodes)))
     for node in victims:

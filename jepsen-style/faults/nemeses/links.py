@@ -3,12 +3,12 @@
 from collections.abc import AsyncIterator, Iterable
 
 from faults.nemeses.nemesis import nemesis
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.network import worsen
 from faults.system.proxy import Link
 
 
-async def _bad(scene: Scene, links: Iterable[Link], said: str) -> AsyncIterator[str]:
+async def _bad(scene: NemesisContext, links: Iterable[Link], said: str) -> AsyncIterator[str]:
     affected = [*links]
     scene.counts["bad links"] += len(affected)
     try:
@@ -17,14 +17,14 @@ async def _bad(scene: Scene, links: Iterable[Link], said: str) -> AsyncIterator[
         await scene.network.heal(affected)
 
 
-def _some_links(scene: Scene) -> list[Link]:
+def _some_links(scene: NemesisContext) -> list[Link]:
     """A part of all links, those of clients included."""
     links = [*scene.network.between(), *scene.network.of_clients()]
     return scene.dice.sample(links, scene.dice.randint(1, len(links)))
 
 
 @nemesis("flaky-links")
-async def flaky_links(scene: Scene) -> AsyncIterator[str]:
+async def flaky_links(scene: NemesisContext) -> AsyncIterator[str]:
     """Connections are reset again and again, mostly in the middle of a frame."""
     links, chance = _some_links(scene), scene.between(0.005, 0.1)
     worsen(links, cut_chance=chance)
@@ -33,7 +33,7 @@ async def flaky_links(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("slow-links")
-async def slow_links(scene: Scene) -> AsyncIterator[str]:
+async def slow_links(scene: NemesisContext) -> AsyncIterator[str]:
     """Bytes arrive late, and not evenly."""
     links, delay, jitter = _some_links(scene), scene.between(20, 300), scene.between(0, 300)
     worsen(links, delay_ms=delay, jitter_ms=jitter)
@@ -42,7 +42,7 @@ async def slow_links(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("narrow-links")
-async def narrow_links(scene: Scene) -> AsyncIterator[str]:
+async def narrow_links(scene: NemesisContext) -> AsyncIterator[str]:
     """Links with little bandwidth."""
     links, rate = _some_links(scene), scene.between(4_000, 60_000)
     worsen(links, bytes_per_second=rate)
@@ -51,7 +51,7 @@ async def narrow_links(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("half-open")
-async def half_open(scene: Scene) -> AsyncIterator[str]:
+async def half_open(scene: NemesisContext) -> AsyncIterator[str]:
     """One end of the connections is gone, and the other has not heard."""
     links = _some_links(scene)
     for link in links:
@@ -61,7 +61,7 @@ async def half_open(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("refuse")
-async def refuse(scene: Scene) -> AsyncIterator[str]:
+async def refuse(scene: NemesisContext) -> AsyncIterator[str]:
     """Connections to a node and from it are reset, and new ones refused."""
     name = scene.dice.choice(scene.names)
     links = [*scene.network.touching(name)]
@@ -72,7 +72,7 @@ async def refuse(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("reset", hold=(0.1, 1.0))
-async def reset(scene: Scene) -> AsyncIterator[str]:
+async def reset(scene: NemesisContext) -> AsyncIterator[str]:
     """Every connection there is ends with a reset."""
     links = [*scene.network.links.values()]
     for link in links:
@@ -82,7 +82,7 @@ async def reset(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("lost-replies", hold=(1.0, 4.0))
-async def lost_replies(scene: Scene) -> AsyncIterator[str]:
+async def lost_replies(scene: NemesisContext) -> AsyncIterator[str]:
     """What clients ask arrives, and what they are answered does not."""
     count = scene.dice.randint(1, len(scene.nodes))
     links = [*scene.network.of_clients(*(node.name for node in scene.some(count)))]
@@ -94,7 +94,7 @@ async def lost_replies(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("clients-cut")
-async def clients_cut(scene: Scene) -> AsyncIterator[str]:
+async def clients_cut(scene: NemesisContext) -> AsyncIterator[str]:
     """Clients do not get through to some nodes, which are well."""
     links = [*scene.network.of_clients(*(node.name for node in scene.some(scene.minority or 1)))]
     for link in links:

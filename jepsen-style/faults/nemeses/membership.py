@@ -7,14 +7,14 @@ import grpc
 
 from faults.nemeses.nemesis import nemesis
 from faults.nemeses.nodes import start
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.failpoints import MEMBERSHIP_POINTS
 from faults.system.processes import Node
 from raftcache.admin.v1 import admin_pb2
 
 
 @nemesis("grow-shrink", hold=(0.5, 3.0), chaos=False)
-async def grow_shrink(scene: Scene) -> AsyncIterator[str]:
+async def grow_shrink(scene: NemesisContext) -> AsyncIterator[str]:
     """A node joins and gets a voter in every shard; later one of all nodes, perhaps a leader, loses its and leaves."""
     cluster = scene.cluster
     added = await cluster.add_node()
@@ -38,7 +38,7 @@ async def grow_shrink(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("wipe-replace", hold=(0.5, 2.0), chaos=False)
-async def wipe_replace(scene: Scene) -> AsyncIterator[str]:
+async def wipe_replace(scene: NemesisContext) -> AsyncIterator[str]:
     """A node dies with its disk; a new one takes its places."""
     victim = scene.dice.choice(scene.nodes)
     scene.counts["kills"] += victim.kill()
@@ -50,7 +50,7 @@ async def wipe_replace(scene: Scene) -> AsyncIterator[str]:
         await replace(scene, victim)
 
 
-async def replace(scene: Scene, victim: Node) -> None:
+async def replace(scene: NemesisContext, victim: Node) -> None:
     """A new node takes the places of one that is dead, and must not come back."""
     cluster = scene.cluster
     old_id = (await cluster.ids())[victim.name]
@@ -65,7 +65,7 @@ async def replace(scene: Scene, victim: Node) -> None:
 
 
 @nemesis("membership-kills", hold=(0.5, 2.0), chaos=False)
-async def membership_kills(scene: Scene) -> AsyncIterator[str]:
+async def membership_kills(scene: NemesisContext) -> AsyncIterator[str]:
     """As grow-shrink, and all the while nodes are killed, some of them while they apply a configuration."""
 
     async def kill_on() -> None:
@@ -88,7 +88,7 @@ async def membership_kills(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("membership-partitions", hold=(0.5, 2.0), chaos=False)
-async def membership_partitions(scene: Scene) -> AsyncIterator[str]:
+async def membership_partitions(scene: NemesisContext) -> AsyncIterator[str]:
     """As grow-shrink, and all the while a node is cut off, mostly one that leads, or that joins or leaves."""
 
     async def cut_on() -> None:
@@ -105,7 +105,7 @@ async def membership_partitions(scene: Scene) -> AsyncIterator[str]:
     await scene.network.heal(scene.network.between())
 
 
-async def _meanwhile(scene: Scene, disturbance: Coroutine[None, None, None]) -> AsyncIterator[str]:
+async def _meanwhile(scene: NemesisContext, disturbance: Coroutine[None, None, None]) -> AsyncIterator[str]:
     """A node joins and a node leaves, while something else happens as well."""
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(disturbance, name="disturbance")
@@ -117,7 +117,7 @@ async def _meanwhile(scene: Scene, disturbance: Coroutine[None, None, None]) -> 
 
 
 @nemesis("transfer-storm")
-async def transfer_storm(scene: Scene) -> AsyncIterator[str]:
+async def transfer_storm(scene: NemesisContext) -> AsyncIterator[str]:
     """Leaderships are handed over several times a second."""
     cluster = scene.cluster
 

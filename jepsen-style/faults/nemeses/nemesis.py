@@ -17,9 +17,9 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 
-from faults.scene import Scene
+from faults.scene import NemesisContext
 
-Fault = Callable[[Scene], AsyncIterator[str]]
+Fault = Callable[[NemesisContext], AsyncIterator[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class Nemesis:
     """As on the command line: words joined by dashes."""
     about: str
     """The first line of its docstring."""
-    strike: Callable[[Scene], contextlib.AbstractAsyncContextManager[str]]
+    strike: Callable[[NemesisContext], contextlib.AbstractAsyncContextManager[str]]
     hold: tuple[float, float]
     """Seconds that it lasts, from and to."""
     needs: tuple[str, ...]

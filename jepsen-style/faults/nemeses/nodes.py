@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 
 from faults.nemeses.nemesis import nemesis
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.cluster import LAG_UNDER_LOAD
 from faults.system.processes import Node
 
 
-async def _dead(scene: Scene, victims: Sequence[Node]) -> AsyncIterator[str]:
+async def _dead(scene: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
     killed = [node.name for node in victims if node.kill()]
     scene.counts["kills"] += len(killed)
     try:
@@ -27,42 +27,42 @@ async def start(nodes: Sequence[Node]) -> None:
 
 
 @nemesis("kill-one")
-async def kill_one(scene: Scene) -> AsyncIterator[str]:
+async def kill_one(scene: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of a node at random."""
     async for said in _dead(scene, scene.some(1)):
         yield said
 
 
 @nemesis("kill-leader")
-async def kill_leader(scene: Scene) -> AsyncIterator[str]:
+async def kill_leader(scene: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of the node that leads a shard."""
     async for said in _dead(scene, [await scene.leader()]):
         yield said
 
 
 @nemesis("kill-minority")
-async def kill_minority(scene: Scene) -> AsyncIterator[str]:
+async def kill_minority(scene: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of as many nodes as may fail."""
     async for said in _dead(scene, scene.some(max(1, scene.minority))):
         yield said
 
 
 @nemesis("kill-majority", hold=(0.5, 3.0))
-async def kill_majority(scene: Scene) -> AsyncIterator[str]:
+async def kill_majority(scene: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of one node more than may fail."""
     async for said in _dead(scene, scene.some(scene.minority + 1)):
         yield said
 
 
 @nemesis("kill-all", hold=(0.1, 1.0))
-async def kill_all(scene: Scene) -> AsyncIterator[str]:
+async def kill_all(scene: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of every node at once."""
     async for said in _dead(scene, scene.nodes):
         yield said
 
 
 @nemesis("restart-all", hold=(0.1, 0.5))
-async def restart_all(scene: Scene) -> AsyncIterator[str]:
+async def restart_all(scene: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of every node, several times, each time before they have recovered."""
     rounds = scene.dice.randint(2, 4)
     for _ in range(rounds - 1):
@@ -75,7 +75,7 @@ async def restart_all(scene: Scene) -> AsyncIterator[str]:
         yield f"{rounds} times {said}"
 
 
-async def _paused(scene: Scene, victims: Sequence[Node]) -> AsyncIterator[str]:
+async def _paused(scene: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
     paused = [node.name for node in victims if node.pause()]
     scene.counts["pauses"] += len(paused)
     try:
@@ -86,28 +86,28 @@ async def _paused(scene: Scene, victims: Sequence[Node]) -> AsyncIterator[str]:
 
 
 @nemesis("pause-one", hold=(0.5, 6.0))
-async def pause_one(scene: Scene) -> AsyncIterator[str]:
+async def pause_one(scene: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of a node at random."""
     async for said in _paused(scene, scene.some(1)):
         yield said
 
 
 @nemesis("pause-leader", hold=(0.5, 6.0))
-async def pause_leader(scene: Scene) -> AsyncIterator[str]:
+async def pause_leader(scene: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of the node that leads a shard: afterwards it believes that it still does."""
     async for said in _paused(scene, [await scene.leader()]):
         yield said
 
 
 @nemesis("pause-majority", hold=(0.5, 4.0))
-async def pause_majority(scene: Scene) -> AsyncIterator[str]:
+async def pause_majority(scene: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of one node more than may fail."""
     async for said in _paused(scene, scene.some(scene.minority + 1)):
         yield said
 
 
 @nemesis("rolling-restart", hold=(0.1, 1.0), chaos=False)
-async def rolling_restart(scene: Scene) -> AsyncIterator[str]:
+async def rolling_restart(scene: NemesisContext) -> AsyncIterator[str]:
     """SIGTERM and start, one node after the other, as an upgrade does it."""
     for node in [*scene.nodes]:
         status = await node.stop()

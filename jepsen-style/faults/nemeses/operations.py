@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Coroutine
 from functools import partial
 
 from faults.nemeses.nemesis import nemesis
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.cluster import LAG_UNDER_LOAD
 from faults.system.disks import Loop
 from faults.system.failpoints import MEMBERSHIP_POINTS, ORDINARY_POINTS, SNAPSHOT_POINTS
@@ -28,7 +28,7 @@ with_power_cuts = partial(operating, needs=("power-cut",), volume="loop")
 
 @with_power_cuts("heal-power-cut")
 @operating("heal")
-async def heal(scene: Scene) -> AsyncIterator[str]:
+async def heal(scene: NemesisContext) -> AsyncIterator[str]:
     """A node joins, one dies, the planner rebuilds its replicas, one is decommissioned; amid crashes and partitions."""
     cluster = scene.cluster
     await cluster.hurry_planner()
@@ -69,7 +69,7 @@ def _is_whole(info: admin_pb2.GetClusterResponse) -> bool:
 
 @with_power_cuts("upgrade-power-cut")
 @operating("upgrade")
-async def upgrade(scene: Scene) -> AsyncIterator[str]:
+async def upgrade(scene: NemesisContext) -> AsyncIterator[str]:
     """From this release to a made-up next one, at times back and forth, then rolling restarts; amid crashes and partitions."""
     cluster = scene.cluster
     if not any(node.upgraded for node in scene.nodes):
@@ -83,7 +83,7 @@ async def upgrade(scene: Scene) -> AsyncIterator[str]:
     yield f"all nodes run {NEXT}"
 
 
-async def _roll(scene: Scene, *words: str, upgraded: bool = True) -> None:
+async def _roll(scene: NemesisContext, *words: str, upgraded: bool = True) -> None:
     """Does what the command says, until it ends."""
     await scene.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
     restarted = set()
@@ -103,7 +103,7 @@ async def _roll(scene: Scene, *words: str, upgraded: bool = True) -> None:
     scene.counts["rolls"] += 1
 
 
-async def _amid_mishaps(scene: Scene, work: Coroutine[None, None, None], nodes: list[Node]) -> None:
+async def _amid_mishaps(scene: NemesisContext, work: Coroutine[None, None, None], nodes: list[Node]) -> None:
     """Up to three, so that the work can end."""
     try:
         async with asyncio.TaskGroup() as tasks:
@@ -115,7 +115,7 @@ async def _amid_mishaps(scene: Scene, work: Coroutine[None, None, None], nodes: 
         raise group.exceptions[0] from None
 
 
-async def _mishap(scene: Scene, nodes: list[Node], points: tuple[str, ...] = MOVE_POINTS) -> None:
+async def _mishap(scene: NemesisContext, nodes: list[Node], points: tuple[str, ...] = MOVE_POINTS) -> None:
     """One of the nodes is cut off, crashes, or dies at one of the `points`. Half of the time it is the catalog's leader."""
     leader = await scene.cluster.leader(0)
     victim = leader if leader in nodes and scene.dice.random() < 0.5 else scene.dice.choice(nodes)
@@ -138,7 +138,7 @@ async def _mishap(scene: Scene, nodes: list[Node], points: tuple[str, ...] = MOV
     await victim.start()
 
 
-def _crash(scene: Scene, node: Node) -> None:
+def _crash(scene: NemesisContext, node: Node) -> None:
     """kill -9; a power cut if the node has a disk of its own."""
     if isinstance(node.volume, Loop):
         node.volume.shut_down()

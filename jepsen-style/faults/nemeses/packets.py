@@ -3,11 +3,11 @@
 from collections.abc import AsyncIterator
 
 from faults.nemeses.nemesis import nemesis
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system import namespace
 
 
-async def _dropped(scene: Scene, pairs: list[tuple[str, str]], said: str) -> AsyncIterator[str]:
+async def _dropped(scene: NemesisContext, pairs: list[tuple[str, str]], said: str) -> AsyncIterator[str]:
     """Drops what goes from the first to the second of each pair, on both their links (`network.py`)."""
     links = scene.network.links
     ports = [(links[source, target].port, True) for source, target in pairs if (source, target) in links]
@@ -21,7 +21,7 @@ async def _dropped(scene: Scene, pairs: list[tuple[str, str]], said: str) -> Asy
 
 
 @nemesis("packets-leader", needs=("packet-filter",), hold=(2.0, 8.0), chaos=False)
-async def packets_leader(scene: Scene) -> AsyncIterator[str]:
+async def packets_leader(scene: NemesisContext) -> AsyncIterator[str]:
     """All packets between the node that leads a shard and the others are dropped."""
     name = (await scene.leader()).name
     pairs = [pair for other in scene.names if other != name for pair in ((name, other), (other, name))]
@@ -30,7 +30,7 @@ async def packets_leader(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("packets-one-way", needs=("packet-filter",), hold=(2.0, 8.0), chaos=False)
-async def packets_one_way(scene: Scene) -> AsyncIterator[str]:
+async def packets_one_way(scene: NemesisContext) -> AsyncIterator[str]:
     """All packets from a node to the others are dropped; acknowledgements of what they send come through no more."""
     name = scene.dice.choice(scene.names)
     async for said in _dropped(scene, [(name, other) for other in scene.names if other != name], f"{name} is mute"):

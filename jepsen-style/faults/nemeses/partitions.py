@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from faults.nemeses.nemesis import nemesis
-from faults.scene import Scene
+from faults.scene import NemesisContext
 
 SWIZZLE_SECONDS = (0.1, 1.5)
 """Between one node and the next."""
 
 
-async def _cut(scene: Scene, said: str) -> AsyncIterator[str]:
+async def _cut(scene: NemesisContext, said: str) -> AsyncIterator[str]:
     scene.counts["partitions"] += 1
     try:
         yield said
@@ -18,12 +18,12 @@ async def _cut(scene: Scene, said: str) -> AsyncIterator[str]:
         await scene.network.heal(scene.network.between())
 
 
-def _isolate(scene: Scene, name: str) -> None:
+def _isolate(scene: NemesisContext, name: str) -> None:
     scene.network.separate([name], [other for other in scene.names if other != name])
 
 
 @nemesis("partition-leader")
-async def partition_leader(scene: Scene) -> AsyncIterator[str]:
+async def partition_leader(scene: NemesisContext) -> AsyncIterator[str]:
     """The node that leads a shard is alone."""
     name = (await scene.leader()).name
     _isolate(scene, name)
@@ -32,7 +32,7 @@ async def partition_leader(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-one")
-async def partition_one(scene: Scene) -> AsyncIterator[str]:
+async def partition_one(scene: NemesisContext) -> AsyncIterator[str]:
     """A node at random is alone."""
     name = scene.dice.choice(scene.names)
     _isolate(scene, name)
@@ -41,7 +41,7 @@ async def partition_one(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-halves")
-async def partition_halves(scene: Scene) -> AsyncIterator[str]:
+async def partition_halves(scene: NemesisContext) -> AsyncIterator[str]:
     """Two parts, as equal as can be."""
     names = scene.dice.sample(scene.names, len(scene.nodes))
     one, other = names[: len(names) // 2], names[len(names) // 2 :]
@@ -51,7 +51,7 @@ async def partition_halves(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-in")
-async def partition_in(scene: Scene) -> AsyncIterator[str]:
+async def partition_in(scene: NemesisContext) -> AsyncIterator[str]:
     """One way: a node hears nothing, and is heard."""
     name = scene.dice.choice(scene.names)
     for other in scene.names:
@@ -61,7 +61,7 @@ async def partition_in(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-out")
-async def partition_out(scene: Scene) -> AsyncIterator[str]:
+async def partition_out(scene: NemesisContext) -> AsyncIterator[str]:
     """One way: a node is not heard, and hears."""
     name = (await scene.leader()).name
     for other in scene.names:
@@ -71,7 +71,7 @@ async def partition_out(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-everyone", hold=(1.0, 4.0))
-async def partition_everyone(scene: Scene) -> AsyncIterator[str]:
+async def partition_everyone(scene: NemesisContext) -> AsyncIterator[str]:
     """Every node is alone."""
     for name in scene.names:
         _isolate(scene, name)
@@ -80,7 +80,7 @@ async def partition_everyone(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-pair")
-async def partition_pair(scene: Scene) -> AsyncIterator[str]:
+async def partition_pair(scene: NemesisContext) -> AsyncIterator[str]:
     """Two nodes do not see each other, and all others see both: with three nodes, a bridge."""
     one, other = scene.dice.sample(scene.names, 2)
     scene.network.separate([one], [other])
@@ -89,7 +89,7 @@ async def partition_pair(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-swizzle", hold=(0.5, 3.0))
-async def partition_swizzle(scene: Scene) -> AsyncIterator[str]:
+async def partition_swizzle(scene: NemesisContext) -> AsyncIterator[str]:
     """One node after the other is cut off, and in another order they come back."""
     cut: list[str] = []
     for name in scene.dice.sample(scene.names, scene.dice.randint(scene.minority + 1, len(scene.nodes))):
@@ -108,7 +108,7 @@ async def partition_swizzle(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-ring", nodes_min=5)
-async def partition_ring(scene: Scene) -> AsyncIterator[str]:
+async def partition_ring(scene: NemesisContext) -> AsyncIterator[str]:
     """Majorities ring: every node sees a majority, and no two see the same."""
     names = scene.dice.sample(scene.names, len(scene.nodes))
     reach = len(names) // 4 or 1
@@ -120,7 +120,7 @@ async def partition_ring(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("partition-bridge", nodes_min=5)
-async def partition_bridge(scene: Scene) -> AsyncIterator[str]:
+async def partition_bridge(scene: NemesisContext) -> AsyncIterator[str]:
     """Two halves that only one node sees both of."""
     bridge, *rest = scene.dice.sample(scene.names, len(scene.nodes))
     one, other = rest[: len(rest) // 2], rest[len(rest) // 2 :]

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 
 from faults.nemeses.nemesis import nemesis
 from faults.nemeses.nodes import start
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.failpoints import ORDINARY_POINTS, SNAPSHOT_POINTS, START_POINTS
 from faults.system.processes import Node, came_true
 
@@ -25,7 +25,7 @@ async def _until_dead(victims: Sequence[Node], seconds: float) -> int:
     return sum(not node.running for node in victims)
 
 
-async def _revive(scene: Scene, victims: Sequence[Node]) -> None:
+async def _revive(scene: NemesisContext, victims: Sequence[Node]) -> None:
     for node in victims:
         await node.try_order("disarm")
         if not node.running and scene.dice.random() < 0.4:
@@ -38,7 +38,7 @@ async def _revive(scene: Scene, victims: Sequence[Node]) -> None:
 
 
 @nemesis("failpoint", hold=(0.1, 1.5))
-async def failpoint(scene: Scene) -> AsyncIterator[str]:
+async def failpoint(scene: NemesisContext) -> AsyncIterator[str]:
     """Some nodes die at a step of the write path, each at its own, and perhaps again while they start."""
     victims = scene.some(scene.dice.choice([1, 1, 2, len(scene.nodes)]))
     points = {node: scene.dice.choice(ORDINARY_POINTS) for node in victims}
@@ -52,7 +52,7 @@ async def failpoint(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("failpoint-snapshot", hold=(0.1, 1.0), settings=SHORT_LOGS)
-async def failpoint_snapshot(scene: Scene) -> AsyncIterator[str]:
+async def failpoint_snapshot(scene: NemesisContext) -> AsyncIterator[str]:
     """A node that was away too long is filled by a snapshot, and somebody dies while it is sent, received or installed."""
     victim = scene.dice.choice(scene.nodes)
     scene.counts["kills"] += victim.kill()

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from faults.nemeses.nemesis import nemesis
-from faults.scene import Scene
+from faults.scene import NemesisContext
 from faults.system.disks import Loop
 from faults.system.processes import Node, came_true
 
@@ -14,11 +14,11 @@ LOOK_SECONDS = 0.2
 MEMORY_MIB = 512
 
 
-async def _leader(scene: Scene) -> Node:
+async def _leader(scene: NemesisContext) -> Node:
     return await scene.cluster.leader() or scene.dice.choice(scene.nodes)
 
 
-async def _gives_way(scene: Scene, victim: Node, why: str) -> None:
+async def _gives_way(scene: NemesisContext, victim: Node, why: str) -> None:
     for _ in range(round(REACTION_SECONDS / LOOK_SECONDS)):
         if await scene.cluster.leader() not in (victim, None):
             scene.counts["hand-overs"] += 1
@@ -27,7 +27,7 @@ async def _gives_way(scene: Scene, victim: Node, why: str) -> None:
     scene.problems.append(f"{victim.name} kept its leadership with {why}")
 
 
-async def _recovers(scene: Scene, victim: Node, what: str) -> None:
+async def _recovers(scene: NemesisContext, victim: Node, what: str) -> None:
     def recovered() -> bool:
         return [each["event"] for each in victim.events(f"{what}_low", f"{what}_recovered")[-1:]] != [f"{what}_low"]
 
@@ -36,7 +36,7 @@ async def _recovers(scene: Scene, victim: Node, what: str) -> None:
 
 
 @nemesis("disk-full-in-turn", needs=("power-cut",), volume="loop", nodes_min=3, chaos=False, hold=(2.0, 4.0))
-async def disk_full_in_turn(scene: Scene) -> AsyncIterator[str]:
+async def disk_full_in_turn(scene: NemesisContext) -> AsyncIterator[str]:
     """The leader's disk fills up, then its successor's; they get room in the same order."""
     full: list[tuple[Node, Loop]] = []
     try:
@@ -56,7 +56,7 @@ async def disk_full_in_turn(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("slow-disk-leader", nodes_min=3, chaos=False)
-async def slow_disk_leader(scene: Scene) -> AsyncIterator[str]:
+async def slow_disk_leader(scene: NemesisContext) -> AsyncIterator[str]:
     """The leader's disk crawls, or hangs for seconds: it must hand over."""
     victim, delay_ms = await _leader(scene), scene.dice.choice([80, 300, 3000])
     await victim.try_order("disk", delay_ms=delay_ms)
@@ -69,7 +69,7 @@ async def slow_disk_leader(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("memory-full", nodes_min=3, chaos=False, settings={"limits.memory_bytes_max": f"{MEMORY_MIB}MiB"})
-async def memory_full(scene: Scene) -> AsyncIterator[str]:
+async def memory_full(scene: NemesisContext) -> AsyncIterator[str]:
     """The leader's process allocates most of its memory, or all of it: it must hand over, and recover afterwards."""
     victim, mib = await _leader(scene), scene.dice.choice([MEMORY_MIB * 3 // 4, MEMORY_MIB])
     await victim.try_order("ballast", mib=mib)

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from faults.nemeses.nemesis import nemesis
-from faults.scene import Scene
+from faults.scene import NemesisContext
 
 MINUTE_MS = 60_000
 
 
 @nemesis("slow-disk")
-async def slow_disk(scene: Scene) -> AsyncIterator[str]:
+async def slow_disk(scene: NemesisContext) -> AsyncIterator[str]:
     """Every fdatasync takes long, on some nodes."""
     victims, delay_ms = scene.some(scene.dice.randint(1, len(scene.nodes))), scene.between(5, 400)
     scene.counts["slow disks"] += len(victims)
@@ -24,7 +24,7 @@ async def slow_disk(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("loop-stall", hold=(0.5, 4.0))
-async def loop_stall(scene: Scene) -> AsyncIterator[str]:
+async def loop_stall(scene: NemesisContext) -> AsyncIterator[str]:
     """The event loop of some nodes stands still for longer than an election takes; their kernel answers for them."""
     victims, stall_ms = scene.some(scene.dice.randint(1, len(scene.nodes))), scene.between(300, 4000)
     scene.counts["stalls"] += len(victims)
@@ -34,7 +34,7 @@ async def loop_stall(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("clock-jump")
-async def clock_jump(scene: Scene) -> AsyncIterator[str]:
+async def clock_jump(scene: NemesisContext) -> AsyncIterator[str]:
     """Wall clocks are set, by minutes, either way, each node's differently."""
     offsets = {node: round(scene.between(-10, 10) * MINUTE_MS) for node in scene.some(len(scene.nodes))}
     scene.counts["clock jumps"] += len(offsets)
@@ -48,7 +48,7 @@ async def clock_jump(scene: Scene) -> AsyncIterator[str]:
 
 
 @nemesis("clock-strobe", hold=(2.0, 5.0))
-async def clock_strobe(scene: Scene) -> AsyncIterator[str]:
+async def clock_strobe(scene: NemesisContext) -> AsyncIterator[str]:
     """A wall clock is set forth and back, many times a second."""
     victim = scene.dice.choice(scene.nodes)
     swing_ms = round(scene.between(1, 5) * MINUTE_MS)

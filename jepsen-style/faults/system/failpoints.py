@@ -42,7 +42,7 @@ ALL_POINTS: Mapping[str, Point] = {
     **_around("wal-write", "raftcache.storage.wal.wal", "Wal", "write"),
     **_around("wal-sync", "raftcache.storage.wal.wal", "Wal", "sync"),
     **_around("wal-mark", "raftcache.storage.wal.wal", "Wal", "mark_synced"),
-    **_around("wal-collect", "raftcache.storage.wal.wal", "Wal", "collect"),
+    **_around("wal-collect", "raftcache.storage.wal.wal", "Wal", "delete_unneeded_segments"),
     **_around("wal-preallocate", "raftcache.storage.wal.wal", "Wal", "preallocate"),
     "before-fdatasync": Point("raftcache.storage.fs.disk", "OsFile", "fdatasync", after=False),
     "after-fdatasync": Point("raftcache.storage.fs.disk", "OsFile", "fdatasync", after=True),
@@ -50,19 +50,19 @@ ALL_POINTS: Mapping[str, Point] = {
     # Term and vote. Between the two copies is `after-fdatasync` with a pass or two.
     **_around("hard-state", "raftcache.storage.wal.hard_state", "HardStateFiles", "save"),
     # The state machine.
-    **_around("apply", "raftcache.statemachine.machine", "Machine", "apply"),
-    **_around("apply-configuration", "raftcache.statemachine.machine", "Machine", "apply_configuration"),
+    **_around("apply", "raftcache.statemachine.machine", "StateMachine", "apply"),
+    **_around("apply-configuration", "raftcache.statemachine.machine", "StateMachine", "apply_configuration"),
     **_around("state-flush", "raftcache.storage.state.store", "StateStore", "flush"),
     # Promises and replies.
-    "before-promises": Point("raftcache.node.engine", "Engine", "_persisted", after=False),
-    "after-promises": Point("raftcache.node.engine", "Engine", "_persisted", after=True),
+    "before-promises": Point("raftcache.node.engine", "Engine", "_on_persisted", after=False),
+    "after-promises": Point("raftcache.node.engine", "Engine", "_on_persisted", after=True),
     # A step of a change of members, or another change of the directory.
-    **_around("configuration-record", "raftcache.shard.reconcile.replicated_document", "SharedDocument", "update"),
+    **_around("configuration-record", "raftcache.shard.reconcile.replicated_document", "ReplicatedDocument", "update"),
     # Checkpoints and snapshots.
     **_around("checkpoint-begin", "raftcache.storage.state.store", "StateStore", "begin_checkpoint"),
-    **_around("checkpoint-seal", "raftcache.storage.state.checkpoints", "Draft", "seal"),
-    **_around("checkpoint-publish", "raftcache.storage.state.checkpoints", "Draft", "publish"),
-    "before-snapshot-send": Point("raftcache.storage.state.checkpoints", "Outgoing", "chunk", after=False),
+    **_around("checkpoint-seal", "raftcache.storage.state.checkpoints", "CheckpointDraft", "seal"),
+    **_around("checkpoint-publish", "raftcache.storage.state.checkpoints", "CheckpointDraft", "publish"),
+    "before-snapshot-send": Point("raftcache.storage.state.checkpoints", "CheckpointReader", "chunk", after=False),
     "before-snapshot-receive": Point(
         "raftcache.storage.state.incoming_snapshot", "IncomingCheckpoint", "add", after=False
     ),

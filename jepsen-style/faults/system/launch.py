@@ -35,7 +35,7 @@ from raftcache.telemetry import logging
 from tests.framework.processes.releases import become_next_release
 
 if TYPE_CHECKING:
-    from raftcache.node.node import Host
+    from raftcache.node.node import Node
 
 ZOO = "tests.simulation.zoo"
 """Has `infect(name)`: from then on this process has the bug."""
@@ -53,7 +53,7 @@ class Handles:
         self.clock_offset_ms = 0
         self.sync_delay_s = 0.0
         self.ballast: list[bytes] = []
-        self.host: Host | None = None
+        self.host: Node | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
 
     def install(self) -> None:
@@ -66,12 +66,12 @@ class Handles:
 
     def install_routes(self) -> None:
         """Makes the node dial its peers through their proxies."""
-        connect = dial.connected_socket
+        connect = dial.dial
 
         async def routed(loop: asyncio.AbstractEventLoop, host: str, port: int, **options: Any) -> socket.socket:
             return await connect(loop, *self.routes.get((host, port), (host, port)), **options)
 
-        _replace(dial, "connected_socket", routed)
+        _replace(dial, "dial", routed)
 
     def _install_clock(self) -> None:
         time_ns = time.time_ns
@@ -90,15 +90,15 @@ class Handles:
         _replace(OsFile, "fdatasync", slow_fdatasync)
 
     def _install_host(self) -> None:
-        from raftcache.node.node import Host
+        from raftcache.node.node import Node
 
-        make = Host.__init__
+        make = Node.__init__
 
-        def made(host: Host, *args: Any, **options: Any) -> None:
+        def made(host: Node, *args: Any, **options: Any) -> None:
             make(host, *args, **options)
             self.host, self.loop = host, asyncio.get_running_loop()
 
-        _replace(Host, "__init__", made)
+        _replace(Node, "__init__", made)
 
     # --- What the harness asks ----------------------------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class Handles:
                 "replica": replica.replica_id,
                 "applied": replica.machine.applied_index,
                 "term": replica.raft.term,
-                "leads": replica.leads,
+                "leads": replica.is_leader,
                 "learner": replica.replica_id not in replica.raft.configuration.voters,
                 "records": replica.machine.record_count,
                 "hash": f"{replica.machine.state_hash:032x}",

@@ -11,7 +11,7 @@ from faults.clients import Client, Outcome, Wanted
 from faults.history import Json, Op
 from faults.workloads.workload import Workload, pause_unless, until_answered
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.v1 import kv_pb2, watch_pb2
 
 OBJECTS = [f"w{number}" for number in range(6)]
@@ -68,5 +68,5 @@ class Watching(Workload):
 
 def _revisions(position: str) -> dict[str, int]:
     """How far it has come for each object."""
-    spans = Position.decode(position).spans
+    spans = WatchPosition.decode(position).spans
     return {key: revision for key in OBJECTS for lo, hi, revision in spans if lo <= slot_of(key.encode()) < hi}

@@ -10,19 +10,19 @@ Rules of this file:
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftcache.catalog.jobs import Decommission, Drain, Op, OpState, Replace, Replicas
-from raftcache.catalog.metadata import Directory, DirectoryShard, spans
+from raftcache.catalog.jobs import DecommissionSpec, DrainSpec, Job, JobState, ReplaceSpec, ReplicaChangeSpec
+from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, format_shard_ranges
 from raftcache.catalog.placement import choose_node
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.settings import MIB
 
-COPIES: Final = 3
+STATE_COPIES: Final = 3
 """A replica takes the room of its live state and two checkpoints."""
 
 
 @dataclass(slots=True, frozen=True)
-class Space:
+class SpaceUsage:
     """The free space of nodes and the sizes of shards, as far as they are known."""
 
     free_bytes: dict[NodeId, int] = field(default_factory=dict)
@@ -35,7 +35,7 @@ class Space:
         """Returns the bytes of disk space that one replica of the shard takes with its checkpoints, or 0 if its size is
         unknown.
         """
-        return COPIES * self.state_bytes.get(shard, 0)
+        return STATE_COPIES * self.state_bytes.get(shard, 0)
 
 
 class DiskBudget:
@@ -43,13 +43,13 @@ class DiskBudget:
     with `reserve`.
     """
 
-    def __init__(self, directory: Directory, space: Space) -> None:
-        self._directory = directory
+    def __init__(self, metadata: ClusterMetadata, space: SpaceUsage) -> None:
+        self._metadata = metadata
         self._space = space
         self._reserved_bytes: dict[str, int] = {}
         """The disk space that is reserved for new replicas on each host."""
-        for shard in directory.shards.values():
-            if (receiver := shard.receiver()) is not None:
+        for shard in metadata.shards.values():
+            if (receiver := shard.receiving_node()) is not None:
                 self.reserve(shard.shard, receiver)
 
     def fits(self, shard: ShardId, node: NodeId) -> bool:
@@ -62,15 +62,15 @@ class DiskBudget:
         """Returns the node's free bytes minus those reserved on its host. The node must have reported its free
         space.
         """
-        return self._space.free_bytes[node] - self._reserved_bytes.get(self._directory.nodes[node].host_key, 0)
+        return self._space.free_bytes[node] - self._reserved_bytes.get(self._metadata.nodes[node].host_key, 0)
 
     def reserve(self, shard: ShardId, node: NodeId) -> None:
         """Reserves disk space for one replica of the shard on the node's host."""
-        host = self._directory.nodes[node].host_key
+        host = self._metadata.nodes[node].host_key
         self._reserved_bytes[host] = self._reserved_bytes.get(host, 0) + self._space.needed_bytes(shard)
 
 
-def check_capacity(*, before: Directory, after: Directory, space: Space) -> None:
+def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: SpaceUsage) -> None:
     """Checks that there is room for the cluster changes (ops) that the metadata `after` has and `before` has not. Older
     ops reserve their space first.
 
@@ -78,85 +78,89 @@ def check_capacity(*, before: Directory, after: Directory, space: Space) -> None
     nodes to lead it.
     """
     # The changes that the filing has begun are yet to be checked, so they must not count as reserved.
-    waiting = Directory(after.cluster, after.epoch, after.nodes, before.shards)
+    waiting = ClusterMetadata(after.cluster, after.epoch, after.nodes, before.shards)
     budget = DiskBudget(waiting, space)
-    for op in after.open_ops():
-        if op.state is OpState.CANCELLING:
+    for job in after.open_jobs():
+        if job.state is JobState.CANCELLING:
             continue
         lack = (
-            _full_leaders(waiting, op.goal, space) if isinstance(op.goal, Drain) else _place(waiting, op, budget, space)
+            _drain_refusal(waiting, job.goal, space)
+            if isinstance(job.goal, DrainSpec)
+            else _reserve_for_job(waiting, job, budget, space)
         )
-        if lack and op.id >= before.next_change:
-            raise PreconditionFailed(f"cannot {op.what}: {lack}")
+        if lack and job.id >= before.next_change:
+            raise PreconditionFailed(f"cannot {job.what}: {lack}")
 
 
-def _place(directory: Directory, op: Op, budget: DiskBudget, space: Space) -> str:
-    """Reserves space in `budget` for the replicas that the cluster change `op` has yet to create. Returns a message on
+def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, space: SpaceUsage) -> str:
+    """Reserves space in `budget` for the replicas that the cluster change `job` has yet to create. Returns a message on
     those that do not fit, or "" if all do.
     """
-    sites = {node: listed.site for node, listed in directory.nodes.items()}
-    active = [node for node in directory.nodes if directory.is_active(node)]
+    localities = {node: listed.locality for node, listed in metadata.nodes.items()}
+    active = [node for node in metadata.nodes if metadata.is_active(node)]
     placed: dict[ShardId, list[NodeId]] = {}
-    homeless: list[ShardId] = []
+    unplaced: list[ShardId] = []
     # The largest shards go first, because small ones fill the gaps that are left.
-    for shard, source, receiver in sorted(_copies(directory, op), key=lambda each: -space.needed_bytes(each[0].shard)):
+    for shard, source, receiver in sorted(
+        _pending_copies(metadata, job), key=lambda each: -space.needed_bytes(each[0].shard)
+    ):
         holders = placed.setdefault(shard.shard, [each.node for each in shard.replicas])
         if source in holders:
             holders.remove(source)
         if receiver is None:
-            if choose_node(sites, dict.fromkeys(active, 0), beside=holders) is None:
+            if choose_node(localities, dict.fromkeys(active, 0), beside=holders) is None:
                 # Room is not what it lacks: `job_submit` has counted the hosts, and a change in progress occupies one.
                 continue
             fitting = [node for node in active if budget.fits(shard.shard, node)]
             ranks = {node: -budget.left_bytes(node) if node in space.free_bytes else 0 for node in fitting}
-            receiver = choose_node(sites, ranks, beside=holders)
+            receiver = choose_node(localities, ranks, beside=holders)
         if receiver is None or not budget.fits(shard.shard, receiver):
-            homeless.append(shard.shard)
+            unplaced.append(shard.shard)
         else:
             budget.reserve(shard.shard, receiver)
             holders.append(receiver)
-    if not homeless:
+    if not unplaced:
         return ""
-    lacking_mib = max(1, sum([space.needed_bytes(shard) for shard in homeless]) // MIB)
+    lacking_mib = max(1, sum([space.needed_bytes(shard) for shard in unplaced]) // MIB)
     return (
-        f"there is no room for the replicas of shards {spans(sorted(set(homeless)))}, which take {lacking_mib} MiB with their checkpoints. "
+        f"there is no room for the replicas of shards {format_shard_ranges(sorted(set(unplaced)))}, which take {lacking_mib} MiB with their checkpoints. "
         "A receiver needs that much disk space beyond storage.disk_free_bytes_min, and free memory: make room, or add a node"
     )
 
 
-def _copies(directory: Directory, op: Op) -> list[tuple[DirectoryShard, NodeId | None, NodeId | None]]:
-    """Returns `(shard, source node, receiving node)` for each replica that the cluster change `op` has yet to create.
+def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMetadata, NodeId | None, NodeId | None]]:
+    """Returns `(shard, source node, receiving node)` for each replica that the cluster change `job` has yet to create.
 
     The source is None if the op names a single shard. The receiver is None if it will be chosen later.
     """
-    goal = op.goal
-    if isinstance(goal, Replicas):
-        shard = directory.shards[goal.shard]
-        if goal.receiver is None or goal.receiver not in directory.nodes or shard.on_node(goal.receiver):
+    spec = job.goal
+    if isinstance(spec, ReplicaChangeSpec):
+        shard = metadata.shards[spec.shard]
+        if spec.receiver is None or spec.receiver not in metadata.nodes or shard.on_node(spec.receiver):
             return []
-        return [(shard, None, goal.receiver)]
-    if not isinstance(goal, (Decommission, Replace)):
+        return [(shard, None, spec.receiver)]
+    if not isinstance(spec, (DecommissionSpec, ReplaceSpec)):
         return []
-    heir = goal.successor if isinstance(goal, Replace) and goal.successor in directory.nodes else None
+    successor = spec.successor if isinstance(spec, ReplaceSpec) and spec.successor in metadata.nodes else None
     return [
-        (shard, voter.node, heir)
-        for shard in directory.shards_on(goal.nodes)
+        (shard, voter.node, successor)
+        for shard in metadata.shards_on(spec.nodes)
         for voter in shard.voters()
-        if voter.node in goal.nodes and (shard.change is None or shard.change.id != op.id)
+        if voter.node in spec.nodes and (shard.change is None or shard.change.id != job.id)
     ]
 
 
-def _full_leaders(directory: Directory, goal: Drain, space: Space) -> str:
+def _drain_refusal(metadata: ClusterMetadata, spec: DrainSpec, space: SpaceUsage) -> str:
     """Returns a message that names the shards that only full nodes could lead after the drain, or "" if there are none.
     A full node refuses leadership.
     """
     stuck = [
         shard.shard
-        for shard in directory.shards_on(goal.nodes)
+        for shard in metadata.shards_on(spec.nodes)
         if not any(
-            directory.is_active(voter.node) and space.free_bytes.get(voter.node, 1) > 0 for voter in shard.voters()
+            metadata.is_active(voter.node) and space.free_bytes.get(voter.node, 1) > 0 for voter in shard.voters()
         )
     ]
     if not stuck:
         return ""
-    return f"the other voters of shards {spans(stuck)} have no room on disk or in memory, and cannot lead: make room there first"
+    return f"the other voters of shards {format_shard_ranges(stuck)} have no room on disk or in memory, and cannot lead: make room there first"

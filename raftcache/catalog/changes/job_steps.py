@@ -16,21 +16,38 @@ from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from raftcache.catalog.changes.disk_space import DiskBudget, Space
-from raftcache.catalog.changes.job_submit import drained, unfit, with_cancel, with_replicas
+from raftcache.catalog.changes.disk_space import DiskBudget, SpaceUsage
+from raftcache.catalog.changes.job_submit import begin_replica_change, cancel_job, receiver_refusal, still_drained
 from raftcache.catalog.changes.membership import with_change_cancelled
-from raftcache.catalog.jobs import OPERATOR, Decommission, Drain, Op, OpState, Origin, Replace, Replicas, names
-from raftcache.catalog.metadata import Directory, DirectoryNode, DirectoryShard, NodeState, spans, without_node
+from raftcache.catalog.jobs import (
+    OPERATOR,
+    DecommissionSpec,
+    DrainSpec,
+    Job,
+    JobOrigin,
+    JobState,
+    ReplaceSpec,
+    ReplicaChangeSpec,
+    format_nodes,
+)
+from raftcache.catalog.metadata import (
+    ClusterMetadata,
+    NodeMetadata,
+    NodeState,
+    ShardMetadata,
+    format_shard_ranges,
+    without_node,
+)
 from raftcache.catalog.placement import choose_node
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
-ITS_TURN: Final = "its turn (ops.moves-max)"
+WAITS_FOR_MOVE_SLOT: Final = "its turn (ops.moves-max)"
 
 
 @dataclass(slots=True, frozen=True)
-class Facts:
+class NodeConditions:
     """What the directory does not know."""
 
     now_ms: int
@@ -46,7 +63,7 @@ class Facts:
     last_resorts: set[NodeId] = field(default_factory=set)
     """The nodes that are nearly full, or on which a replica failed recently. They get a replica only if no other node
     can take it."""
-    space: Space = field(default_factory=Space)
+    space: SpaceUsage = field(default_factory=SpaceUsage)
     """The free space of nodes and the sizes of shards. An op never chooses a node on which the replica would not
     fit."""
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
@@ -54,7 +71,7 @@ class Facts:
     blocked_for_long: set[tuple[ShardId, NodeId]] = field(default_factory=set)
     """Shard and receiver of the changes that have been blocked for so long that they are given up."""
 
-    def hopeless(self, shard: ShardId, receiver: DirectoryNode) -> str:
+    def give_up_reason(self, shard: ShardId, receiver: NodeMetadata) -> str:
         """Returns the reason to give up copying a replica of `shard` to `receiver`, or "" if the copy should go on."""
         if receiver.node in self.gone:
             return f"node {receiver.name} is down, full or stuck"
@@ -63,26 +80,28 @@ class Facts:
         return ""
 
 
-def advance(directory: Directory, facts: Facts) -> Directory:
+def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> ClusterMetadata:
     """Takes the next step of every op. Returns the same directory if all of them wait."""
-    for shard in directory.shards.values():
+    for shard in metadata.shards.values():
         if isinstance(shard.change, ReplicaChange) and shard.change.action != "cancel":
-            directory = _with_record(directory, shard, shard.change, facts.now_ms)
-            directory = _without_hopeless(directory, shard, shard.change, facts)
-    steps = Steps(directory, facts)
-    for op in sorted(directory.open_ops(), key=lambda op: _rank(op, facts)):
-        steps.take(op)
-    return steps.directory
+            metadata = _with_job_for_change(metadata, shard, shard.change, conditions.now_ms)
+            metadata = _cancel_if_hopeless(metadata, shard, shard.change, conditions)
+    steps = JobStepper(metadata, conditions)
+    for job in sorted(metadata.open_jobs(), key=lambda job: _priority(job, conditions)):
+        steps.advance(job)
+    return steps.metadata
 
 
-def _rank(op: Op, facts: Facts) -> int:
+def _priority(job: Job, conditions: NodeConditions) -> int:
     """The lowest gets the free moves. The planner does not heal a leaving node: its op does."""
-    if isinstance(op.goal, (Decommission, Replace)):
-        return 2 if facts.live.issuperset(op.goal.nodes) else 1
+    if isinstance(job.goal, (DecommissionSpec, ReplaceSpec)):
+        return 2 if conditions.live.issuperset(job.goal.nodes) else 1
     return 0
 
 
-def _with_record(directory: Directory, shard: DirectoryShard, change: ReplicaChange, now_ms: int) -> Directory:
+def _with_job_for_change(
+    metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, now_ms: int
+) -> ClusterMetadata:
     """Returns the cluster metadata with an op for `change` added. An op is the record by which operators see and cancel
     a change.
 
@@ -90,226 +109,252 @@ def _with_record(directory: Directory, shard: DirectoryShard, change: ReplicaCha
     already has an op, has no id, or names no listed replica.
     """
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
-    if not change.id or change.id in directory.ops or not ends:
-        return directory
-    goal = Replicas(shard.shard, change.action, ends[0], ends[1] if len(ends) > 1 else None)
-    origin = Origin("cluster", "found in progress")
-    return directory.with_op(Op(change.id, goal, goal.describe(directory.short_name), origin, OpState.RUNNING, now_ms))
+    if not change.id or change.id in metadata.ops or not ends:
+        return metadata
+    spec = ReplicaChangeSpec(shard.shard, change.action, ends[0], ends[1] if len(ends) > 1 else None)
+    origin = JobOrigin("cluster", "found in progress")
+    return metadata.with_job(Job(change.id, spec, spec.describe(metadata.short_name), origin, JobState.RUNNING, now_ms))
 
 
-def _without_hopeless(directory: Directory, shard: DirectoryShard, change: ReplicaChange, facts: Facts) -> Directory:
+def _cancel_if_hopeless(
+    metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, conditions: NodeConditions
+) -> ClusterMetadata:
     """Cancels a change that would block its shard for ever. An op of a whole node then chooses again."""
     coming = shard.replica(change.incoming)
     if coming is None or change.action == "rebuild":
-        return directory
-    receiver = directory.nodes[coming.node]
+        return metadata
+    receiver = metadata.nodes[coming.node]
     leaves = receiver.state is NodeState.LEAVING
-    why = f"node {receiver.name} is leaving" if leaves else facts.hopeless(shard.shard, receiver)
-    op = directory.ops.get(change.id)
+    why = f"node {receiver.name} is leaving" if leaves else conditions.give_up_reason(shard.shard, receiver)
+    job = metadata.ops.get(change.id)
     # A repair waits: nothing else records that the shard lacks a voter.
-    repairs = change.action != "move" and (op is None or op.origin.by != OPERATOR.by)
+    repairs = change.action != "move" and (job is None or job.origin.by != OPERATOR.by)
     if not why or (repairs and not leaves):
-        return directory
-    if op is None or not isinstance(op.goal, Replicas):
-        return with_change_cancelled(directory, shard)
-    return with_cancel(directory, op.id, facts.now_ms, why)
+        return metadata
+    if job is None or not isinstance(job.goal, ReplicaChangeSpec):
+        return with_change_cancelled(metadata, shard)
+    return cancel_job(metadata, job.id, conditions.now_ms, why)
 
 
-def has_majority(shard: DirectoryShard, live: set[NodeId], *, without: NodeId | None = None) -> bool:
+def has_majority(shard: ShardMetadata, live: set[NodeId], *, without: NodeId | None = None) -> bool:
     """Whether most of the shard's voters are on live nodes."""
     voters = {voter.node for voter in shard.voters() if voter.node != without}
     return 2 * len(voters & live) > len(voters)
 
 
-class Steps:
-    """One round of steps. They share the limit, and each sees the `directory` that the last one left."""
+class JobStepper:
+    """One round of steps. They share the limit, and each sees the `metadata` that the last one left."""
 
-    def __init__(self, directory: Directory, facts: Facts) -> None:
-        self.directory = directory
-        self._facts = facts
-        self._moves_left = directory.settings.ops_moves_max
+    def __init__(self, metadata: ClusterMetadata, conditions: NodeConditions) -> None:
+        self.metadata = metadata
+        self._conditions = conditions
+        self._moves_left = metadata.settings.ops_moves_max
         self._healing_slot_free = self._moves_left > 0
-        self._sites = {node.node: node.site for node in directory.nodes.values()}
-        self._takers = [node for node in facts.live - facts.full - facts.stuck if directory.is_active(node)]
-        self._budget = DiskBudget(directory, facts.space)
-        self._held: defaultdict[NodeId, list[ShardId]] = defaultdict(list)
+        self._localities = {node.node: node.locality for node in metadata.nodes.values()}
+        self._eligible_nodes = [
+            node for node in conditions.live - conditions.full - conditions.stuck if metadata.is_active(node)
+        ]
+        self._budget = DiskBudget(metadata, conditions.space)
+        self._shards_by_node: defaultdict[NodeId, list[ShardId]] = defaultdict(list)
         """Found in one pass for all ops: a host that is replaced has an op per node."""
-        for shard in directory.shards.values():
+        for shard in metadata.shards.values():
             for placed in shard.replicas:
-                self._held[placed.node].append(shard.shard)
-            change, receiver = shard.change, shard.receiver()
+                self._shards_by_node[placed.node].append(shard.shard)
+            change, receiver = shard.change, shard.receiving_node()
             if isinstance(change, ReplicaChange) and receiver is not None and not self._obstacle(shard, receiver):
                 outgoing = shard.replica(change.outgoing)
                 self._count_move(receiver if outgoing is None else outgoing.node)
 
-    def take(self, op: Op) -> None:
+    def advance(self, job: Job) -> None:
         """Takes the op's next step, and records what became of it."""
-        stepped = self._step(op)
-        self.directory = self.directory.with_op(stepped)
+        stepped = self._step(job)
+        self.metadata = self.metadata.with_job(stepped)
 
-    def _step(self, op: Op) -> Op:
-        match goal := op.goal:
-            case Replicas():
-                return self._begin(op, goal) if op.state is OpState.QUEUED else self._follow(op, goal)
-            case Drain():
-                return self._drain(op, goal)
-            case Decommission():
-                return self._empty(op, goal.nodes, None)
-            case Replace():
-                return self._empty(op, goal.nodes, goal.successor)
+    def _step(self, job: Job) -> Job:
+        match spec := job.goal:
+            case ReplicaChangeSpec():
+                return (
+                    self._begin_replica_change(job, spec)
+                    if job.state is JobState.QUEUED
+                    else self._follow_replica_change(job, spec)
+                )
+            case DrainSpec():
+                return self._drain(job, spec)
+            case DecommissionSpec():
+                return self._evacuate(job, spec.nodes, None)
+            case ReplaceSpec():
+                return self._evacuate(job, spec.nodes, spec.successor)
             case _:
                 # A command drives it.
-                return op
+                return job
 
-    def _has_turn(self, source: NodeId) -> bool:
-        return self._moves_left > 0 or (self._healing_slot_free and source not in self._facts.live)
+    def _has_move_slot(self, source: NodeId) -> bool:
+        return self._moves_left > 0 or (self._healing_slot_free and source not in self._conditions.live)
 
     def _count_move(self, source: NodeId) -> None:
         self._moves_left -= 1
-        if source not in self._facts.live:
+        if source not in self._conditions.live:
             self._healing_slot_free = False
 
     def _add_replica(self, shard: ShardId, node: NodeId) -> None:
-        self._held[node].append(shard)
+        self._shards_by_node[node].append(shard)
         self._budget.reserve(shard, node)
 
-    def _obstacle(self, shard: DirectoryShard, receiver: NodeId | None) -> str:
+    def _obstacle(self, shard: ShardMetadata, receiver: NodeId | None) -> str:
         """The nodes that a change of the shard would wait for, in words."""
-        if not has_majority(shard, self._facts.live):
+        if not has_majority(shard, self._conditions.live):
             return f"a majority of shard {shard.shard} to answer"
-        if receiver is not None and receiver not in self._facts.live:
-            return f"node {self.directory.short_name(receiver)} to answer"
-        if receiver is not None and receiver in self._facts.full:
-            return f"node {self.directory.short_name(receiver)} to have room"
-        if receiver is not None and receiver in self._facts.stuck:
-            return f"the disk of node {self.directory.short_name(receiver)} to answer"
-        return "" if receiver is None else self._facts.blocked.get(shard.shard, {}).get(receiver, "")
+        if receiver is not None and receiver not in self._conditions.live:
+            return f"node {self.metadata.short_name(receiver)} to answer"
+        if receiver is not None and receiver in self._conditions.full:
+            return f"node {self.metadata.short_name(receiver)} to have room"
+        if receiver is not None and receiver in self._conditions.stuck:
+            return f"the disk of node {self.metadata.short_name(receiver)} to answer"
+        return "" if receiver is None else self._conditions.blocked.get(shard.shard, {}).get(receiver, "")
 
     # --- One replica ----------------------------------------------------------------------------------------------------
 
-    def _begin(self, op: Op, goal: Replicas) -> Op:
+    def _begin_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
         """The cluster may have changed while the op was queued, so everything is checked again."""
-        shard, facts, receiver = self.directory.shards[goal.shard], self._facts, goal.receiver
+        shard, conditions, receiver = self.metadata.shards[spec.shard], self._conditions, spec.receiver
         if shard.change is not None:
-            return replace(op, note=f"op {shard.change.id} to finish with shard {shard.shard}")
+            return replace(job, note=f"op {shard.change.id} to finish with shard {shard.shard}")
         try:
-            begun = with_replicas(self.directory, goal, op.id)
+            begun = begin_replica_change(self.metadata, spec, job.id)
         except (InvalidRequest, PreconditionFailed) as refusal:
-            return op.ended(OpState.FAILED, facts.now_ms, refusal.message)
-        if begun is self.directory:
-            return op.ended(OpState.DONE, facts.now_ms)
-        if receiver is not None and receiver in facts.gone:
-            return op.ended(OpState.FAILED, facts.now_ms, f"node {begun.short_name(receiver)} is down, full or stuck")
-        if receiver is not None and (link := facts.blocked.get(shard.shard, {}).get(receiver)):
-            return op.ended(OpState.FAILED, facts.now_ms, f"it lacks {link}")
+            return job.with_end(JobState.FAILED, conditions.now_ms, refusal.message)
+        if begun is self.metadata:
+            return job.with_end(JobState.DONE, conditions.now_ms)
+        if receiver is not None and receiver in conditions.gone:
+            return job.with_end(
+                JobState.FAILED, conditions.now_ms, f"node {begun.short_name(receiver)} is down, full or stuck"
+            )
+        if receiver is not None and (link := conditions.blocked.get(shard.shard, {}).get(receiver)):
+            return job.with_end(JobState.FAILED, conditions.now_ms, f"it lacks {link}")
         if obstacle := self._obstacle(shard, receiver):
-            return replace(op, note=obstacle)
+            return replace(job, note=obstacle)
         if receiver is not None:
-            if not self._has_turn(goal.node):
-                return replace(op, note=ITS_TURN)
-            self._count_move(goal.node)
+            if not self._has_move_slot(spec.node):
+                return replace(job, note=WAITS_FOR_MOVE_SLOT)
+            self._count_move(spec.node)
             self._add_replica(shard.shard, receiver)
-        elif not has_majority(shard, facts.live, without=goal.node):
-            return op.ended(OpState.FAILED, facts.now_ms, f"shard {shard.shard} would be left without a quorum")
-        self.directory = begun
-        return self._follow(op, goal)
+        elif not has_majority(shard, conditions.live, without=spec.node):
+            return job.with_end(
+                JobState.FAILED, conditions.now_ms, f"shard {shard.shard} would be left without a quorum"
+            )
+        self.metadata = begun
+        return self._follow_replica_change(job, spec)
 
-    def _follow(self, op: Op, goal: Replicas) -> Op:
-        """The shard's leader ends the op, together with the change (`membership.with_members`)."""
-        if op.state is OpState.CANCELLING:
-            return op
-        shard = self.directory.shards[goal.shard]
-        if goal.action == "rebuild" and (why := self._facts.hopeless(goal.shard, self.directory.nodes[goal.node])):
-            if (other := self._target(shard, goal.node, heir=None)) is not None:
-                return self._rebuild_elsewhere(op, Replicas(goal.shard, "add", other), why)
-        obstacle = self._obstacle(shard, goal.receiver)
-        return op.running(self._facts.now_ms, left=1, waits_for=obstacle or f"shard {goal.shard} to change its members")
+    def _follow_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
+        """The shard's leader ends the op, together with the change (`membership.with_change_finished`)."""
+        if job.state is JobState.CANCELLING:
+            return job
+        shard = self.metadata.shards[spec.shard]
+        if spec.action == "rebuild" and (
+            why := self._conditions.give_up_reason(spec.shard, self.metadata.nodes[spec.node])
+        ):
+            if (other := self._choose_target(shard, spec.node, successor=None)) is not None:
+                return self._rebuild_elsewhere(job, ReplicaChangeSpec(spec.shard, "add", other), why)
+        obstacle = self._obstacle(shard, spec.receiver)
+        return job.with_progress(
+            self._conditions.now_ms, left=1, waits_for=obstacle or f"shard {spec.shard} to change its members"
+        )
 
-    def _rebuild_elsewhere(self, op: Op, goal: Replicas, why: str) -> Op:
-        """Cancels `op`, which rebuilds a replica on its own node, queues a new op for `goal`, and returns the cancelled
+    def _rebuild_elsewhere(self, job: Job, spec: ReplicaChangeSpec, why: str) -> Job:
+        """Cancels `job`, which rebuilds a replica on its own node, queues a new op for `spec`, and returns the cancelled
         op.
 
         The old voter has already left, so cancelling alone would leave the shard one voter short.
         """
-        directory, now_ms = with_cancel(self.directory, op.id, self._facts.now_ms, why), self._facts.now_ms
-        queued = Op(directory.next_change, goal, goal.describe(directory.short_name), op.origin, OpState.QUEUED, now_ms)
-        self.directory = replace(directory.with_op(queued), next_change=queued.id + 1)
-        return self.directory.ops[op.id]
+        metadata, now_ms = cancel_job(self.metadata, job.id, self._conditions.now_ms, why), self._conditions.now_ms
+        queued = Job(
+            metadata.next_change, spec, spec.describe(metadata.short_name), job.origin, JobState.QUEUED, now_ms
+        )
+        self.metadata = replace(metadata.with_job(queued), next_change=queued.id + 1)
+        return self.metadata.ops[job.id]
 
     # --- Whole nodes ----------------------------------------------------------------------------------------------------
 
-    def _drain(self, op: Op, goal: Drain) -> Op:
-        facts, nodes = self._facts, drained(self.directory, goal)
+    def _drain(self, job: Job, spec: DrainSpec) -> Job:
+        conditions, nodes = self._conditions, still_drained(self.metadata, spec)
         if not nodes:
-            return op.ended(OpState.CANCELLED, facts.now_ms, "its nodes were undrained, or leave the cluster")
-        leading = tuple(node for node in nodes if facts.leading.get((op.id, node)) != 0)
+            return job.with_end(JobState.CANCELLED, conditions.now_ms, "its nodes were undrained, or leave the cluster")
+        leading = tuple(node for node in nodes if conditions.leading.get((job.id, node)) != 0)
         if not leading:
-            return op.ended(OpState.DONE, facts.now_ms)
-        left = sum(facts.leading.get((op.id, node), 1) for node in leading)
-        return op.running(
-            facts.now_ms, left=left, waits_for=f"{names(leading, self.directory.short_name)} to hand leaderships over"
+            return job.with_end(JobState.DONE, conditions.now_ms)
+        left = sum(conditions.leading.get((job.id, node), 1) for node in leading)
+        return job.with_progress(
+            conditions.now_ms,
+            left=left,
+            waits_for=f"{format_nodes(leading, self.metadata.short_name)} to hand leaderships over",
         )
 
-    def _empty(self, op: Op, nodes: tuple[NodeId, ...], successor: NodeId | None) -> Op:
-        now_ms, listed = self._facts.now_ms, self.directory.nodes
-        if op.state is not OpState.CANCELLING:
+    def _evacuate(self, job: Job, nodes: tuple[NodeId, ...], successor: NodeId | None) -> Job:
+        now_ms, listed = self._conditions.now_ms, self.metadata.nodes
+        if job.state is not JobState.CANCELLING:
             # A node may have been removed by hand, and have joined again.
             nodes = tuple(node for node in nodes if node in listed and listed[node].state is NodeState.LEAVING)
-        held = [number for node in nodes for number in self._held[node]]
+        held = [number for node in nodes for number in self._shards_by_node[node]]
         left = len(held)
-        if op.state is OpState.CANCELLING:
-            op = replace(op, done=max(0, op.total - left))
-            return op if self.directory.shards_of(op) else op.ended(OpState.CANCELLED, now_ms, op.note)
+        if job.state is JobState.CANCELLING:
+            job = replace(job, done=max(0, job.total - left))
+            return job if self.metadata.shards_of_job(job) else job.with_end(JobState.CANCELLED, now_ms, job.note)
         if not held:
             for node in nodes:
-                self.directory = without_node(self.directory, node)
-            return op.ended(OpState.DONE, now_ms)
+                self.metadata = without_node(self.metadata, node)
+            return job.with_end(JobState.DONE, now_ms)
         moving: list[ShardId] = []
         obstacle = ""
         for number in sorted(set(held)):
-            if waits_for := self._move_off(op, self.directory.shards[number], nodes, successor):
+            if waits_for := self._move_off(job, self.metadata.shards[number], nodes, successor):
                 obstacle = obstacle or waits_for
             else:
                 moving.append(number)
-        return op.running(now_ms, left=left, waits_for=f"shards {spans(moving)} to move" if moving else obstacle)
+        return job.with_progress(
+            now_ms, left=left, waits_for=f"shards {format_shard_ranges(moving)} to move" if moving else obstacle
+        )
 
-    def _move_off(self, op: Op, shard: DirectoryShard, nodes: tuple[NodeId, ...], successor: NodeId | None) -> str:
+    def _move_off(self, job: Job, shard: ShardMetadata, nodes: tuple[NodeId, ...], successor: NodeId | None) -> str:
         """Sees to it that one replica of the shard is on its way off `nodes`; else returns what that waits for."""
         if shard.change is not None:
-            if shard.change.id != op.id:
+            if shard.change.id != job.id:
                 return f"op {shard.change.id} to finish with shard {shard.shard}"
-            return self._obstacle(shard, shard.receiver())
+            return self._obstacle(shard, shard.receiving_node())
         # A dead replica goes first: its move gives the shard a live voter more.
-        source = min([r for r in shard.replicas if r.node in nodes], key=lambda r: r.node in self._facts.live)
-        if not self._has_turn(source.node):
-            return ITS_TURN
-        goal = Replicas(shard.shard, "remove", source.node)
+        source = min([r for r in shard.replicas if r.node in nodes], key=lambda r: r.node in self._conditions.live)
+        if not self._has_move_slot(source.node):
+            return WAITS_FOR_MOVE_SLOT
+        spec = ReplicaChangeSpec(shard.shard, "remove", source.node)
         if source.membership == "voter":
-            goal = Replicas(shard.shard, "move", source.node, self._target(shard, source.node, heir=successor))
-            if goal.target is None:
-                blocked = self._facts.blocked.get(shard.shard, {})
+            spec = ReplicaChangeSpec(
+                shard.shard, "move", source.node, self._choose_target(shard, source.node, successor=successor)
+            )
+            if spec.target is None:
+                blocked = self._conditions.blocked.get(shard.shard, {})
                 if links := [
-                    blocked[node] for node in sorted(self._takers) if node in blocked and not shard.on_node(node)
+                    blocked[node]
+                    for node in sorted(self._eligible_nodes)
+                    if node in blocked and not shard.on_node(node)
                 ]:
                     return links[0]
                 return f"an active node with room, on a host without a replica of shard {shard.shard}"
-        if obstacle := self._obstacle(shard, goal.target):
+        if obstacle := self._obstacle(shard, spec.target):
             return obstacle
-        self.directory = with_replicas(self.directory, goal, op.id)
+        self.metadata = begin_replica_change(self.metadata, spec, job.id)
         self._count_move(source.node)
-        if goal.target is not None:
-            self._add_replica(shard.shard, goal.target)
+        if spec.target is not None:
+            self._add_replica(shard.shard, spec.target)
         return ""
 
-    def _target(self, shard: DirectoryShard, source: NodeId, *, heir: NodeId | None) -> NodeId | None:
+    def _choose_target(self, shard: ShardMetadata, source: NodeId, *, successor: NodeId | None) -> NodeId | None:
         """For the replica on `source`: the successor if there is one that may have it, else where `placement` says."""
-        if heir is not None and heir in self.directory.nodes and not shard.on_node(heir):
-            if not unfit(self.directory, shard, receiver=heir, source=source):
-                return heir
-        blocked = self._facts.blocked.get(shard.shard, {})
-        able = [node for node in self._takers if node != source and node not in blocked]
-        replicas = {node: len(self._held[node]) for node in able if self._budget.fits(shard.shard, node)}
-        preferred = {node: count for node, count in replicas.items() if node not in self._facts.last_resorts}
+        if successor is not None and successor in self.metadata.nodes and not shard.on_node(successor):
+            if not receiver_refusal(self.metadata, shard, receiver=successor, source=source):
+                return successor
+        blocked = self._conditions.blocked.get(shard.shard, {})
+        able = [node for node in self._eligible_nodes if node != source and node not in blocked]
+        replicas = {node: len(self._shards_by_node[node]) for node in able if self._budget.fits(shard.shard, node)}
+        preferred = {node: count for node, count in replicas.items() if node not in self._conditions.last_resorts}
         beside = [r.node for r in shard.replicas if r.node != source]
-        target = choose_node(self._sites, preferred, beside=beside)
-        return target if target is not None else choose_node(self._sites, replicas, beside=beside)
+        target = choose_node(self._localities, preferred, beside=beside)
+        return target if target is not None else choose_node(self._localities, replicas, beside=beside)

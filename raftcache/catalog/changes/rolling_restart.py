@@ -8,47 +8,56 @@ Rules of this file:
 
 from dataclasses import replace
 
-from raftcache.catalog.changes.job_submit import REASON_CHARACTERS_MAX, with_cancel, with_op
-from raftcache.catalog.jobs import OPERATOR, Op, OpState, Roll
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.changes.job_submit import REASON_CHARACTERS_MAX, cancel_job, submit_job
+from raftcache.catalog.jobs import OPERATOR, Job, JobState, RollingRestartSpec
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import PreconditionFailed
 
 
-def with_roll(directory: Directory, roll: Roll, *, note: str, finished: bool, now_ms: int) -> Directory:
+def record_rolling_restart(
+    metadata: ClusterMetadata, restart: RollingRestartSpec, *, note: str, finished: bool, now_ms: int
+) -> ClusterMetadata:
     """Records how far a command has come. Raises: `PreconditionFailed` if it must stop."""
-    if roll_of(directory, roll.runner) is None:
-        directory = _with_runner(directory, roll, now_ms)
-    op = roll_of(directory, roll.runner)
-    assert op is not None, f"runner {roll.runner} got no op"
-    assert isinstance(op.goal, Roll), op
-    if not op.open:
-        if finished or op.state is OpState.DONE:
-            return directory
-        raise PreconditionFailed(f"op {op.id} ({op.what}) was cancelled: stop no further host")
+    if find_rolling_restart(metadata, restart.runner) is None:
+        metadata = _with_runner(metadata, restart, now_ms)
+    job = find_rolling_restart(metadata, restart.runner)
+    assert job is not None, f"runner {restart.runner} got no op"
+    assert isinstance(job.goal, RollingRestartSpec), job
+    if not job.is_open:
+        if finished or job.state is JobState.DONE:
+            return metadata
+        raise PreconditionFailed(f"op {job.id} ({job.what}) was cancelled: stop no further host")
     # Each node tells its release. That it has restarted, only the record remembers.
-    done = directory.nodes.keys() & (roll.done if roll.release else roll.done + op.goal.done)
-    op = replace(op, goal=replace(roll, done=tuple(sorted(done))), total=len(directory.nodes))
+    done = metadata.nodes.keys() & (restart.done if restart.release else restart.done + job.goal.done)
+    job = replace(job, goal=replace(restart, done=tuple(sorted(done))), total=len(metadata.nodes))
     note = note[:REASON_CHARACTERS_MAX]
     if finished:
-        return directory.with_op(op.ended(OpState.DONE, now_ms, note))
-    return directory.with_op(op.running(now_ms, left=op.total - len(done), waits_for=note))
+        return metadata.with_job(job.with_end(JobState.DONE, now_ms, note))
+    return metadata.with_job(job.with_progress(now_ms, left=job.total - len(done), waits_for=note))
 
 
-def roll_of(directory: Directory, runner: int) -> Op | None:
+def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
     """The op that this command drives, or drove."""
-    return next((op for op in directory.ops.values() if isinstance(op.goal, Roll) and op.goal.runner == runner), None)
+    return next(
+        (
+            job
+            for job in metadata.ops.values()
+            if isinstance(job.goal, RollingRestartSpec) and job.goal.runner == runner
+        ),
+        None,
+    )
 
 
-def _with_runner(directory: Directory, roll: Roll, now_ms: int) -> Directory:
-    for op in directory.open_ops():
-        goal = op.goal
-        if not isinstance(goal, Roll):
+def _with_runner(metadata: ClusterMetadata, restart: RollingRestartSpec, now_ms: int) -> ClusterMetadata:
+    for job in metadata.open_jobs():
+        spec = job.goal
+        if not isinstance(spec, RollingRestartSpec):
             continue
-        if not goal.paused:
+        if not spec.paused:
             raise PreconditionFailed(
-                f"another command drives op {op.id} ({op.what}). If it was killed, run `raftcache ops cancel {op.id}` first"
+                f"another command drives op {job.id} ({job.what}). If it was killed, run `raftcache ops cancel {job.id}` first"
             )
-        if goal.release == roll.release:
-            return directory.with_op(replace(op, goal=replace(goal, runner=roll.runner)))
-        directory = with_cancel(directory, op.id, now_ms, "another restart or upgrade has begun")
-    return with_op(directory, roll, OPERATOR, now_ms)
+        if spec.release == restart.release:
+            return metadata.with_job(replace(job, goal=replace(spec, runner=restart.runner)))
+        metadata = cancel_job(metadata, job.id, now_ms, "another restart or upgrade has begun")
+    return submit_job(metadata, restart, OPERATOR, now_ms)

@@ -1,25 +1,25 @@
 """The steps that changes in progress are made of: what a shard's leader can do next.
 
-A kind of change decides which step comes next; `Reconciler` takes it. Each step but `HandOver` says what the change then waits
+A kind of change decides which step comes next; `Reconciler` takes it. Each step but `TransferLeaderStep` says what the change then waits
 for, in words for operators.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.raft.configuration import ConfigurationChange
 
 
 @dataclass(slots=True, frozen=True)
-class Wait:
+class WaitStep:
     """Nothing to do now."""
 
     waits_for: str
 
 
 @dataclass(slots=True, frozen=True)
-class Reconfigure:
+class ReconfigureStep:
     """Change the members of the group."""
 
     change: ConfigurationChange
@@ -27,16 +27,16 @@ class Reconfigure:
 
 
 @dataclass(slots=True, frozen=True)
-class HandOver:
+class TransferLeaderStep:
     """This leader is to go: let another voter lead first."""
 
 
 @dataclass(slots=True, frozen=True)
-class Record:
+class UpdateMetadataStep:
     """Write down in the directory what has become so."""
 
-    transform: Callable[[Directory], Directory]
+    transform: Callable[[ClusterMetadata], ClusterMetadata]
     waits_for: str
 
 
-Step = Wait | Reconfigure | HandOver | Record
+ChangeStep = WaitStep | ReconfigureStep | TransferLeaderStep | UpdateMetadataStep

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Decorated, Target, size, target_options
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
 from raftcache.clock import SystemClock
 from raftcache.errors import Corruption, RaftCacheError
 
 if TYPE_CHECKING:
-    from raftcache.storage.backup.archive import Archive
-    from raftcache.storage.backup.manifest import Manifest
+    from raftcache.storage.backup.archive import BackupArchive
+    from raftcache.storage.backup.manifest import BackupManifest
 
 SAVE_RATE = "64MiB"
 """Half the pace at which a node writes a checkpoint."""
@@ -37,7 +37,7 @@ def backup() -> None:
     """
 
 
-def _which(function: Decorated) -> Decorated:
+def _location_and_name_arguments(function: Decorated) -> Decorated:
     """Adds LOCATION and NAME."""
     return click.argument("location")(click.argument("name", required=False)(function))
 
@@ -48,7 +48,7 @@ def _rate_option(default: str) -> Callable[[Decorated], Decorated]:
 
 
 @backup.command()
-@_which
+@_location_and_name_arguments
 @click.option("--resume", is_flag=True, help="Finish the interrupted backup NAME, or the newest one.")
 @_rate_option(SAVE_RATE)
 @target_options
@@ -65,25 +65,25 @@ def save(location: str, name: str | None, resume: bool, rate: int, target: Targe
     raftcache backup save ./backups --resume
     """
     from raftcache.cli.backup.save import save_backup
-    from raftcache.storage.backup.archive import Archive, ArchiveError
+    from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 
     if name is not None and not _NAME.fullmatch(name):
         raise click.UsageError("NAME has 1 to 128 of A-Z a-z 0-9 _ . - and begins with a letter or digit")
-    with _reported():
+    with _translate_archive_errors():
         if resume:
-            archive = _find(location, name, complete=False)
+            archive = _find_backup(location, name, complete=False)
         else:
-            archive = Archive(location, name or f"{_time_of(SystemClock().wall_ms()):%Y%m%dT%H%M%SZ}")
+            archive = BackupArchive(location, name or f"{_utc_time(SystemClock().wall_ms()):%Y%m%dT%H%M%SZ}")
         try:
             manifest = save_backup(archive, target, resume=resume, bytes_per_second=rate)
-        except (Failure, RaftCacheError, ArchiveError, KeyboardInterrupt):
+        except (CliError, RaftCacheError, ArchiveError, KeyboardInterrupt):
             with suppress(RaftCacheError, ArchiveError):
                 if not archive.manifest().complete:
                     note(
                         f"the backup is unfinished; `raftcache backup save {archive.location} {archive.name} --resume` goes on"
                     )
             raise
-    _show("saved", archive, manifest, output)
+    _print_backup("saved", archive, manifest, output)
 
 
 @backup.command("list")
@@ -97,11 +97,11 @@ def list_backups(location: str, output: str) -> None:
     \b
     raftcache backup list ./backups
     """
-    from raftcache.storage.backup.archive import Archive
+    from raftcache.storage.backup.archive import BackupArchive
 
     documents, rows = [], []
-    with _reported():
-        for archive in Archive.all_in(location):
+    with _translate_archive_errors():
+        for archive in BackupArchive.all_in(location):
             try:
                 manifest = archive.manifest()
             except RaftCacheError as error:
@@ -109,9 +109,9 @@ def list_backups(location: str, output: str) -> None:
                 documents.append({"name": archive.name, "state": "unreadable"})
                 rows.append([archive.name, "unreadable", *"-----"])
                 continue
-            documents.append(document := _document(archive, manifest))
+            documents.append(document := _backup_document(archive, manifest))
             cells = [document[field] for field in ("name", "state", "started", "cluster", "shards", "records")]
-            rows.append([*cells, _size_text(document["stored_bytes"])])
+            rows.append([*cells, _format_size(document["stored_bytes"])])
     if output == JSON:
         write_json("backups", {"backups": documents})
     elif rows:
@@ -122,7 +122,7 @@ def list_backups(location: str, output: str) -> None:
 
 
 @backup.command()
-@_which
+@_location_and_name_arguments
 @output_option
 def verify(location: str, name: str | None, output: str) -> None:
     """Check that a backup is complete and undamaged.
@@ -135,14 +135,14 @@ def verify(location: str, name: str | None, output: str) -> None:
     """
     from raftcache.cli.backup.restore import verify_backup
 
-    with _reported():
-        archive = _find(location, name, complete=True)
+    with _translate_archive_errors():
+        archive = _find_backup(location, name, complete=True)
         manifest = verify_backup(archive)
-    _show("verified", archive, manifest, output)
+    _print_backup("verified", archive, manifest, output)
 
 
 @backup.command()
-@_which
+@_location_and_name_arguments
 @_rate_option("0")
 @target_options
 @output_option
@@ -159,8 +159,8 @@ def restore(location: str, name: str | None, rate: int, target: Target, output: 
     """
     from raftcache.cli.backup.restore import restore_backup
 
-    with _reported():
-        archive = _find(location, name, complete=True)
+    with _translate_archive_errors():
+        archive = _find_backup(location, name, complete=True)
         cluster, revision = restore_backup(archive, target, bytes_per_second=rate)
     if output == JSON:
         write_json("restore", {"name": archive.name, "cluster": str(cluster), "revision": str(revision)})
@@ -168,54 +168,54 @@ def restore(location: str, name: str | None, rate: int, target: Target, output: 
         click.echo(f"restored {archive.url} into cluster {cluster}; revisions go on from {revision}")
 
 
-def _find(location: str, name: str | None, *, complete: bool) -> "Archive":
+def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupArchive":
     """The named backup, or the newest that is `complete` or not. Never guesses between clusters, or past an unreadable manifest."""
-    from raftcache.storage.backup.archive import Archive
+    from raftcache.storage.backup.archive import BackupArchive
 
     hint = f"`raftcache backup list {location}` shows those that exist"
     if name is not None:
-        if not (archive := Archive(location, name)).exists():
-            raise Failure(f"there is no backup {archive.url}", code=Exit.NOT_FOUND, hint=hint)
+        if not (archive := BackupArchive(location, name)).exists():
+            raise CliError(f"there is no backup {archive.url}", code=ExitCode.NOT_FOUND, hint=hint)
         return archive
-    manifests = {archive: archive.manifest() for archive in Archive.all_in(location)}
+    manifests = {archive: archive.manifest() for archive in BackupArchive.all_in(location)}
     fitting = [archive for archive, manifest in manifests.items() if manifest.complete == complete]
     if not fitting:
-        raise Failure(f"{location} holds no {_state(complete)} backup", code=Exit.NOT_FOUND, hint=hint)
+        raise CliError(f"{location} holds no {_state_name(complete)} backup", code=ExitCode.NOT_FOUND, hint=hint)
     if len({manifests[archive].cluster for archive in fitting}) > 1:
-        raise Failure(f"{location} holds backups of several clusters: name one", code=Exit.USAGE, hint=hint)
+        raise CliError(f"{location} holds backups of several clusters: name one", code=ExitCode.USAGE, hint=hint)
     return max(fitting, key=lambda archive: manifests[archive].started_ms)
 
 
 @contextmanager
-def _reported() -> Iterator[None]:
-    """Raises: `Failure`."""
+def _translate_archive_errors() -> Iterator[None]:
+    """Raises: `CliError`."""
     from raftcache.storage.backup.archive import ArchiveError
 
     try:
         yield
     except ArchiveError as error:
-        raise Failure(str(error), hint="docs/operating/backup.md says what a location needs") from error
+        raise CliError(str(error), hint="docs/operating/backup.md says what a location needs") from error
     except Corruption as error:
-        raise Failure(f"the backup is damaged: {error.message}", hint="name another one") from error
+        raise CliError(f"the backup is damaged: {error.message}", hint="name another one") from error
 
 
-def _show(done: str, archive: "Archive", manifest: "Manifest", output: str) -> None:
-    document = _document(archive, manifest)
+def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest", output: str) -> None:
+    document = _backup_document(archive, manifest)
     if output == JSON:
         write_json("backup", document)
     else:
         click.echo(
-            f"{done} {archive.url}: {manifest.records:,} records, {_size_text(document['plain_bytes'])} compressed to "
-            f"{_size_text(document['stored_bytes'])}; all shards as of {document['started']} "
+            f"{done} {archive.url}: {manifest.records:,} records, {_format_size(document['plain_bytes'])} compressed to "
+            f"{_format_size(document['stored_bytes'])}; all shards as of {document['started']} "
             f"or up to {manifest.window_ms / 1000:.1f} s later"
         )
 
 
-def _document(archive: "Archive", manifest: "Manifest") -> Document:
+def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Document:
     return {
         "name": archive.name,
-        "state": _state(manifest.complete),
-        "started": f"{_time_of(manifest.started_ms):%Y-%m-%dT%H:%M:%SZ}",
+        "state": _state_name(manifest.complete),
+        "started": f"{_utc_time(manifest.started_ms):%Y-%m-%dT%H:%M:%SZ}",
         "window_ms": manifest.window_ms,
         "cluster": str(manifest.cluster),
         "shards": len(manifest.shards),
@@ -227,13 +227,13 @@ def _document(archive: "Archive", manifest: "Manifest") -> Document:
     }
 
 
-def _state(complete: bool) -> str:
+def _state_name(complete: bool) -> str:
     return "complete" if complete else "unfinished"
 
 
-def _time_of(time_ms: int) -> datetime:
+def _utc_time(time_ms: int) -> datetime:
     return datetime.fromtimestamp(time_ms // 1000, UTC)
 
 
-def _size_text(count: int) -> str:
+def _format_size(count: int) -> str:
     return f"{count / 1e6:,.1f} MB" if count >= 1e6 else f"{count / 1e3:.1f} kB"

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
 from raftcache.clock import SystemClock
 
 if TYPE_CHECKING:
-    from raftcache.server.offline.unsafe_recovery import Finding, Recovery
+    from raftcache.server.offline.unsafe_recovery import RecoveredShard, UnsafeRecovery
 
 
 @click.command()
@@ -34,7 +34,7 @@ def recover(
     raftcache recover ./n1 ./n4 --to ./rescued
     raftcache backup restore ./rescued --endpoints 10.0.1.1:7400
     """
-    from raftcache.server.offline.unsafe_recovery import Recovery
+    from raftcache.server.offline.unsafe_recovery import UnsafeRecovery
     from raftcache.server.system import open_files
     from raftcache.server.system.process_count import node_directories
 
@@ -44,16 +44,16 @@ def recover(
     name = None
     try:
         with ExitStack() as stack:
-            recovery = Recovery([path for host in directories for path in node_directories(host).values()], stack)
-            findings = list(recovery.findings())
-            click.echo(_report(recovery, findings), err=output == JSON)
+            recovery = UnsafeRecovery([path for host in directories for path in node_directories(host).values()], stack)
+            findings = list(recovery.assess_shards())
+            click.echo(_report_text(recovery, findings), err=output == JSON)
             if location is not None and not dry_run:
                 _require_confirmation(str(recovery.cluster), confirm)
-                name = _save(recovery, findings, location)
+                name = _save_backup(recovery, findings, location)
     except OSError as error:
-        raise Failure(str(error), hint="the data directories are unchanged; the command may be repeated") from error
+        raise CliError(str(error), hint="the data directories are unchanged; the command may be repeated") from error
     if output == JSON:
-        shards = list(map(_document, findings))
+        shards = list(map(_shard_document, findings))
         write_json(
             "recover", {"cluster": str(recovery.cluster), "shards": shards, "notes": recovery.notes, "backup": name}
         )
@@ -62,7 +62,7 @@ def recover(
         click.echo(f"  raftcache backup restore {location} {name} --endpoints NEW_NODE")
 
 
-def _report(recovery: "Recovery", findings: list["Finding"]) -> str:
+def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -> str:
     held = [(each.shard, index, path) for each in findings for path, index in each.survivors.items()]
     saved = [
         (each.shard, each.keys, each.index, each.unconfirmed_entries, each.missing or "nothing") for each in findings
@@ -75,7 +75,7 @@ def _report(recovery: "Recovery", findings: list["Finding"]) -> str:
     return "\n\n".join(parts)
 
 
-def _document(finding: "Finding") -> Document:
+def _shard_document(finding: "RecoveredShard") -> Document:
     survivors = {path: str(index) for path, index in finding.survivors.items()}
     return asdict(finding) | {"index": str(finding.index), "survivors": survivors}
 
@@ -85,15 +85,15 @@ def _require_confirmation(cluster: str, typed: str | None) -> None:
         note("\nWhere writes are missing, keys have older values and deleted keys are back.")
         typed = click.prompt("To accept this, type the cluster's id", err=True)
     if typed != cluster:
-        raise Failure(f"{typed!r} is not the cluster's id: nothing was written", code=Exit.PRECONDITION)
+        raise CliError(f"{typed!r} is not the cluster's id: nothing was written", code=ExitCode.PRECONDITION)
 
 
-def _save(recovery: "Recovery", findings: list["Finding"], location: str) -> str:
+def _save_backup(recovery: "UnsafeRecovery", findings: list["RecoveredShard"], location: str) -> str:
     """Returns the backup's name."""
     from raftcache.catalog.settings import settings_as_text
-    from raftcache.storage.backup.archive import Archive
+    from raftcache.storage.backup.archive import BackupArchive
 
-    now_ms, settings = SystemClock().wall_ms(), settings_as_text(recovery.directory.settings)
-    archive = Archive(location, f"recovered-{now_ms}")
-    archive.save_states(recovery.states(findings), cluster=recovery.cluster, settings=settings, now_ms=now_ms)
+    now_ms, settings = SystemClock().wall_ms(), settings_as_text(recovery.metadata.settings)
+    archive = BackupArchive(location, f"recovered-{now_ms}")
+    archive.save_states(recovery.rebuild_states(findings), cluster=recovery.cluster, settings=settings, now_ms=now_ms)
     return archive.name

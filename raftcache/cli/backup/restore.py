@@ -11,16 +11,16 @@ from functools import partial
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
-from raftcache.cli.toolkit.progress import Progress
+from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.tables.leases import FENCES
-from raftcache.storage.backup.archive import Archive
-from raftcache.storage.backup.manifest import Manifest, SavedShard
-from raftcache.storage.backup.stream import Columns, ShardHead
+from raftcache.storage.backup.archive import BackupArchive
+from raftcache.storage.backup.manifest import BackupManifest, SavedShard
+from raftcache.storage.backup.stream import BackupShardHeader, Columns
 
 THREADS = 4
 """Shards at once, so that decoding goes on while the store and the cluster answer."""
@@ -28,13 +28,13 @@ REQUEST_KEYS_MAX = 1_000
 """As many as in a client's largest batch."""
 
 
-def verify_backup(archive: Archive) -> Manifest:
-    """Reads all of it. Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `Failure` if it is unfinished."""
+def verify_backup(archive: BackupArchive) -> BackupManifest:
+    """Reads all of it. Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if it is unfinished."""
     manifest = archive.manifest()
     if not manifest.complete:
         hint = f"`raftcache backup save {archive.location} {archive.name} --resume` finishes it"
-        raise Failure(f"{archive.url} is unfinished", code=Exit.PRECONDITION, hint=hint)
-    progress = Progress(f"verifying {archive.name}", manifest.records)
+        raise CliError(f"{archive.url} is unfinished", code=ExitCode.PRECONDITION, hint=hint)
+    progress = TransferProgress(f"verifying {archive.name}", manifest.records)
 
     def verify(shard: SavedShard) -> None:
         for keys, _ in archive.read_shard(shard):
@@ -46,21 +46,21 @@ def verify_backup(archive: Archive) -> Manifest:
     return manifest
 
 
-def restore_backup(archive: Archive, target: Target, *, bytes_per_second: int = 0) -> tuple[int, int]:
-    """Returns the new cluster's identity and first revision. Raises: `Failure`, `RaftCacheError`, `ArchiveError`."""
+def restore_backup(archive: BackupArchive, target: Target, *, bytes_per_second: int = 0) -> tuple[int, int]:
+    """Returns the new cluster's identity and first revision. Raises: `CliError`, `RaftCacheError`, `ArchiveError`."""
     with AdminClient(target) as admin:
         cluster = admin.cluster().cluster
         manifest = verify_backup(archive)
         revision = max([shard.head.revision for shard in manifest.shards.values()], default=0)
         begin = admin_pb2.BeginRestoreRequest(backup=manifest.id, revision=revision, saved_ms=manifest.started_ms)
-        begun = admin.insist("BeginRestore", begin, admin_pb2.BeginRestoreResponse)
-        progress = Progress(f"restoring {archive.name}", manifest.records, bytes_per_second=bytes_per_second)
+        begun = admin.call_with_retries("BeginRestore", begin, admin_pb2.BeginRestoreResponse)
+        progress = TransferProgress(f"restoring {archive.name}", manifest.records, bytes_per_second=bytes_per_second)
 
         def load(shard: SavedShard) -> None:
             with AdminClient(target, cluster) as own:
                 for keys, records in archive.read_shard(shard):
-                    for request in requests_of(manifest, shard.head, (keys, records)):
-                        own.insist("RestoreKeys", request, admin_pb2.RestoreKeysResponse)
+                    for request in restore_requests(manifest, shard.head, (keys, records)):
+                        own.call_with_retries("RestoreKeys", request, admin_pb2.RestoreKeysResponse)
                     progress.advance(records=len(keys), size=sum(map(len, keys + records)))
 
         if begun.loaded:
@@ -69,13 +69,15 @@ def restore_backup(archive: Archive, target: Target, *, bytes_per_second: int = 
             _create_namespaces(admin, manifest)
             progress.run([partial(load, shard) for shard in manifest.shards.values()], threads=THREADS)
             _restore_settings(admin, manifest)
-        admin.insist(
+        admin.call_with_retries(
             "FinishRestore", admin_pb2.FinishRestoreRequest(backup=manifest.id), admin_pb2.FinishRestoreResponse
         )
     return cluster, begun.revision
 
 
-def requests_of(manifest: Manifest, head: ShardHead, columns: Columns) -> Iterator[admin_pb2.RestoreKeysRequest]:
+def restore_requests(
+    manifest: BackupManifest, head: BackupShardHeader, columns: Columns
+) -> Iterator[admin_pb2.RestoreKeysRequest]:
     """What is restored of these records. The new cluster leaves out what has expired, by its own clocks."""
     names = {namespace.number: namespace.name for namespace in manifest.namespaces} | {FENCES: ""}
     requests: dict[int, admin_pb2.RestoreKeysRequest] = {}
@@ -97,8 +99,10 @@ def requests_of(manifest: Manifest, head: ShardHead, columns: Columns) -> Iterat
     yield from requests.values()
 
 
-def _create_namespaces(admin: AdminClient, manifest: Manifest) -> None:
-    listed = admin.insist("ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse)
+def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
+    listed = admin.call_with_retries(
+        "ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse
+    )
     present = {namespace.name for namespace in listed.namespaces}
     for namespace in manifest.namespaces:
         if namespace.name in present:
@@ -106,10 +110,10 @@ def _create_namespaces(admin: AdminClient, manifest: Manifest) -> None:
             _change_namespace(admin, namespace.name, unlimited)
         else:
             request = admin_pb2.CreateNamespaceRequest(name=namespace.name)
-            admin.insist("CreateNamespace", request, admin_pb2.CreateNamespaceResponse)
+            admin.call_with_retries("CreateNamespace", request, admin_pb2.CreateNamespaceResponse)
 
 
-def _restore_settings(admin: AdminClient, manifest: Manifest) -> None:
+def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
     for namespace in manifest.namespaces:
         settings = admin_pb2.NamespaceSettings(
             bytes_max=namespace.bytes_max,
@@ -120,9 +124,9 @@ def _restore_settings(admin: AdminClient, manifest: Manifest) -> None:
         _change_namespace(admin, namespace.name, settings)
     for name, value in manifest.settings.items():
         request = admin_pb2.ChangeSettingRequest(name=name, value=value)
-        admin.insist("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
+        admin.call_with_retries("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
 
 
 def _change_namespace(admin: AdminClient, name: str, settings: admin_pb2.NamespaceSettings) -> None:
     request = admin_pb2.ChangeNamespaceRequest(name=name, settings=settings)
-    admin.insist("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse)
+    admin.call_with_retries("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse)

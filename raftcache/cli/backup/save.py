@@ -15,23 +15,25 @@ from crc32c import crc32c
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
-from raftcache.cli.toolkit.progress import Progress
+from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.clock import SystemClock
 from raftcache.errors import Corruption, RaftCacheError
-from raftcache.storage.backup.archive import Archive
-from raftcache.storage.backup.manifest import Manifest, Source
-from raftcache.storage.backup.stream import Block, blocks_of
+from raftcache.storage.backup.archive import BackupArchive
+from raftcache.storage.backup.manifest import BackupManifest, BackupSource
+from raftcache.storage.backup.stream import BackupBlock, blocks_of
 
 COPY_POLL_SECONDS = 0.1
 DATA_POLL_SECONDS = 0.01
 """A node's pipe holds about twice as much of its child's work."""
 
 
-def save_backup(archive: Archive, target: Target, *, resume: bool = False, bytes_per_second: int = 0) -> Manifest:
-    """Returns the complete manifest. Raises: `Failure`, `RaftCacheError`, `ArchiveError`."""
+def save_backup(
+    archive: BackupArchive, target: Target, *, resume: bool = False, bytes_per_second: int = 0
+) -> BackupManifest:
+    """Returns the complete manifest. Raises: `CliError`, `RaftCacheError`, `ArchiveError`."""
     with AdminClient(target) as admin:
         cluster = admin.cluster()
     if resume:
@@ -41,13 +43,13 @@ def save_backup(archive: Archive, target: Target, *, resume: bool = False, bytes
         manifest = archive.begin(cluster=cluster.cluster, settings=dict(cluster.settings), now_ms=now_ms)
     if manifest.cluster != cluster.cluster:
         message = f"{archive.url} is a backup of cluster {manifest.cluster}, and this is cluster {cluster.cluster}"
-        raise Failure(message, code=Exit.PRECONDITION)
+        raise CliError(message, code=ExitCode.PRECONDITION)
     failed: set[tuple[int, int]] = set()
-    while plan := _plan(cluster, manifest, failed):
+    while plan := _choose_sources(cluster, manifest, failed):
         records = sum(shard.keys for shards in plan.values() for shard in shards)
-        progress = Progress(f"saving {archive.name}", records, bytes_per_second=bytes_per_second)
-        saving = _Round(archive, manifest, target, progress, failed)
-        tasks = [partial(saving.from_node, node, plan[node.node]) for node in cluster.nodes if node.node in plan]
+        progress = TransferProgress(f"saving {archive.name}", records, bytes_per_second=bytes_per_second)
+        saving = _SaveAttempt(archive, manifest, target, progress, failed)
+        tasks = [partial(saving.save_from_node, node, plan[node.node]) for node in cluster.nodes if node.node in plan]
         progress.run(tasks, threads=len(tasks))
         if failed:
             with AdminClient(target, manifest.cluster) as admin:
@@ -56,10 +58,10 @@ def save_backup(archive: Archive, target: Target, *, resume: bool = False, bytes
     return manifest
 
 
-def _plan(
-    cluster: admin_pb2.GetClusterResponse, manifest: Manifest, failed: set[tuple[int, int]]
+def _choose_sources(
+    cluster: admin_pb2.GetClusterResponse, manifest: BackupManifest, failed: set[tuple[int, int]]
 ) -> dict[int, list[admin_pb2.Shard]]:
-    """The unfinished shards by the node to read them from. `failed`: shards and nodes that were tried. Raises: `Failure`."""
+    """The unfinished shards by the node to read them from. `failed`: shards and nodes that were tried. Raises: `CliError`."""
     plan: dict[int, list[admin_pb2.Shard]] = {node.node: [] for node in cluster.nodes if node.alive}
     for shard in cluster.shards:
         saved = manifest.shards.get(shard.shard)
@@ -72,16 +74,21 @@ def _plan(
         ]
         if not ranked:
             hint = "`raftcache status` shows what is wrong"
-            raise Failure(f"no replica of shard {shard.shard} can be saved", code=Exit.UNAVAILABLE, hint=hint)
+            raise CliError(f"no replica of shard {shard.shard} can be saved", code=ExitCode.UNAVAILABLE, hint=hint)
         plan[min(ranked)[-1]].append(shard)
     return {node: shards for node, shards in plan.items() if shards}
 
 
-class _Round:
+class _SaveAttempt:
     """One attempt at the unfinished shards. Adds to `failed`."""
 
     def __init__(
-        self, archive: Archive, manifest: Manifest, target: Target, progress: Progress, failed: set[tuple[int, int]]
+        self,
+        archive: BackupArchive,
+        manifest: BackupManifest,
+        target: Target,
+        progress: TransferProgress,
+        failed: set[tuple[int, int]],
     ) -> None:
         self._archive = archive
         self._manifest = manifest
@@ -89,42 +96,42 @@ class _Round:
         self._progress = progress
         self._failed = failed
 
-    def from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard]) -> None:
+    def save_from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard]) -> None:
         """Saves shards until one fails. If the node's own address means nothing from here, another node relays."""
         endpoints = tuple(dict.fromkeys((node.client_address, *self._target.endpoints)))
         wanted = [admin_pb2.CopyOf(backup=self._manifest.id, shard=shard.shard, node=node.node) for shard in shards]
         with AdminClient(replace(self._target, endpoints=endpoints), self._manifest.cluster) as admin:
             try:
                 for of in wanted:
-                    _ask_for_copy(admin, of)
+                    _request_copy(admin, of)
                 for of in wanted:
-                    self._save(admin, of)
-            except (Failure, RaftCacheError) as error:
+                    self._save_shard(admin, of)
+            except (CliError, RaftCacheError) as error:
                 note(f"shard {of.shard} from node {node.name}: {error.message}")
                 self._failed.add((of.shard, of.node))
-                with suppress(Failure, RaftCacheError):
+                with suppress(CliError, RaftCacheError):
                     for of in wanted:
-                        _release(admin, of)
+                        _release_copy(admin, of)
 
-    def _save(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
-        while not (made := _ask_for_copy(admin, of)).copy:
+    def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
+        while not (made := _request_copy(admin, of)).copy:
             self._progress.pause(COPY_POLL_SECONDS)
-        source = Source(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)
+        source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)
         begun = self._manifest.shards.get(of.shard)
         parts = begun.parts if begun is not None and begun.source == source else []
         self._progress.advance(records=sum(part.records for part in parts))
         request = admin_pb2.ReadCopyRequest(of=of, copy=made.copy, offset=sum(part.stored_bytes for part in parts))
-        self._archive.save_shard(self._manifest, source, self._blocks(admin, request), begun if parts else None)
-        _release(admin, of)
+        self._archive.save_shard(self._manifest, source, self._read_blocks(admin, request), begun if parts else None)
+        _release_copy(admin, of)
 
-    def _blocks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[Block]:
-        for block in blocks_of(self._pieces(admin, request)):
+    def _read_blocks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[BackupBlock]:
+        for block in blocks_of(self._read_chunks(admin, request)):
             self._progress.advance(records=block.records, size=block.plain_bytes)
             yield block
 
-    def _pieces(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[bytes]:
+    def _read_chunks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[bytes]:
         while True:
-            answer = admin.insist("ReadCopy", request, admin_pb2.ReadCopyResponse)
+            answer = admin.call_with_retries("ReadCopy", request, admin_pb2.ReadCopyResponse)
             data = answer.data
             if crc32c(data) != answer.crc32c:
                 raise Corruption(f"the bytes at {request.offset} were damaged on their way")
@@ -134,9 +141,9 @@ class _Round:
             yield data
 
 
-def _ask_for_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> admin_pb2.CopyShardResponse:
-    return admin.insist("CopyShard", admin_pb2.CopyShardRequest(of=of), admin_pb2.CopyShardResponse)
+def _request_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> admin_pb2.CopyShardResponse:
+    return admin.call_with_retries("CopyShard", admin_pb2.CopyShardRequest(of=of), admin_pb2.CopyShardResponse)
 
 
-def _release(admin: AdminClient, of: admin_pb2.CopyOf) -> None:
-    admin.insist("ReleaseCopy", admin_pb2.ReleaseCopyRequest(of=of), admin_pb2.ReleaseCopyResponse)
+def _release_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> None:
+    admin.call_with_retries("ReleaseCopy", admin_pb2.ReleaseCopyRequest(of=of), admin_pb2.ReleaseCopyResponse)

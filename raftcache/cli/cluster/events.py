@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftcache.cli.toolkit.exits import Failure
-from raftcache.cli.toolkit.options import Target, seconds_of, target_options
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, printable, timestamp, write_json
+from raftcache.cli.toolkit.exits import CliError
+from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
+from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, printable, write_json
 from raftcache.clock import SystemClock
 from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX
-from raftcache.telemetry.journal import KEPT
+from raftcache.telemetry.journal import JOURNALED_EVENTS
 
 if TYPE_CHECKING:
     from raftcache.admin.v1 import admin_pb2
@@ -22,15 +22,15 @@ LATE_MS = 60_000
 SHARDS_SHOWN_MAX = 8
 
 
-def _ago(text: str) -> int:
-    if not (seconds := seconds_of(text)):
+def _parse_since(text: str) -> int:
+    if not (seconds := parse_seconds(text)):
         raise click.BadParameter(f"{text!r} is not a duration; write 30s, 10m or 7d")
     return max(0, SystemClock().wall_ms() - int(seconds * 1000))
 
 
-def _event_name(text: str) -> str:
-    if text not in KEPT:
-        near = difflib.get_close_matches(text, KEPT, cutoff=0.5)
+def _parse_event_name(text: str) -> str:
+    if text not in JOURNALED_EVENTS:
+        near = difflib.get_close_matches(text, JOURNALED_EVENTS, cutoff=0.5)
         hint = f"did you mean {' or '.join(near)}?" if near else "see docs/operating/metrics-and-events.md"
         raise click.BadParameter(f"the cluster keeps no event {text!r}; {hint}")
     return text
@@ -39,9 +39,11 @@ def _event_name(text: str) -> str:
 @click.command()
 @target_options
 @output_option
-@click.option("--since", "since_ms", type=_ago, metavar="DURATION", help="Only events of the last 10m, 2h, 7d.")
+@click.option("--since", "since_ms", type=_parse_since, metavar="DURATION", help="Only events of the last 10m, 2h, 7d.")
 @click.option("--level", type=click.Choice(["info", "warning", "error"]), help="Only events at least this severe.")
-@click.option("--event", "names", type=_event_name, multiple=True, metavar="NAME", help="Only these; may be repeated.")
+@click.option(
+    "--event", "names", type=_parse_event_name, multiple=True, metavar="NAME", help="Only these; may be repeated."
+)
 @click.option("--node", metavar="NODE", help="Only what this node reported; it may have left the cluster.")
 @click.option("--shard", type=click.IntRange(0, 2**32 - 1), metavar="SHARD", help="Only events of this shard.")
 @click.option(
@@ -62,10 +64,10 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
     from raftcache.admin.v1 import admin_pb2
 
     request = admin_pb2.ListEventsRequest(**conditions)
-    found = _ask(target, request)
+    found = _list_events(target, request)
     if found.silent_nodes:
         note(f"no answer from {', '.join(found.silent_nodes)}: their last events may be missing")
-    _show(list(found.events), list(found.silent_nodes), output)
+    _print_events(list(found.events), list(found.silent_nodes), output)
     if follow:
         _follow(target, request, list(found.events), output)
     elif not found.events and output != JSON:
@@ -85,26 +87,26 @@ def _follow(
         request.since_ms = max(request.since_ms, newest_ms - LATE_MS)
         seen = {each for each in seen if each[0] >= request.since_ms}
         try:
-            found = _ask(target, request)
-        except Failure as failure:
+            found = _list_events(target, request)
+        except CliError as failure:
             note(f"raftcache: {failure.message}")
             continue
         new = {key: event for event in found.events if (key := (event.time_ms, event.id)) > first and key not in seen}
         seen.update(new)
         if new:
-            _show(list(new.values()), list(found.silent_nodes), output)
+            _print_events(list(new.values()), list(found.silent_nodes), output)
 
 
-def _ask(target: Target, request: "admin_pb2.ListEventsRequest") -> "admin_pb2.ListEventsResponse":
+def _list_events(target: Target, request: "admin_pb2.ListEventsRequest") -> "admin_pb2.ListEventsResponse":
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=False), AdminClient(target) as admin:
-        return admin.look("ListEvents", request, admin_pb2.ListEventsResponse)
+    with translate_errors(writes=False), AdminClient(target) as admin:
+        return admin.query("ListEvents", request, admin_pb2.ListEventsResponse)
 
 
-def _show(found: "list[admin_pb2.ClusterEvent]", silent: list[str], output: str) -> None:
+def _print_events(found: "list[admin_pb2.ClusterEvent]", silent: list[str], output: str) -> None:
     if output == JSON:
         write_json("events", {"events": [event_document(event) for event in found], "silent_nodes": silent})
     else:
@@ -121,7 +123,9 @@ def event_text(event: "admin_pb2.ClusterEvent") -> str:
     details += [f"{name}={value}" for name, value in sorted(event.fields.items()) if name != "reason" and value]
     if reason := event.fields.get("reason"):
         details.append(f"({reason})")
-    line = f"{timestamp(event.time_ms)}  {event.level:7}  {event.node_name}  {event.name:18}  {' '.join(details)}"
+    line = (
+        f"{format_timestamp(event.time_ms)}  {event.level:7}  {event.node_name}  {event.name:18}  {' '.join(details)}"
+    )
     return printable(line.rstrip().encode())
 
 
@@ -129,7 +133,7 @@ def event_document(event: "admin_pb2.ClusterEvent") -> Document:
     """One event, for programs."""
     return {
         "id": event.id,
-        "time": timestamp(event.time_ms),
+        "time": format_timestamp(event.time_ms),
         "level": event.level,
         "event": event.name,
         "node": event.node_name,

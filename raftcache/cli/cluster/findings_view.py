@@ -3,7 +3,7 @@
 import re
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.output import Document, age, timestamp
+from raftcache.cli.toolkit.output import Document, format_age, format_timestamp
 from raftcache.clock import SystemClock
 
 
@@ -18,15 +18,15 @@ def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
                 trouble = re.sub(r"^(replica \d+ of )?shard \d+", "", finding.text)
                 alike.setdefault((finding.node, trouble), []).append(finding)
         if alike:
-            paragraphs.append("\n".join([heading, *map(_entry, alike.values())]))
+            paragraphs.append("\n".join([heading, *map(_format_group, alike.values())]))
     return paragraphs
 
 
-def _entry(alike: list[admin_pb2.Finding]) -> str:
+def _format_group(alike: list[admin_pb2.Finding]) -> str:
     first, *more = alike
     lines = [f"  {first.text}" + (f" (and {len(more)} more shard{'s'[: len(more) > 1]})" if more else "")]
     if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):
-        lines.append(f"    since: {timestamp(since_ms)} ({age(SystemClock().wall_ms() - since_ms)} ago)")
+        lines.append(f"    since: {format_timestamp(since_ms)} ({format_age(SystemClock().wall_ms() - since_ms)} ago)")
     if first.advice:
         lines.append(f"    to do: {first.advice}")
     return "\n".join(lines)
@@ -39,7 +39,7 @@ def finding_document(finding: admin_pb2.Finding) -> Document:
         "severity": finding.severity,
         "text": finding.text,
         "advice": finding.advice or None,
-        "since": timestamp(finding.since_ms) if finding.since_ms else None,
+        "since": format_timestamp(finding.since_ms) if finding.since_ms else None,
         "node": str(finding.node) if finding.node else None,
         "shard": finding.shard if finding.HasField("shard") else None,
     }

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
-from raftcache.cli.toolkit.options import Target, patient, target_options
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, SHARDS_MAX
@@ -25,8 +25,8 @@ INIT_ATTEMPTS = 3
 """All nodes of a host create their logs on one disk at once, and one of them may seem dead meanwhile."""
 LEADERS_SECONDS = 10.0
 """For every shard to elect its first leader; it takes one or two."""
-LOOK_SECONDS = 0.1
-PICKED = (
+POLL_SECONDS = 0.1
+DEFAULT_SHARDS_NOTE = (
     "The number of shards suits these nodes and their cores, and stays. More (--shards) would let the cluster spread over more cores.\n"
     "An idle replica costs its node about 0.2 MB, and 3 ms of CPU at each start; writes over more shards form smaller batches and take more CPU."
 )
@@ -67,7 +67,7 @@ def init(
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
     from raftcache.cli.toolkit.endpoints import check_address
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     wanted = [part.strip() for part in (*addresses, *(peers or "").split(",")) if part.strip()]
     if not wanted:
@@ -77,15 +77,15 @@ def init(
     twice = [address for address in wanted if wanted.count(address) > 1]
     if twice:
         raise click.UsageError(f"{twice[0]} stands twice among the peers")
-    one = patient(
+    one = with_default_timeout(
         ctx, replace(target, endpoints=target.endpoints[:1]), INIT_SECONDS + INIT_SHARD_SECONDS * (shards or SHARDS_MAX)
     )
-    with reported(writes=True), AdminClient(one) as admin:
-        existing = admin.when_started(lambda: _existing(admin, wanted))
+    with translate_errors(writes=True), AdminClient(one) as admin:
+        existing = admin.retry_during_startup(lambda: _existing_cluster(admin, wanted))
         if existing is None or _may_be_unfinished(existing):
             request = admin_pb2.InitRequest(peer_addresses=wanted, shards=shards or 0, for_restore=for_restore)
             try:
-                identity, existing = _make(admin, request), None
+                identity, existing = _create_cluster(admin, request), None
             except PreconditionFailed:  # Of a cluster that exists: it has changed since its init.
                 if existing is None:
                     raise
@@ -104,21 +104,21 @@ def init(
     if output == JSON:
         write_json("init", {"cluster": str(identity), "made": made})
     elif made:
-        click.echo(f"made cluster {identity}{_size(cluster)}; `raftcache status` shows it")
+        click.echo(f"made cluster {identity}{_size_text(cluster)}; `raftcache status` shows it")
         if for_restore:
             click.echo("It refuses clients until `raftcache backup restore` has ended.")
         if shards is None:
-            click.echo(PICKED)
+            click.echo(DEFAULT_SHARDS_NOTE)
     else:
         click.echo(f"these nodes are cluster {identity} already; nothing was changed")
 
 
-def _make(admin: "AdminClient", request: "admin_pb2.InitRequest") -> int:
+def _create_cluster(admin: "AdminClient", request: "admin_pb2.InitRequest") -> int:
     """Returns the cluster's id. A repeated request goes on with the same plan."""
     attempts = 1
     while True:
         try:
-            return admin.when_started(lambda: admin.init(request)).cluster
+            return admin.retry_during_startup(lambda: admin.init(request)).cluster
         except OutcomeUnknown as error:
             if attempts == INIT_ATTEMPTS or admin.seconds_left < LEADERS_SECONDS:
                 raise
@@ -132,7 +132,7 @@ def _may_be_unfinished(cluster: "admin_pb2.GetClusterResponse") -> bool:
     return any(node.host in answering for node in cluster.nodes if not node.alive)
 
 
-def _size(cluster: "admin_pb2.GetClusterResponse | None") -> str:
+def _size_text(cluster: "admin_pb2.GetClusterResponse | None") -> str:
     if cluster is None:
         return ""
     nodes, shards = len(cluster.nodes), sum(shard.shard != CATALOG_SHARD for shard in cluster.shards)
@@ -145,12 +145,12 @@ def _await_leaders(admin: "AdminClient") -> "admin_pb2.GetClusterResponse | None
     until = max(admin.seconds_left - LEADERS_SECONDS, admin.seconds_left / 2)
     while (before := admin.seconds_left) > until:
         # The cluster is made: a question about it that fails is no failure of that.
-        with suppress(Failure, RaftCacheError):
+        with suppress(CliError, RaftCacheError):
             cluster = admin.cluster()
             if all(shard.leader for shard in cluster.shards):
                 return cluster
         # Nodes that answer slowly need their time for the elections.
-        time.sleep(max(LOOK_SECONDS, before - admin.seconds_left))
+        time.sleep(max(POLL_SECONDS, before - admin.seconds_left))
     note("not every shard has a leader yet; `raftcache status` says what is wrong")
     return cluster
 
@@ -164,11 +164,11 @@ def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
         )
 
 
-def _existing(admin: "AdminClient", wanted: list[str]) -> "admin_pb2.GetClusterResponse | None":
-    """The cluster that these very nodes are in already; None if the node is in none. Raises: `Failure` if it is another one."""
+def _existing_cluster(admin: "AdminClient", wanted: list[str]) -> "admin_pb2.GetClusterResponse | None":
+    """The cluster that these very nodes are in already; None if the node is in none. Raises: `CliError` if it is another one."""
     try:
         cluster = admin.cluster()
-    except Failure as failure:
+    except CliError as failure:
         if "does not belong to a cluster" in failure.message:
             return None
         raise
@@ -176,8 +176,8 @@ def _existing(admin: "AdminClient", wanted: list[str]) -> "admin_pb2.GetClusterR
     if set(wanted) <= members:
         return cluster
     strangers = ", ".join(sorted(set(wanted) - members))
-    raise Failure(
+    raise CliError(
         f"this node belongs to cluster {cluster.cluster} already, and {strangers} to another one or to none",
-        code=Exit.PRECONDITION,
+        code=ExitCode.PRECONDITION,
         hint="`raftcache node join PEER_ADDRESS` takes a fresh node into a cluster that is there",
     )

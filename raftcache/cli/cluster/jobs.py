@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from raftcache.cli.toolkit.options import Target, patient, target_options
+from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, Document, output_option, write_json
 
 WAIT_SECONDS = 3600.0
@@ -17,7 +17,7 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change
 
 
 @dataclass(frozen=True, slots=True)
-class Filing:
+class JobOptions:
     """How a command files its op, and tells of it."""
 
     target: Target
@@ -28,27 +28,27 @@ class Filing:
     reason: str
 
     @property
-    def waits(self) -> bool:
+    def should_wait(self) -> bool:
         return self.wait and not self.dry_run
 
-    def tell(self, schema: str, document: Document, description: str, op_ids: list[int]) -> None:
+    def report(self, schema: str, document: Document, description: str, op_ids: list[int]) -> None:
         """Tells what was filed, and waits for it if asked to. Raises: as `wait_for`."""
-        from raftcache.cli.cluster.job_view import wait_for
+        from raftcache.cli.cluster.job_view import wait_for_job
 
         if self.output != JSON:
             click.echo(description)
         filed = [op_id for op_id in op_ids if op_id]
-        if self.waits:
+        if self.should_wait:
             for op_id in filed:
-                wait_for(waiting(self.target), op_id)
+                wait_for_job(with_wait_timeout(self.target), op_id)
         if self.output == JSON:
-            outcome = {"dry_run": self.dry_run, "done": self.waits, "description": description}
+            outcome = {"dry_run": self.dry_run, "done": self.should_wait, "description": description}
             write_json(schema, document | outcome | {"ops": [str(op_id) for op_id in filed]})
-        elif self.waits:
+        elif self.should_wait:
             click.echo("done")
 
 
-def filing_options(function: Any) -> Any:
+def job_options(function: Any) -> Any:
     """Adds the options of a command that files an op, as the parameter `filing`."""
 
     @_dry_run_option
@@ -63,14 +63,14 @@ def filing_options(function: Any) -> Any:
     def command(
         *, target: Target, output: str, dry_run: bool, wait: bool, key: str, reason: str, **others: Any
     ) -> None:
-        function(filing=Filing(target, output, dry_run, wait, key, reason), **others)
+        function(filing=JobOptions(target, output, dry_run, wait, key, reason), **others)
 
     return command
 
 
-def waiting(target: Target) -> Target:
+def with_wait_timeout(target: Target) -> Target:
     """The target with the timeout of --wait."""
-    return patient(click.get_current_context(), target, WAIT_SECONDS)
+    return with_default_timeout(click.get_current_context(), target, WAIT_SECONDS)
 
 
 @click.group()
@@ -113,16 +113,16 @@ def history(target: Target, output: str) -> None:
 
 
 def _list(target: Target, output: str, *, ended: bool) -> None:
-    from raftcache.cli.cluster.job_view import op_document, ops_text
+    from raftcache.cli.cluster.job_view import job_document, jobs_text
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=False), AdminClient(target) as admin:
-        listed = admin.ops(ended=ended)
+    with translate_errors(writes=False), AdminClient(target) as admin:
+        listed = admin.jobs(ended=ended)
     if output == JSON:
-        write_json("ops", {"ops": [op_document(op) for op in listed]})
+        write_json("ops", {"ops": [job_document(op) for op in listed]})
     else:
-        click.echo(ops_text(listed))
+        click.echo(jobs_text(listed))
 
 
 @ops.command()
@@ -139,17 +139,17 @@ def show(name: str, wait: bool, target: Target, output: str) -> None:
     raftcache ops show 12
     raftcache ops show 12 --wait --timeout 10m
     """
-    from raftcache.cli.cluster.job_view import find_op, op_document, op_text, wait_for
+    from raftcache.cli.cluster.job_view import find_job, job_document, job_text, wait_for_job
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=False), AdminClient(target) as admin:
-        found = find_op(admin, name, steps=not wait)
-    op = wait_for(waiting(target), found.op.id) if wait else found.op
+    with translate_errors(writes=False), AdminClient(target) as admin:
+        found = find_job(admin, name, steps=not wait)
+    op = wait_for_job(with_wait_timeout(target), found.op.id) if wait else found.op
     if output == JSON:
-        write_json("op", op_document(op) | {"steps": list(found.steps)})
+        write_json("op", job_document(op) | {"steps": list(found.steps)})
     else:
-        click.echo(op_text(op, found.steps))
+        click.echo(job_text(op, found.steps))
 
 
 @ops.command()
@@ -168,16 +168,16 @@ def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) ->
     raftcache ops cancel 12 --wait
     """
     from raftcache.admin.v1 import admin_pb2
-    from raftcache.cli.cluster.job_view import find_op, op_document, wait_for
+    from raftcache.cli.cluster.job_view import find_job, job_document, wait_for_job
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=not dry_run), AdminClient(target) as admin:
-        op = admin.cancel_op(admin_pb2.CancelOpRequest(id=find_op(admin, name).op.id, dry_run=dry_run))
+    with translate_errors(writes=not dry_run), AdminClient(target) as admin:
+        op = admin.cancel_job(admin_pb2.CancelOpRequest(id=find_job(admin, name).op.id, dry_run=dry_run))
     if wait and not dry_run:
-        op = wait_for(waiting(target), op.id, wanted="cancelled")
+        op = wait_for_job(with_wait_timeout(target), op.id, wanted="cancelled")
     if output == JSON:
-        write_json("op-cancel", op_document(op) | {"dry_run": dry_run})
+        write_json("op-cancel", job_document(op) | {"dry_run": dry_run})
     else:
         outcome = "can be cancelled (dry run: nothing was changed)" if dry_run else f"is {op.state}"
         click.echo(f"op {op.id} ({op.what}) {outcome}")

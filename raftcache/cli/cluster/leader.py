@@ -28,9 +28,9 @@ def transfer(shard: int, to: str | None, target: Target, output: str) -> None:
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.cluster.status_view import find_node, find_shard
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=True), AdminClient(target) as admin:
+    with translate_errors(writes=True), AdminClient(target) as admin:
         cluster = admin.cluster()
         find_shard(cluster, shard)
         request = admin_pb2.TransferLeaderRequest(shard=shard)

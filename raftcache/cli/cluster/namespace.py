@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftcache.cli.data.keys import unsigned_number
-from raftcache.cli.toolkit.failures import reported
-from raftcache.cli.toolkit.options import Target, seconds_of, size, target_options
+from raftcache.cli.data.keys import parse_uint64
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import Target, parse_seconds, size, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, table, write_json
 from raftcache.client.model.arguments import INT64_MAX
 
@@ -33,7 +33,7 @@ def namespace() -> None:
     """
 
 
-def _limit(parse: Callable[[str], int]) -> Callable[[str], int]:
+def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
     """The type of an option that `none` takes away, for which the service has 0."""
 
     def limit(text: str) -> int:
@@ -46,7 +46,7 @@ def _limit(parse: Callable[[str], int]) -> Callable[[str], int]:
     return limit
 
 
-def _bytes(text: str) -> int:
+def _parse_bytes(text: str) -> int:
     """As `size`; `4G` is `4GiB`."""
     return size(f"{text}iB" if text.upper().endswith(tuple("KMGT")) else text)
 
@@ -55,9 +55,9 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     """Adds the settings of a namespace, as the parameter `settings`."""
 
     @click.option(
-        "--max-bytes", type=_limit(_bytes), metavar="SIZE|none", help="Limit of all shards together: 500MB, 4G."
+        "--max-bytes", type=_or_none(_parse_bytes), metavar="SIZE|none", help="Limit of all shards together: 500MB, 4G."
     )
-    @click.option("--max-keys", type=_limit(unsigned_number), metavar="N|none", help="Limit of all shards together.")
+    @click.option("--max-keys", type=_or_none(parse_uint64), metavar="N|none", help="Limit of all shards together.")
     @click.option(
         "--evict",
         type=click.Choice([NONE, "lru", "lfu", "ttl"]),
@@ -65,7 +65,7 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     )
     @click.option(
         "--default-ttl",
-        type=_limit(lambda text: round(seconds_of(text) * 1000)),
+        type=_or_none(lambda text: round(parse_seconds(text) * 1000)),
         metavar="DURATION|none",
         help="TTL of keys that are written without one: 90s, 1h.",
     )
@@ -146,11 +146,11 @@ def list_(target: Target, output: str) -> None:
     raftcache namespace list
     raftcache namespace list -o json | jq '.namespaces[] | {name, hits, misses}'
     """
-    documents = _describe("", target)
+    documents = _fetch_namespaces("", target)
     if output == JSON:
         write_json("namespaces", {"namespaces": documents})
     else:
-        click.echo(_overview(documents))
+        click.echo(_overview_table(documents))
 
 
 @namespace.command()
@@ -163,18 +163,20 @@ def show(name: str, target: Target, output: str) -> None:
     \b
     raftcache namespace show sessions
     """
-    (document,) = _describe(name or "default", target)
+    (document,) = _fetch_namespaces(name or "default", target)
     if output == JSON:
         write_json("namespace", document)
     else:
-        shares = table(("SHARD", "KEYS", "BYTES"), [(share["shard"], *_use(share)) for share in document["shares"]])
-        click.echo(f"{_overview([document])}\n\n{shares}")
+        shares = table(
+            ("SHARD", "KEYS", "BYTES"), [(share["shard"], *_usage_cells(share)) for share in document["shares"]]
+        )
+        click.echo(f"{_overview_table([document])}\n\n{shares}")
 
 
 def _change(name: str, target: Target, output: str, call: "Callable[[AdminClient], str]") -> None:
     from raftcache.cli.toolkit.admin_client import AdminClient
 
-    with reported(writes=True), AdminClient(target) as admin:
+    with translate_errors(writes=True), AdminClient(target) as admin:
         admin.cluster()
         description = call(admin)
     if output == JSON:
@@ -183,17 +185,17 @@ def _change(name: str, target: Target, output: str, call: "Callable[[AdminClient
         click.echo(description)
 
 
-def _describe(name: str, target: Target) -> list[dict[str, Any]]:
+def _fetch_namespaces(name: str, target: Target) -> list[dict[str, Any]]:
     from raftcache.cli.toolkit.admin_client import AdminClient
 
-    with reported(writes=False), AdminClient(target) as admin:
+    with translate_errors(writes=False), AdminClient(target) as admin:
         found = admin.namespaces(name)
     if silent := sorted({shard for each in found for shard in each.silent_shards}):
         note(f"the numbers lack these shards, which did not report: {', '.join(map(str, silent))}")
-    return [_document(each) for each in found]
+    return [_namespace_document(each) for each in found]
 
 
-def _document(found: "admin_pb2.Namespace") -> dict[str, Any]:
+def _namespace_document(found: "admin_pb2.Namespace") -> dict[str, Any]:
     from raftcache.admin.v1 import admin_pb2
 
     return {
@@ -214,24 +216,24 @@ def _limits(message: Any) -> dict[str, int | None]:
     return {name: getattr(message, name) if message.HasField(name) else None for name in ("bytes_max", "keys_max")}
 
 
-def _overview(documents: list[dict[str, Any]]) -> str:
+def _overview_table(documents: list[dict[str, Any]]) -> str:
     from raftcache.config.quantities import format_duration
 
     rows = []
     for each in documents:
         ttl = format_duration(each["default_ttl_ms"], unit="ms") if each["default_ttl_ms"] else NONE
-        rows.append((each["name"], *_use(each), each["eviction"], ttl, *[each[name] for name in COUNTS[2:]]))
+        rows.append((each["name"], *_usage_cells(each), each["eviction"], ttl, *[each[name] for name in COUNTS[2:]]))
     headings = ("NAME", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
     return table(headings, rows, right=frozenset(range(5, 9)))
 
 
-def _use(document: dict[str, Any]) -> tuple[str, str]:
+def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:
     """Keys and bytes, each with its limit if there is one."""
     keys = [str(count) for count in (document["keys"], document["keys_max"]) if count is not None]
-    sizes = [_rounded(count) for count in (document["used_bytes"], document["bytes_max"]) if count is not None]
+    sizes = [_format_size(count) for count in (document["used_bytes"], document["bytes_max"]) if count is not None]
     return " of ".join(keys), " of ".join(sizes)
 
 
-def _rounded(count: int) -> str:
+def _format_size(count: int) -> str:
     power = min(4, max(0, count.bit_length() - 1) // 10)
     return f"{round(count / 1024**power, 1):g}{('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"

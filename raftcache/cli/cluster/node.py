@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.cluster.jobs import Filing, filing_options
-from raftcache.cli.toolkit.exits import Exit, Failure
-from raftcache.cli.toolkit.options import Target, patient, target_options
+from raftcache.cli.cluster.jobs import JobOptions, job_options
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
 
 if TYPE_CHECKING:
@@ -48,9 +48,9 @@ def list_(target: Target, output: str) -> None:
     """
     from raftcache.cli.cluster.status_view import node_document, nodes_text
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=False), AdminClient(target) as admin:
+    with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = admin.cluster()
     if output == JSON:
         write_json("nodes", {"nodes": [node_document(each) for each in cluster.nodes]})
@@ -77,12 +77,12 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
     from raftcache.cli.toolkit.endpoints import check_address
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     check_address(peer_address, "PEER_ADDRESS")
-    with reported(writes=True), AdminClient(patient(ctx, target, JOIN_SECONDS)) as admin:
+    with translate_errors(writes=True), AdminClient(with_default_timeout(ctx, target, JOIN_SECONDS)) as admin:
         request = admin_pb2.JoinNodeRequest(peer_address=peer_address)
-        joined = admin.when_started(lambda: admin.join_node(request))
+        joined = admin.retry_during_startup(lambda: admin.join_node(request))
     if output == JSON:
         write_json(
             "node-join", {"node": str(joined.node), "peer_address": peer_address, "description": joined.description}
@@ -93,8 +93,8 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
 
 @node.command()
 @_nodes_argument
-@filing_options
-def drain(names: tuple[str, ...], filing: Filing) -> None:
+@job_options
+def drain(names: tuple[str, ...], filing: JobOptions) -> None:
     """Take all leaderships from nodes or hosts, until `undrain`.
 
     A drained node gets no more replicas. It keeps its own, votes and serves clients. It stays drained after a restart.
@@ -102,25 +102,25 @@ def drain(names: tuple[str, ...], filing: Filing) -> None:
     \b
     raftcache node drain n2 --wait --reason "firmware update"
     """
-    _change("drain", names, filing)
+    _submit_node_job("drain", names, filing)
 
 
 @node.command()
 @_nodes_argument
-@filing_options
-def undrain(names: tuple[str, ...], filing: Filing) -> None:
+@job_options
+def undrain(names: tuple[str, ...], filing: JobOptions) -> None:
     """Let drained nodes or hosts lead again.
 
     \b
     raftcache node undrain n2
     """
-    _change("undrain", names, filing)
+    _submit_node_job("undrain", names, filing)
 
 
 @node.command()
 @_nodes_argument
-@filing_options
-def decommission(names: tuple[str, ...], filing: Filing) -> None:
+@job_options
+def decommission(names: tuple[str, ...], filing: JobOptions) -> None:
     """Move all replicas off nodes or hosts, then remove them. They need not be running.
 
     The cluster chooses the new places, and goes on if this command is interrupted. It refuses (exit code 6) if too few hosts would be
@@ -129,7 +129,7 @@ def decommission(names: tuple[str, ...], filing: Filing) -> None:
     \b
     raftcache node decommission n4 n5 --wait
     """
-    _change("decommission", names, filing)
+    _submit_node_job("decommission", names, filing)
 
 
 @node.command()
@@ -137,8 +137,8 @@ def decommission(names: tuple[str, ...], filing: Filing) -> None:
 @click.option("--zone", help="A shard's replicas are spread over zones.")
 @click.option("--rack", help="Within a zone they are spread over racks.")
 @click.option("--host", help="Two of them never share a host.")
-@filing_options
-def label(names: tuple[str, ...], filing: Filing, **labels: str | None) -> None:
+@job_options
+def label(names: tuple[str, ...], filing: JobOptions, **labels: str | None) -> None:
     """Say where nodes or hosts stand. An empty value removes a label.
 
     The settings node.zone, node.rack and node.host do the same, and take precedence.
@@ -148,39 +148,41 @@ def label(names: tuple[str, ...], filing: Filing, **labels: str | None) -> None:
     """
     given = {name: value for name, value in labels.items() if value is not None}
     if not given:
-        raise Failure("no label is given", code=Exit.USAGE, hint="add --zone, --rack or --host")
-    _change("label", names, filing, given)
+        raise CliError("no label is given", code=ExitCode.USAGE, hint="add --zone, --rack or --host")
+    _submit_node_job("label", names, filing, given)
 
 
-def _change(action: str, names: tuple[str, ...], filing: Filing, labels: dict[str, str] | None = None) -> None:
+def _submit_node_job(
+    action: str, names: tuple[str, ...], filing: JobOptions, labels: dict[str, str] | None = None
+) -> None:
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=not filing.dry_run), AdminClient(filing.target) as admin:
+    with translate_errors(writes=not filing.dry_run), AdminClient(filing.target) as admin:
         request = admin_pb2.ChangeNodesRequest(
             action=admin_pb2.NodeAction.Value(f"NODE_ACTION_{action.upper()}"),
-            nodes=_nodes_of(admin, names, action, filing),
+            nodes=_resolve_nodes(admin, names, action, filing),
             labels=labels,
             dry_run=filing.dry_run,
             key=filing.key,
             reason=filing.reason,
         )
-        filed = admin.when_started(lambda: admin.change_nodes(request))
-    filing.tell(f"node-{action}", {}, filed.description, [filed.op])
+        filed = admin.retry_during_startup(lambda: admin.change_nodes(request))
+    filing.report(f"node-{action}", {}, filed.description, [filed.op])
 
 
-def _nodes_of(admin: "AdminClient", names: tuple[str, ...], action: str, filing: Filing) -> list[int]:
+def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, filing: JobOptions) -> list[int]:
     """The ids. If the nodes are gone because the op with this --op-id has removed them, the command ends here."""
     from raftcache.cli.cluster.status_view import find_nodes
 
     cluster = admin.cluster()
     try:
         return [found.node for name in names for found in find_nodes(cluster, name)]
-    except Failure as failure:
-        if failure.code != Exit.NOT_FOUND or not filing.key or (op := admin.op(filing.key).op).kind != action:
+    except CliError as failure:
+        if failure.code != ExitCode.NOT_FOUND or not filing.key or (op := admin.job(filing.key).op).kind != action:
             raise
-    filing.tell(f"node-{action}", {}, f"op {op.id}: {op.what} ({op.state} already)", [op.id])
+    filing.report(f"node-{action}", {}, f"op {op.id}: {op.what} ({op.state} already)", [op.id])
     raise click.exceptions.Exit
 
 
@@ -188,8 +190,8 @@ def _nodes_of(admin: "AdminClient", names: tuple[str, ...], action: str, filing:
 @click.argument("name", metavar="NODE")
 @click.argument("peer_address")
 @click.option("--force", is_flag=True, help="Replace NODE even though it works.")
-@filing_options
-def replace(name: str, peer_address: str, force: bool, filing: Filing) -> None:
+@job_options
+def replace(name: str, peer_address: str, force: bool, filing: JobOptions) -> None:
     """Move all replicas of NODE to a fresh node, then remove NODE.
 
     PEER_ADDRESS is where the fresh node or host listens for other nodes. Hosts may differ in their number of nodes. The command
@@ -204,12 +206,12 @@ def replace(name: str, peer_address: str, force: bool, filing: Filing) -> None:
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
     from raftcache.cli.toolkit.endpoints import check_address
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     check_address(peer_address, "PEER_ADDRESS")
-    target = patient(click.get_current_context(), filing.target, JOIN_SECONDS)
-    with reported(writes=not filing.dry_run), AdminClient(target) as admin:
-        nodes = _nodes_of(admin, (name,), "replace", filing)
+    target = with_default_timeout(click.get_current_context(), filing.target, JOIN_SECONDS)
+    with translate_errors(writes=not filing.dry_run), AdminClient(target) as admin:
+        nodes = _resolve_nodes(admin, (name,), "replace", filing)
         request = admin_pb2.ReplaceNodeRequest(
             nodes=nodes,
             force=force,
@@ -218,8 +220,8 @@ def replace(name: str, peer_address: str, force: bool, filing: Filing) -> None:
             key=filing.key,
             reason=filing.reason,
         )
-        filed = admin.when_started(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
-    filing.tell("node-replace", {}, filed.description, list(filed.ops))
+        filed = admin.retry_during_startup(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
+    filing.report("node-replace", {}, filed.description, list(filed.ops))
 
 
 @node.command()
@@ -238,9 +240,9 @@ def remove(name: str, dry_run: bool, target: Target, output: str) -> None:
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.cluster.status_view import find_nodes
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=not dry_run), AdminClient(target) as admin:
+    with translate_errors(writes=not dry_run), AdminClient(target) as admin:
         # Fullest first: if a node refuses, none has been removed.
         found = sorted(find_nodes(admin.cluster(), name), key=lambda each: -each.replicas)
         requests = [admin_pb2.RemoveNodeRequest(node=each.node, dry_run=dry_run) for each in found]

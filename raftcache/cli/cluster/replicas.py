@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.cluster.jobs import Filing, filing_options
+from raftcache.cli.cluster.jobs import JobOptions, job_options
 
 if TYPE_CHECKING:
     pass
@@ -40,64 +40,64 @@ _node_argument = click.argument("node")
 @replicas.command()
 @_shard_argument
 @_node_argument
-@filing_options
-def add(shard: int, node: str, filing: Filing) -> None:
+@job_options
+def add(shard: int, node: str, filing: JobOptions) -> None:
     """Add a replica of SHARD on NODE.
 
     \b
     raftcache shard replicas add 3 n4 --wait
     """
-    _change("add", shard, node, None, filing)
+    _submit_replica_job("add", shard, node, None, filing)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
-@filing_options
-def remove(shard: int, node: str, filing: Filing) -> None:
+@job_options
+def remove(shard: int, node: str, filing: JobOptions) -> None:
     """Remove the replica of SHARD from NODE.
 
     \b
     raftcache shard replicas remove 3 n4 --dry-run
     """
-    _change("remove", shard, node, None, filing)
+    _submit_replica_job("remove", shard, node, None, filing)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
 @click.argument("to")
-@filing_options
-def move(shard: int, node: str, to: str, filing: Filing) -> None:
+@job_options
+def move(shard: int, node: str, to: str, filing: JobOptions) -> None:
     """Move the replica of SHARD from NODE to another node, without losing fault tolerance meanwhile.
 
     \b
     raftcache shard replicas move 3 n2 n4 --wait --timeout 5m
     """
-    _change("move", shard, node, to, filing)
+    _submit_replica_job("move", shard, node, to, filing)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
-@filing_options
-def promote(shard: int, node: str, filing: Filing) -> None:
+@job_options
+def promote(shard: int, node: str, filing: JobOptions) -> None:
     """Turn the learner of SHARD on NODE into a voter.
 
     \b
     raftcache shard replicas promote 3 n4
     """
-    _change("promote", shard, node, None, filing)
+    _submit_replica_job("promote", shard, node, None, filing)
 
 
-def _change(action: str, shard: int, node: str, to: str | None, filing: Filing) -> None:
+def _submit_replica_job(action: str, shard: int, node: str, to: str | None, filing: JobOptions) -> None:
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.cluster.status_view import find_node, find_shard
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     call = replace(filing.target, timeout=min(filing.target.timeout, CALL_SECONDS))
-    with reported(writes=not filing.dry_run), AdminClient(call) as admin:
+    with translate_errors(writes=not filing.dry_run), AdminClient(call) as admin:
         cluster = admin.cluster()
         find_shard(cluster, shard)
         request = admin_pb2.ChangeReplicasRequest(
@@ -111,4 +111,4 @@ def _change(action: str, shard: int, node: str, to: str | None, filing: Filing) 
         if to is not None:
             request.target_node = find_node(cluster, to).node
         filed = admin.change_replicas(request)
-    filing.tell("replica-change", {"shard": shard, "action": action}, filed.description, [filed.op])
+    filing.report("replica-change", {"shard": shard, "action": action}, filed.description, [filed.op])

@@ -43,9 +43,9 @@ def set_(name: str, value: str, target: Target, output: str) -> None:
     """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=True), AdminClient(target) as admin:
+    with translate_errors(writes=True), AdminClient(target) as admin:
         admin.cluster()
         description = admin.change_setting(admin_pb2.ChangeSettingRequest(name=name, value=value)).description
     if output == JSON:

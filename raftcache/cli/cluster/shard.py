@@ -3,7 +3,7 @@
 import click
 
 from raftcache.cli.cluster.replicas import replicas
-from raftcache.cli.toolkit.options import Target, key_option, no_more, take_key, target_options
+from raftcache.cli.toolkit.options import Target, key_option, reject_extra_arguments, take_key, target_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, write_json
 
 
@@ -30,9 +30,9 @@ def list_(target: Target, output: str) -> None:
     """
     from raftcache.cli.cluster.status_view import shard_document, shards_text
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=False), AdminClient(target) as admin:
+    with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = admin.cluster()
     if output == JSON:
         write_json("shards", {"shards": [shard_document(cluster, each) for each in cluster.shards]})
@@ -52,19 +52,19 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
     raftcache shard locate user:7
     raftcache shard locate '{user7}.name'      keys with the same {tag} share a slot
     """
-    from raftcache.cli.cluster.status_view import find_shard, name_of
+    from raftcache.cli.cluster.status_view import find_shard, node_name
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     left = list(words)
     key = take_key(left, key_b64)
-    no_more(left)
-    with reported(writes=False), AdminClient(target) as admin:
+    reject_extra_arguments(left)
+    with translate_errors(writes=False), AdminClient(target) as admin:
         place = admin.locate(key)
         cluster = admin.cluster()
     found = find_shard(cluster, place.shard)
-    names = [name_of(cluster, replica.node) for replica in found.replicas]
-    led_by = name_of(cluster, found.leader_node) if found.leader else None
+    names = [node_name(cluster, replica.node) for replica in found.replicas]
+    led_by = node_name(cluster, found.leader_node) if found.leader else None
     if output == JSON:
         document = {"key": bytes_document(key), "slot": place.slot, "shard": place.shard}
         write_json("location", {**document, "leader_name": led_by, "replica_names": names})

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target, duration, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 
 if TYPE_CHECKING:
     from raftcache.admin.v1 import admin_pb2
 
-CLEAR = "\x1b[H\x1b[2J"
+CLEAR_SCREEN = "\x1b[H\x1b[2J"
 """To the top left, and nothing below (ECMA-48 CUP, ED)."""
 
 
@@ -37,34 +37,34 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
     raftcache status -o json | jq '.shards[] | select(.leader == null) | .shard'
     """
     if not watch:
-        cluster = _ask(target)
-        _show(cluster, output)
-        _note_unasked(cluster, target)
+        cluster = _fetch_cluster(target)
+        _print_status(cluster, output)
+        _hint_at_other_nodes(cluster, target)
         if not cluster.healthy:
-            sys.exit(Exit.UNHEALTHY)
+            sys.exit(ExitCode.UNHEALTHY)
         return
     while True:
         try:
-            cluster = _ask(target)
-        except Failure as failure:
+            cluster = _fetch_cluster(target)
+        except CliError as failure:
             # To watch is to see it come back as well.
             note(f"raftcache: {failure.message}")
         else:
             if output != JSON and sys.stdout.isatty():
-                click.echo(CLEAR, nl=False)
-            _show(cluster, output)
+                click.echo(CLEAR_SCREEN, nl=False)
+            _print_status(cluster, output)
         time.sleep(interval)
 
 
-def _ask(target: Target) -> "admin_pb2.GetClusterResponse":
+def _fetch_cluster(target: Target) -> "admin_pb2.GetClusterResponse":
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=False), AdminClient(target) as admin:
+    with translate_errors(writes=False), AdminClient(target) as admin:
         return admin.cluster()
 
 
-def _show(cluster: "admin_pb2.GetClusterResponse", output: str) -> None:
+def _print_status(cluster: "admin_pb2.GetClusterResponse", output: str) -> None:
     from raftcache.cli.cluster.status_view import status_document, status_text
 
     if output == JSON:
@@ -73,7 +73,7 @@ def _show(cluster: "admin_pb2.GetClusterResponse", output: str) -> None:
         click.echo(status_text(cluster))
 
 
-def _note_unasked(cluster: "admin_pb2.GetClusterResponse", target: Target) -> None:
+def _hint_at_other_nodes(cluster: "admin_pb2.GetClusterResponse", target: Target) -> None:
     """If a shard seems to have lost its majority, prints a hint to ask the unreachable nodes that are not among the
     endpoints.
     """

@@ -5,8 +5,8 @@ Nodes are named by people and numbered by the cluster. Commands take both, and s
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.findings_view import finding_document, findings_text
-from raftcache.cli.cluster.job_view import op_document, ops_text
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.cluster.job_view import job_document, jobs_text
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import Document, table
 from raftcache.labels import LABELS
 
@@ -20,42 +20,44 @@ Cluster = admin_pb2.GetClusterResponse
 
 
 def find_node(cluster: Cluster, text: str) -> admin_pb2.Node:
-    """The node of this id, or of this name if only one has it. Raises: `Failure`."""
+    """The node of this id, or of this name if only one has it. Raises: `CliError`."""
     by_id = [node for node in cluster.nodes if str(node.node) == text]
     named = by_id or [node for node in cluster.nodes if node.name == text]
     if len(named) == 1:
         return named[0]
     listed = ", ".join(f"{node.name} ({node.node})" for node in cluster.nodes)
     if named:
-        raise Failure(
-            f"{len(named)} nodes have the name {text!r}", code=Exit.USAGE, hint=f"name it by its id: {listed}"
+        raise CliError(
+            f"{len(named)} nodes have the name {text!r}", code=ExitCode.USAGE, hint=f"name it by its id: {listed}"
         )
-    raise Failure(f"the cluster has no node {text!r}", code=Exit.NOT_FOUND, hint=f"there are {listed}")
+    raise CliError(f"the cluster has no node {text!r}", code=ExitCode.NOT_FOUND, hint=f"there are {listed}")
 
 
 def find_nodes(cluster: Cluster, text: str) -> list[admin_pb2.Node]:
-    """All nodes of the host with this label, else the one that `find_node` finds. Raises: `Failure`."""
+    """All nodes of the host with this label, else the one that `find_node` finds. Raises: `CliError`."""
     hosted = [node for node in cluster.nodes if text and node.host == text]
     named = [node for node in cluster.nodes if text in (node.name, str(node.node))]
     if hosted and named and hosted != named:
         listed = ", ".join(dict.fromkeys(f"{node.name} ({node.node})" for node in named + hosted))
-        raise Failure(f"{text!r} is both a node and a host", code=Exit.USAGE, hint=f"name nodes by their ids: {listed}")
+        raise CliError(
+            f"{text!r} is both a node and a host", code=ExitCode.USAGE, hint=f"name nodes by their ids: {listed}"
+        )
     return sorted(hosted, key=lambda node: (len(node.name), node.name)) or [find_node(cluster, text)]
 
 
 def find_shard(cluster: Cluster, number: int) -> admin_pb2.Shard:
-    """The shard of this id. Raises: `Failure`."""
+    """The shard of this id. Raises: `CliError`."""
     for shard in cluster.shards:
         if shard.shard == number:
             return shard
-    raise Failure(
+    raise CliError(
         f"the cluster has no shard {number}",
-        code=Exit.NOT_FOUND,
+        code=ExitCode.NOT_FOUND,
         hint=f"there are {len(cluster.shards)}; `raftcache shard list` shows them",
     )
 
 
-def name_of(cluster: Cluster, node: int) -> str:
+def node_name(cluster: Cluster, node: int) -> str:
     """A node's name, if it is unique, else its id."""
     names = [each.name for each in cluster.nodes]
     for each in cluster.nodes:
@@ -64,7 +66,7 @@ def name_of(cluster: Cluster, node: int) -> str:
     return str(node)
 
 
-def slots_of(shard: admin_pb2.Shard) -> int:
+def slot_count(shard: admin_pb2.Shard) -> int:
     """How many slots it owns."""
     return sum(pair.hi - pair.lo for pair in shard.ranges)
 
@@ -76,7 +78,9 @@ def status_text(cluster: Cluster) -> str:
     """The whole cluster."""
     tolerance = cluster.failure_tolerance
     health = "healthy" if cluster.healthy else "UNHEALTHY"
-    heading = f"cluster {cluster.cluster}: {health}; {_tolerance(tolerance)}; feature level {cluster.feature_level}"
+    heading = (
+        f"cluster {cluster.cluster}: {health}; {_tolerance_text(tolerance)}; feature level {cluster.feature_level}"
+    )
     changed = sorted(cluster.settings.items())  # Nodes state only the settings that differ from their defaults.
     heading += "".join(f"; {name} {value}" for name, value in changed)
     shown = list(cluster.shards)
@@ -84,7 +88,7 @@ def status_text(cluster: Cluster) -> str:
     if len(shown) > SHARDS_SHOWN_MAX:
         shown = [shard for shard in shown if needs_attention(shard)]
         rest = f"\n{len(cluster.shards) - len(shown)} more shards with a leader and nothing to do: raftcache shard list"
-    parts = [heading, nodes_text(cluster), *([ops_text(cluster.ops)] if cluster.ops else [])]
+    parts = [heading, nodes_text(cluster), *([jobs_text(cluster.ops)] if cluster.ops else [])]
     parts.append((shards_text(cluster, shown) if shown else "") + rest)
     parts += findings_text(cluster)
     return "\n\n".join(part.strip("\n") for part in parts)
@@ -96,7 +100,7 @@ def needs_attention(shard: admin_pb2.Shard) -> bool:
     return not shard.leader or bool(shard.change) or unknown
 
 
-def _tolerance(tolerance: int) -> str:
+def _tolerance_text(tolerance: int) -> str:
     if tolerance < 0:
         return "some shard has lost its majority"
     if tolerance == 0:
@@ -111,7 +115,7 @@ def nodes_text(cluster: Cluster) -> str:
             node.name,
             node.node,
             ("up" if node.alive else "DOWN") + ("" if node.state in ("", "active") else f",{node.state}"),
-            _version(node),
+            _version_text(node),
             node.replicas,
             node.leaders,
             "voter" if node.catalog_voter else "-",
@@ -126,7 +130,7 @@ def nodes_text(cluster: Cluster) -> str:
     return table(headings, rows, right=frozenset({4, 5}))
 
 
-def _version(node: admin_pb2.Node) -> str:
+def _version_text(node: admin_pb2.Node) -> str:
     """Formats a node's release and, if known, its build, as in `0.4.0 (compiled)`."""
     return f"{node.version} ({node.build})" if node.build else node.version or "-"
 
@@ -136,13 +140,13 @@ def shards_text(cluster: Cluster, shards: list[admin_pb2.Shard]) -> str:
     rows = [
         (
             shard.shard,
-            "catalog" if shard.shard == 0 else slots_of(shard),
-            name_of(cluster, shard.leader_node) if shard.leader else "NONE",
+            "catalog" if shard.shard == 0 else slot_count(shard),
+            node_name(cluster, shard.leader_node) if shard.leader else "NONE",
             shard.term,
             shard.commit_index,
             shard.keys if shard.HasField("keys") else "-",
             shard.failure_tolerance if shard.failure_tolerance >= 0 else "LOST",
-            " ".join(_replica(cluster, replica) for replica in shard.replicas),
+            " ".join(_replica_text(cluster, replica) for replica in shard.replicas),
             shard.change,
         )
         for shard in shards
@@ -151,14 +155,14 @@ def shards_text(cluster: Cluster, shards: list[admin_pb2.Shard]) -> str:
     return table(headings, rows, right=frozenset({0, 3, 4, 5, 6}))
 
 
-def _replica(cluster: Cluster, replica: admin_pb2.Replica) -> str:
+def _replica_text(cluster: Cluster, replica: admin_pb2.Replica) -> str:
     """The node's name, and what is not as usual: `n3(learner,12 behind)`."""
     facts = [] if replica.membership == "voter" else [replica.membership]
     if replica.role == "unknown":
         facts.append("no answer")
     elif replica.HasField("lag_entries") and replica.lag_entries:
         facts.append(f"{replica.lag_entries} behind")
-    return name_of(cluster, replica.node) + (f"({','.join(facts)})" if facts else "")
+    return node_name(cluster, replica.node) + (f"({','.join(facts)})" if facts else "")
 
 
 # --- For programs -------------------------------------------------------------------------------------------------
@@ -178,7 +182,7 @@ def status_document(cluster: Cluster) -> Document:
         "findings": [finding_document(finding) for finding in cluster.findings],
         "nodes": [node_document(node) for node in cluster.nodes],
         "shards": [shard_document(cluster, shard) for shard in cluster.shards],
-        "ops": [op_document(op) for op in cluster.ops],
+        "ops": [job_document(op) for op in cluster.ops],
     }
 
 
@@ -209,7 +213,7 @@ def shard_document(cluster: Cluster, shard: admin_pb2.Shard) -> Document:
         "ranges": [[pair.lo, pair.hi] for pair in shard.ranges],
         "leader": str(shard.leader) if shard.leader else None,
         "leader_node": str(shard.leader_node) if shard.leader_node else None,
-        "leader_name": name_of(cluster, shard.leader_node) if shard.leader_node else None,
+        "leader_name": node_name(cluster, shard.leader_node) if shard.leader_node else None,
         "term": str(shard.term),
         "commit_index": str(shard.commit_index),
         "applied_index": str(shard.applied_index),
@@ -220,7 +224,7 @@ def shard_document(cluster: Cluster, shard: admin_pb2.Shard) -> Document:
             {
                 "replica": str(replica.replica),
                 "node": str(replica.node),
-                "name": name_of(cluster, replica.node),
+                "name": node_name(cluster, replica.node),
                 "membership": replica.membership,
                 "role": replica.role,
                 "match_index": str(replica.match_index),

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftcache.cli.data.latencies import Latencies
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.data.latencies import LatencyHistogram
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target, duration, keys_options, size
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
 
@@ -40,7 +40,7 @@ BATCH_OPERATIONS = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
+class BenchWorkload:
     """What is asked for."""
 
     clients: int
@@ -55,11 +55,11 @@ class Load:
 
 
 @dataclass(slots=True)
-class Measured:
+class BenchResult:
     """What came of it."""
 
-    reads: Latencies = field(default_factory=Latencies)
-    writes: Latencies = field(default_factory=Latencies)
+    reads: LatencyHistogram = field(default_factory=LatencyHistogram)
+    writes: LatencyHistogram = field(default_factory=LatencyHistogram)
     errors: Counter[str] = field(default_factory=Counter)
     seconds: float = 0.0
 
@@ -108,29 +108,29 @@ def bench(
     raftcache bench --size 1KiB --keys 100000 -o json | jq .operations_per_second
     """
     from raftcache.cli.toolkit.endpoints import require_cluster
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     if seconds > SECONDS_MAX:
         raise click.UsageError("--duration is at most 1h")
     if size > SIZE_MAX:
         raise click.UsageError("--size is at most 1MiB, the largest value that a cluster takes by default")
     prefix = f"raftcache-bench/{secrets.token_hex(4)}/".encode()
-    load = Load(clients, seconds, size, keys, read_ratio, prefix)
+    load = BenchWorkload(clients, seconds, size, keys, read_ratio, prefix)
     require_cluster(target)
-    with reported(writes=False):
+    with translate_errors(writes=False):
         measured = asyncio.run(_run(load, target, routing, keep=keep))
     if output == JSON:
         write_json("bench", report_document(load, measured))
     else:
         click.echo(report_text(load, measured))
     if measured.errors:
-        sys.exit(Exit.FAILURE)
+        sys.exit(ExitCode.FAILURE)
 
 
 # --- The run ------------------------------------------------------------------------------------------------------
 
 
-async def _run(load: Load, target: Target, routing: "Routing", *, keep: bool) -> Measured:
+async def _run(load: BenchWorkload, target: Target, routing: "Routing", *, keep: bool) -> BenchResult:
     from raftcache.client import AsyncClient
     from raftcache.client.model import ops
 
@@ -142,7 +142,7 @@ async def _run(load: Load, target: Target, routing: "Routing", *, keep: bool) ->
         note(f"writing {load.keys} keys of {load.size} bytes under {load.prefix.decode()}")
         value = bytes(load.size)
         try:
-            await _in_batches(client, load, [ops.put(load.key(number), value) for number in range(load.keys)])
+            await _run_in_batches(client, load, [ops.put(load.key(number), value) for number in range(load.keys)])
             note(f"{load.clients} clients for {load.seconds:g} s")
             return await _measure(client, load)
         finally:
@@ -150,19 +150,19 @@ async def _run(load: Load, target: Target, routing: "Routing", *, keep: bool) ->
                 await _remove_keys(client, load)
 
 
-async def _remove_keys(client: "AsyncClient", load: Load) -> None:
+async def _remove_keys(client: "AsyncClient", load: BenchWorkload) -> None:
     from raftcache.client.model import ops
     from raftcache.errors import RaftCacheError
 
     note("removing the keys")
     try:
-        await _in_batches(client, load, [ops.delete(load.key(number)) for number in range(load.keys)])
+        await _run_in_batches(client, load, [ops.delete(load.key(number)) for number in range(load.keys)])
     except RaftCacheError as error:
         # What was measured, or what went wrong before, matters more.
         note(f"some keys under {load.prefix.decode()} are left: {error.message}")
 
 
-async def _in_batches(client: "AsyncClient", load: Load, operations: list[Any]) -> None:
+async def _run_in_batches(client: "AsyncClient", load: BenchWorkload, operations: list[Any]) -> None:
     """Runs them all. Raises: the first error."""
     step = max(1, min(BATCH_OPERATIONS, BATCH_BYTES // max(1, load.size)))
     for start in range(0, len(operations), step):
@@ -171,10 +171,10 @@ async def _in_batches(client: "AsyncClient", load: Load, operations: list[Any]) 
                 raise outcome
 
 
-async def _measure(client: "AsyncClient", load: Load) -> Measured:
+async def _measure(client: "AsyncClient", load: BenchWorkload) -> BenchResult:
     from raftcache.clock import NS_PER_SECOND, SystemClock
 
-    clock, measured, loop = SystemClock(), Measured(), asyncio.get_running_loop()
+    clock, measured, loop = SystemClock(), BenchResult(), asyncio.get_running_loop()
     stopped = asyncio.Event()
     loop.add_signal_handler(signal.SIGINT, stopped.set)
     started_ns = clock.monotonic_ns()
@@ -182,7 +182,7 @@ async def _measure(client: "AsyncClient", load: Load) -> Measured:
 
     async def one_client(random_source: random.Random) -> None:
         while clock.monotonic_ns() < end_ns and not stopped.is_set():
-            await _one(client, load, measured, random_source, clock)
+            await _run_one_operation(client, load, measured, random_source, clock)
 
     try:
         async with asyncio.TaskGroup() as group:
@@ -194,7 +194,9 @@ async def _measure(client: "AsyncClient", load: Load) -> Measured:
     return measured
 
 
-async def _one(client: "AsyncClient", load: Load, measured: Measured, random_source: random.Random, clock: Any) -> None:
+async def _run_one_operation(
+    client: "AsyncClient", load: BenchWorkload, measured: BenchResult, random_source: random.Random, clock: Any
+) -> None:
     """One operation; its latency counts if it succeeds, its reason if not."""
     from raftcache.errors import RaftCacheError
 
@@ -215,7 +217,7 @@ async def _one(client: "AsyncClient", load: Load, measured: Measured, random_sou
 # --- The report ---------------------------------------------------------------------------------------------------
 
 
-def report_document(load: Load, measured: Measured) -> Document:
+def report_document(load: BenchWorkload, measured: BenchResult) -> Document:
     """The report for programs."""
     total = measured.reads.merged(measured.writes)
     return {
@@ -225,7 +227,7 @@ def report_document(load: Load, measured: Measured) -> Document:
         "read_ratio": load.read_ratio,
         "seconds": round(measured.seconds, 3),
         "operations": str(total.count),
-        "operations_per_second": _rate(total, measured),
+        "operations_per_second": _operations_per_second(total, measured),
         "all": _latency_document(total, measured),
         "reads": _latency_document(measured.reads, measured),
         "writes": _latency_document(measured.writes, measured),
@@ -233,26 +235,26 @@ def report_document(load: Load, measured: Measured) -> Document:
     }
 
 
-def _rate(latencies: Latencies, measured: Measured) -> float:
+def _operations_per_second(latencies: LatencyHistogram, measured: BenchResult) -> float:
     return round(latencies.count / measured.seconds, 1) if measured.seconds else 0.0
 
 
-def _latency_document(latencies: Latencies, measured: Measured) -> Document:
+def _latency_document(latencies: LatencyHistogram, measured: BenchResult) -> Document:
     return {
         "operations": str(latencies.count),
-        "operations_per_second": _rate(latencies, measured),
-        "p50_ms": _ms(latencies.percentile_ns(50)),
-        "p99_ms": _ms(latencies.percentile_ns(99)),
-        "p999_ms": _ms(latencies.percentile_ns(99.9)),
-        "max_ms": _ms(latencies.max_ns),
+        "operations_per_second": _operations_per_second(latencies, measured),
+        "p50_ms": _to_milliseconds(latencies.percentile_ns(50)),
+        "p99_ms": _to_milliseconds(latencies.percentile_ns(99)),
+        "p999_ms": _to_milliseconds(latencies.percentile_ns(99.9)),
+        "max_ms": _to_milliseconds(latencies.max_ns),
     }
 
 
-def _ms(latency_ns: int) -> float:
+def _to_milliseconds(latency_ns: int) -> float:
     return round(latency_ns / 1e6, 3)
 
 
-def report_text(load: Load, measured: Measured) -> str:
+def report_text(load: BenchWorkload, measured: BenchResult) -> str:
     """The report for people."""
     rows = []
     for name, latencies in (

@@ -17,8 +17,8 @@ from typing import IO, TYPE_CHECKING
 import click
 
 from raftcache.cli.data.keys import open_client
-from raftcache.cli.toolkit.exits import Failure
-from raftcache.cli.toolkit.failures import failure_of, reported
+from raftcache.cli.toolkit.exits import CliError
+from raftcache.cli.toolkit.failures import to_cli_error, translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
 from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, write_json
 from raftcache.clock import NS_PER_MS, SystemClock
@@ -53,7 +53,7 @@ def export(prefix: bytes | None, target: Target) -> None:
     raftcache export --namespace sessions --prefix user: | gzip > users.jsonl.gz
     """
     clock, exported, leased = SystemClock(), 0, 0
-    with reported(writes=False), open_client(target) as client:
+    with translate_errors(writes=False), open_client(target) as client:
         for page in client._scan_pages(prefix):
             fetched_ms = clock.wall_ms()  # TTLs count from here, however long the output blocks.
             for entry in page:
@@ -129,14 +129,14 @@ class _ExpiryCheck:
 
 def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     imported = expired = 0
-    with reported(writes=True), open_client(target) as client:
-        for batch in _batches(file, _ExpiryCheck(client).has_expired):
+    with translate_errors(writes=True), open_client(target) as client:
+        for batch in _read_batches(file, _ExpiryCheck(client).has_expired):
             puts = {number: put for number, put in batch.items() if put is not None}
             for number, outcome in zip(puts, client.batch(list(puts.values())), strict=True):
                 if isinstance(outcome, RaftCacheError):
-                    code = failure_of(outcome, writes=True).code
+                    code = to_cli_error(outcome, writes=True).code
                     hint = "the lines before it are imported, and perhaps some after it"
-                    raise Failure(f"line {number}: {outcome.message}", code=code, hint=hint)
+                    raise CliError(f"line {number}: {outcome.message}", code=code, hint=hint)
             imported += len(puts)
             expired += len(batch) - len(puts)
     if output == JSON:
@@ -145,15 +145,17 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
         click.echo(f"imported {imported:,} keys" + (f"; skipped {expired:,} that have expired" if expired else ""))
 
 
-def _batches(file: IO[bytes], has_expired: Callable[[int], bool]) -> "Iterator[dict[int, Operation[PutResult] | None]]":
-    """The puts by line number. Raises: `Failure` at a bad line, after all before it."""
+def _read_batches(
+    file: IO[bytes], has_expired: Callable[[int], bool]
+) -> "Iterator[dict[int, Operation[PutResult] | None]]":
+    """The puts by line number. Raises: `CliError` at a bad line, after all before it."""
     batch: dict[int, Operation[PutResult] | None] = {}
     size = 0
     for number, line in enumerate(iter(partial(file.readline, LINE_BYTES_MAX), b""), 1):
         if line.isspace():
             continue
         try:
-            batch[number] = _put_of(line, has_expired)
+            batch[number] = _parse_line(line, has_expired)
         except (ValueError, RecursionError, InvalidRequest) as error:
             yield batch
             hint = (
@@ -161,7 +163,7 @@ def _batches(file: IO[bytes], has_expired: Callable[[int], bool]) -> "Iterator[d
                 if number > 1
                 else "nothing is imported; FILE must be uncompressed JSON lines"
             )
-            raise Failure(f"line {number}: {error}", hint=hint) from error
+            raise CliError(f"line {number}: {error}", hint=hint) from error
         size += len(line)
         if len(batch) >= BATCH_LINES or size >= BATCH_BYTES:
             yield batch
@@ -169,7 +171,7 @@ def _batches(file: IO[bytes], has_expired: Callable[[int], bool]) -> "Iterator[d
     yield batch
 
 
-def _put_of(line: bytes, has_expired: Callable[[int], bool]) -> "Operation[PutResult] | None":
+def _parse_line(line: bytes, has_expired: Callable[[int], bool]) -> "Operation[PutResult] | None":
     """None if it has expired. Raises: `ValueError`, `InvalidRequest`."""
     from raftcache.client.model.ops import put
     from raftcache.statemachine.model.ttl import TtlKind, check_ttl
@@ -177,7 +179,7 @@ def _put_of(line: bytes, has_expired: Callable[[int], bool]) -> "Operation[PutRe
     fields = json.loads(line)
     if not isinstance(fields, dict) or not {"key", "value"} <= fields.keys() <= FIELDS:
         raise ValueError('a line is an object with "key", "value" and perhaps "expire_at_ms"')
-    key, value, at_ms = _bytes_of(fields["key"]), _bytes_of(fields["value"]), fields.get("expire_at_ms")
+    key, value, at_ms = _parse_bytes(fields["key"]), _parse_bytes(fields["value"]), fields.get("expire_at_ms")
     if at_ms is None:
         return put(key, value, ttl=math.inf if "expire_at_ms" in fields else None)
     if not isinstance(at_ms, int):
@@ -186,7 +188,7 @@ def _put_of(line: bytes, has_expired: Callable[[int], bool]) -> "Operation[PutRe
     return None if has_expired(at_ms) else put(key, value, ttl=datetime.fromtimestamp(at_ms / 1000, UTC))
 
 
-def _bytes_of(field: object) -> bytes:
+def _parse_bytes(field: object) -> bytes:
     match field:
         case str(text) | {"text": str(text)}:
             return text.encode()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import (
     Target,
     TextCommand,
@@ -26,8 +26,8 @@ from raftcache.cli.toolkit.options import (
     duration,
     key_option,
     keys_options,
-    no_more,
     read_file,
+    reject_extra_arguments,
     take_key,
     take_keys,
     text_bytes,
@@ -42,7 +42,7 @@ from raftcache.cli.toolkit.output import (
     write_json,
     write_value,
 )
-from raftcache.cli.toolkit.ttl_options import ttl_options, ttl_value
+from raftcache.cli.toolkit.ttl_options import parse_ttl, ttl_options
 from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 
 if TYPE_CHECKING:
@@ -59,13 +59,13 @@ SHOWN_BYTES_MAX = 200
 """Of a value in a message."""
 
 
-kept_clients: "dict[tuple[Target, Consistency], Client] | None" = None
+shell_clients: "dict[tuple[Target, Consistency], Client] | None" = None
 """Those that `raftcache shell` has for its next commands: a session, and the way to the cluster, are worth more than one write.
 None: every command has its own."""
 
 
 def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[Client]":
-    """A client of the target's cluster. Raises: `Failure` where none runs.
+    """A client of the target's cluster. Raises: `CliError` where none runs.
 
     It asks the endpoints that were named and no others: the nodes' own addresses may mean nothing from here, as in front of
     containers. One hop more is no matter for one command.
@@ -74,7 +74,7 @@ def open_client(target: Target, consistency: "Consistency" = "linearizable") -> 
     from raftcache.client.sync_client import Client
 
     require_cluster(target)
-    kept = kept_clients.get((target, consistency)) if kept_clients is not None else None
+    kept = shell_clients.get((target, consistency)) if shell_clients is not None else None
     client = kept or Client(
         target.endpoints,
         routing="gateway",
@@ -83,16 +83,16 @@ def open_client(target: Target, consistency: "Consistency" = "linearizable") -> 
         tls=target.tls,
         namespace=target.namespace,
     )
-    if kept_clients is None:
+    if shell_clients is None:
         return client
-    kept_clients[target, consistency] = client
+    shell_clients[target, consistency] = client
     return nullcontext(client)
 
 
-def close_kept_clients() -> None:
+def close_shell_clients() -> None:
     """The next command begins anew."""
-    while kept_clients:
-        kept_clients.popitem()[1].close()
+    while shell_clients:
+        shell_clients.popitem()[1].close()
 
 
 def consistency_option(function: Decorated) -> Decorated:
@@ -106,7 +106,7 @@ def consistency_option(function: Decorated) -> Decorated:
     )(function)
 
 
-def whole_number(value: str | int) -> int:
+def parse_int64(value: str | int) -> int:
     """A signed 64-bit number. Raises: `BadParameter`, `NoSuchOption` for what looks like an option."""
     text = str(value)
     digits = text[1:] if text[:1] in ("-", "+") else text
@@ -118,7 +118,7 @@ def whole_number(value: str | int) -> int:
     raise click.BadParameter(f"{text!r} is not a whole number of 64 bits")
 
 
-def unsigned_number(value: str | int) -> int:
+def parse_uint64(value: str | int) -> int:
     """An unsigned 64-bit number, as versions and revisions are. Raises: `BadParameter`."""
     text = str(value)
     if text.isascii() and text.isdigit() and len(text) <= DIGITS_MAX and int(text) <= UINT64_MAX:
@@ -126,14 +126,14 @@ def unsigned_number(value: str | int) -> int:
     raise click.BadParameter(f"{text!r} is not a whole number from 0 on")
 
 
-def guard_of(value: str) -> "Guard":
+def parse_guard(value: str) -> "Guard":
     """`LOCK:TOKEN`. Raises: `BadParameter`."""
     from raftcache.client.model.results import Guard
 
     name, _, token = value.rpartition(":")
     if not name:
         raise click.BadParameter(f"{value!r} is not LOCK:TOKEN")
-    return Guard(name, unsigned_number(token))
+    return Guard(name, parse_uint64(token))
 
 
 def condition_options(function: Decorated) -> Decorated:
@@ -157,11 +157,11 @@ def condition_options(function: Decorated) -> Decorated:
     decorated: Any = run
     for option in (
         click.option(
-            "--guard", type=guard_of, metavar="LOCK:TOKEN", help="Only if no later holder of the lock was here."
+            "--guard", type=parse_guard, metavar="LOCK:TOKEN", help="Only if no later holder of the lock was here."
         ),
-        click.option("--if-revision", type=unsigned_number, metavar="N", help="Only if the key has this revision."),
+        click.option("--if-revision", type=parse_uint64, metavar="N", help="Only if the key has this revision."),
         click.option(
-            "--if-version", type=unsigned_number, metavar="N", help="Only if the key has this version; 0: is absent."
+            "--if-version", type=parse_uint64, metavar="N", help="Only if the key has this version; 0: is absent."
         ),
         click.option("--if-exists", is_flag=True, help="Only if the key exists."),
         click.option("--if-absent", is_flag=True, help="Only if the key does not exist."),
@@ -195,7 +195,7 @@ def entry_document(entry: "Entry | None") -> Document | None:
     "--max-age", type=duration, metavar="DURATION", help="Any replica may answer that is at most so far behind."
 )
 @click.option("--set", "new", metavar="VALUE", help="Replace the value, atomically with the read.")
-@click.option("--touch", type=ttl_value, metavar="TTL", help="Give the key this TTL, atomically with the read.")
+@click.option("--touch", type=parse_ttl, metavar="TTL", help="Give the key this TTL, atomically with the read.")
 @click.option("--delete", "deletes", is_flag=True, help="Delete the key, atomically with the read.")
 @consistency_option
 @keys_options
@@ -222,7 +222,7 @@ def get(
     raftcache get greeting farewell
     raftcache get greeting -o json | jq -r .value.text
     """
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     keys = take_keys(words, key_b64)
     writes = sum((new is not None, touch is not None, deletes))
@@ -231,7 +231,7 @@ def get(
     if writes + (consistency == "stale") > 1:
         raise click.UsageError("--set, --touch, --delete and a stale read exclude each other")
     missing = []
-    with reported(writes=bool(writes)), open_client(target, consistency) as client:
+    with translate_errors(writes=bool(writes)), open_client(target, consistency) as client:
         for key in keys:
             if new is not None:
                 entry = client.get_and_set(key, text_bytes(new))
@@ -242,25 +242,25 @@ def get(
             if entry is None:
                 missing.append(key)
             if output == JSON:
-                _show_document(key, entry, consistency)
+                _print_entry_json(key, entry, consistency)
             elif entry is not None and len(keys) > 1:
                 click.echo(f"{printable(key)}\t{printable(entry.value)}")
             elif entry is not None:
                 write_value(entry.value)
     if missing:
-        raise not_found(missing)
+        raise keys_not_found(missing)
 
 
-def _show_document(key: bytes, entry: "Entry | None", consistency: "Consistency") -> None:
+def _print_entry_json(key: bytes, entry: "Entry | None", consistency: "Consistency") -> None:
     document: Document = {"found": entry is not None, **(entry_document(entry) or {"key": bytes_document(key)})}
     if entry is not None and consistency == "stale":
         document["age_seconds"] = entry.age if math.isfinite(entry.age) else None
     write_json("entry", document)
 
 
-def not_found(keys: list[bytes]) -> Failure:
+def keys_not_found(keys: list[bytes]) -> CliError:
     """There are no such keys."""
-    return Failure(f"there is no key {', '.join(printable(key) for key in keys)}", code=Exit.NOT_FOUND)
+    return CliError(f"there is no key {', '.join(printable(key) for key in keys)}", code=ExitCode.NOT_FOUND)
 
 
 # --- Writing ------------------------------------------------------------------------------------------------------
@@ -271,7 +271,7 @@ def not_found(keys: list[bytes]) -> Failure:
 @key_option
 @click.option("--file", type=click.Path(path_type=Path), help="Read the value from this file; - is standard input.")
 @ttl_options(replaces=True)
-@click.option("--lease", type=unsigned_number, metavar="ID", help="The key vanishes when this lease ends.")
+@click.option("--lease", type=parse_uint64, metavar="ID", help="The key vanishes when this lease ends.")
 @condition_options
 @keys_options
 @output_option
@@ -308,17 +308,17 @@ def write_key(
     name: str, key: bytes, target: Target, output: str, write: "Callable[[Client], PutResult | CasResult]"
 ) -> None:
     """Writes one key, and says what became of it: all that a command of this kind has to do."""
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.model.errors import ConditionFailed
     from raftcache.client.model.results import CasResult
 
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         try:
             result = write(client)
         except ConditionFailed as error:
-            raise _refused(name, key, error.current, output) from error
+            raise _condition_failed(name, key, error.current, output) from error
     if isinstance(result, CasResult) and not result.succeeded:
-        raise _refused(name, key, result.current, output)
+        raise _condition_failed(name, key, result.current, output)
     if output == JSON:
         document = {"key": bytes_document(key), "succeeded": True}
         write_json(name, {**document, "shard": result.shard, "revision": str(result.revision)})
@@ -334,27 +334,27 @@ def take_value(left: list[str], file: Path | None) -> bytes:
         return read_file(file)
     if left:
         value = text_bytes(left.pop(0))
-        no_more(left)
+        reject_extra_arguments(left)
         return value
     if sys.stdin is None or sys.stdin.isatty():
         raise click.UsageError("Missing argument 'VALUE': write it, name a --file, or pipe it in.")
     return read_file(Path("-"))
 
 
-def _refused(schema: str, key: bytes, current: "Entry | None", output: str) -> Failure:
+def _condition_failed(schema: str, key: bytes, current: "Entry | None", output: str) -> CliError:
     """A condition did not hold: the document, and how the command ends."""
     if output == JSON:
         write_json(schema, {"key": bytes_document(key), "succeeded": False, "current": entry_document(current)})
     if current is None:
-        return Failure(f"nothing was changed: there is no key {printable(key)}", code=Exit.PRECONDITION)
-    return Failure(
+        return CliError(f"nothing was changed: there is no key {printable(key)}", code=ExitCode.PRECONDITION)
+    return CliError(
         f"nothing was changed: {printable(key)} has version {current.version}, revision {current.revision}",
-        code=Exit.PRECONDITION,
-        hint=f"its value: {_brief(current.value)}",
+        code=ExitCode.PRECONDITION,
+        hint=f"its value: {_abbreviate(current.value)}",
     )
 
 
-def _brief(value: bytes) -> str:
+def _abbreviate(value: bytes) -> str:
     shown = printable(value[:SHOWN_BYTES_MAX])
     return shown if len(value) <= SHOWN_BYTES_MAX else f"{shown}... ({len(value)} bytes)"
 
@@ -383,17 +383,17 @@ def delete(
     raftcache del greeting farewell --ignore-missing
     raftcache del lock --if-version 1
     """
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.model.errors import ConditionFailed
 
     missing = []
     keys = take_keys(words, key_b64)
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         for key in keys:
             try:
                 result = client.delete(key, **conditions)
             except ConditionFailed as error:
-                raise _refused("delete", key, error.current, output) from error
+                raise _condition_failed("delete", key, error.current, output) from error
             if not result.deleted:
                 missing.append(key)
             if output == JSON:
@@ -402,9 +402,9 @@ def delete(
             elif result.deleted:
                 click.echo(f"deleted (shard {result.shard}, revision {result.revision})")
     if missing and not ignore_missing:
-        raise not_found(missing)
+        raise keys_not_found(missing)
     if missing and output != JSON:
-        note(not_found(missing).message)
+        note(keys_not_found(missing).message)
 
 
 @click.command(cls=TextCommand)
@@ -451,20 +451,20 @@ def cas(
     write_key("cas", key, target, output, lambda client: client.cas(key, expected, value, **expiry))
 
 
-# A negative number is no option. What else is unknown and begins with a dash is refused by `whole_number`.
+# A negative number is no option. What else is unknown and begins with a dash is refused by `parse_int64`.
 @click.command(context_settings={"ignore_unknown_options": True})
 @click.argument("words", metavar="KEY [BY]", nargs=-1, shell_complete=complete_key)
 @key_option
 @click.option(
     "--initial",
-    type=whole_number,
+    type=parse_int64,
     metavar="N",
     default=0,
     show_default=True,
     help="The number that an absent key counts as.",
 )
-@click.option("--min", "minimum", type=whole_number, metavar="N", help="Exit code 6 instead of a lower sum.")
-@click.option("--max", "maximum", type=whole_number, metavar="N", help="Exit code 6 instead of a higher sum.")
+@click.option("--min", "minimum", type=parse_int64, metavar="N", help="Exit code 6 instead of a lower sum.")
+@click.option("--max", "maximum", type=parse_int64, metavar="N", help="Exit code 6 instead of a higher sum.")
 @ttl_options(replaces=False)
 @keys_options
 @output_option
@@ -489,18 +489,18 @@ def incr(
     raftcache incr stock 10 --initial 100
     raftcache incr requests:ada --max 100 --ttl 1m     100 a minute
     """
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.model.errors import ConditionFailed
 
     left = list(words)
     key = take_key(left, key_b64)
-    by = whole_number(left.pop(0)) if left else 1
-    no_more(left)
-    with reported(writes=True), open_client(target) as client:
+    by = parse_int64(left.pop(0)) if left else 1
+    reject_extra_arguments(left)
+    with translate_errors(writes=True), open_client(target) as client:
         try:
             number = client.incr(key, by, initial=initial, minimum=minimum, maximum=maximum, **expiry)
         except ConditionFailed as error:
-            raise _refused("number", key, error.current, output) from error
+            raise _condition_failed("number", key, error.current, output) from error
     if output == JSON:
         write_json("number", {"key": bytes_document(key), "value": str(number)})
     else:
@@ -529,12 +529,12 @@ def append(
     \b
     raftcache append trail:ada /home --ttl 1d
     """
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     left = list(words)
     key = take_key(left, key_b64)
     value = take_value(left, file)
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         length = client.append(key, value, **expiry)
     if output == JSON:
         write_json("append", {"key": bytes_document(key), "length": length})

@@ -6,13 +6,13 @@ from contextlib import suppress
 
 import click
 
-from raftcache.cli.data.keys import open_client, unsigned_number
-from raftcache.cli.toolkit.exits import Exit, Failure
-from raftcache.cli.toolkit.failures import reported
+from raftcache.cli.data.keys import open_client, parse_uint64
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, duration, target_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
 
-lease_argument = click.argument("number", metavar="LEASE", type=unsigned_number)
+lease_argument = click.argument("number", metavar="LEASE", type=parse_uint64)
 
 
 @click.group()
@@ -47,9 +47,9 @@ def grant(key: str, ttl: float, target: Target, output: str) -> None:
         raise click.UsageError(
             f"{key} looks like a TTL: write `lease grant KEY --ttl {key}`. If it is the key, add --ttl"
         )
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         number = client.grant_lease(key, ttl)
-    _done("lease-grant", number, output, str(number))
+    _print_result("lease-grant", number, output, str(number))
 
 
 @lease.command("keep-alive")
@@ -67,9 +67,9 @@ def keep_alive(number: int, once: bool, target: Target, output: str) -> None:
     from raftcache.client.flows.leases import RENEWALS_PER_TTL
     from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
 
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         ttl = client.keep_alive(number)
-        _done("lease-keep-alive", number, output)
+        _print_result("lease-keep-alive", number, output)
         while not once:
             with suppress(AmbiguousResult, DeadlineExceeded):
                 client.keep_alive(number)
@@ -86,10 +86,10 @@ def show(number: int, target: Target, output: str) -> None:
     \b
     raftcache lease show 81925
     """
-    with reported(writes=False), open_client(target) as client:
+    with translate_errors(writes=False), open_client(target) as client:
         info = client.lease_info(number)
     if info is None:
-        raise _gone(number)
+        raise _lease_not_found(number)
     if output == JSON:
         times = {"ttl_seconds": info.ttl, "granted_ttl_seconds": info.granted_ttl}
         write_json("lease", {"lease": str(number), **times, "keys": [bytes_document(key) for key in info.keys]})
@@ -107,18 +107,18 @@ def revoke(number: int, target: Target, output: str) -> None:
     \b
     raftcache lease revoke 81925
     """
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         if not client.revoke_lease(number):
-            raise _gone(number)
-    _done("lease-revoke", number, output)
+            raise _lease_not_found(number)
+    _print_result("lease-revoke", number, output)
 
 
-def _done(name: str, number: int, output: str, text: str = "ok") -> None:
+def _print_result(name: str, number: int, output: str, text: str = "ok") -> None:
     if output == JSON:
         write_json(name, {"lease": str(number)})
     else:
         click.echo(text)
 
 
-def _gone(number: int) -> Failure:
-    return Failure(f"lease {number} has expired, was revoked, or was never granted", code=Exit.NOT_FOUND)
+def _lease_not_found(number: int) -> CliError:
+    return CliError(f"lease {number} has expired, was revoked, or was never granted", code=ExitCode.NOT_FOUND)

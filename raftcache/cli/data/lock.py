@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
-from raftcache.cli.toolkit.failures import reported
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, TextCommand, duration, target_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
 
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from raftcache.client.flows.leases import Lock
     from raftcache.client.model.results import Holder
 
-GRACE = 0.05
+KILL_GRACE_RATIO = 0.05
 """Of the TTL, from SIGTERM to SIGKILL: half of what is left when the lock counts as lost."""
-LOOK_SECONDS = 0.02
-SIGNALLED = 128
+POLL_SECONDS = 0.02
+SIGNAL_EXIT_BASE = 128
 """Plus its number: how shells report the end by a signal."""
-TYPED = (signal.SIGINT, signal.SIGQUIT)
+TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 """A terminal sends these to its whole process group."""
-PASSED_ON = (*TYPED, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
+FORWARDED_SIGNALS = (*TERMINAL_SIGNALS, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
 """Each would end this process, and leave the program running without the lock."""
 
 
@@ -70,42 +70,44 @@ def lock(
     require_cluster(target)
     # Not `open_client`: that one serves one thread only.
     with (
-        reported(writes=False),
+        translate_errors(writes=False),
         Client(target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls) as client,
         # A waiter that is stopped leaves the queue.
-        _handling((signal.SIGTERM, signal.SIGHUP), lambda number, _: sys.exit(SIGNALLED + number)),
+        _signal_handlers((signal.SIGTERM, signal.SIGHUP), lambda number, _: sys.exit(SIGNAL_EXIT_BASE + number)),
     ):
         if not command:
-            _show(name, client.lock_holder(name), output)
+            _print_holder(name, client.lock_holder(name), output)
             return
         try:
             with client.lock(
                 name, ttl=ttl, wait=0 if no_wait else wait, value=f"{socket.gethostname()}:{os.getpid()}"
             ) as held:
-                code = _run(command, name, held, ttl)
+                code = _run_program(command, name, held, ttl)
         except LockHeld as error:
-            hint = _described(error.holder) if error.holder else ""
-            raise Failure(f"somebody else holds the lock {name}", code=Exit.PRECONDITION, hint=hint) from error
+            hint = _describe_holder(error.holder) if error.holder else ""
+            raise CliError(f"somebody else holds the lock {name}", code=ExitCode.PRECONDITION, hint=hint) from error
         except LockLost as error:
-            raise Failure(f"the lock {name} was lost; {command[0]} may not have finished", code=Exit.UNKNOWN) from error
-    click.get_current_context().exit(code if code >= 0 else SIGNALLED - code)
+            raise CliError(
+                f"the lock {name} was lost; {command[0]} may not have finished", code=ExitCode.UNKNOWN
+            ) from error
+    click.get_current_context().exit(code if code >= 0 else SIGNAL_EXIT_BASE - code)
 
 
-def _show(name: str, holder: "Holder | None", output: str) -> None:
+def _print_holder(name: str, holder: "Holder | None", output: str) -> None:
     if holder is None:
-        raise Failure(f"nobody holds the lock {name}", code=Exit.NOT_FOUND)
+        raise CliError(f"nobody holds the lock {name}", code=ExitCode.NOT_FOUND)
     if output == JSON:
         numbers = {"token": str(holder.token), "lease": str(holder.lease)}
         write_json("lock", {"value": bytes_document(holder.value), **numbers, "waiting": holder.waiting})
     else:
-        click.echo(_described(holder))
+        click.echo(_describe_holder(holder))
 
 
-def _described(holder: "Holder") -> str:
+def _describe_holder(holder: "Holder") -> str:
     return f"held by {printable(holder.value) or 'a client'}: token {holder.token}, lease {holder.lease}, {holder.waiting} waiting"
 
 
-def _run(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -> int:
+def _run_program(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -> int:
     """Runs the program to its end, and passes signals on to it."""
     told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
     # In a process group of its own, signals reach its children too. But it could not read a terminal there.
@@ -116,32 +118,32 @@ def _run(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -
         if apart:
             with suppress(ProcessLookupError):
                 os.killpg(program.pid, number)
-        elif number not in TYPED:
+        elif number not in TERMINAL_SIGNALS:
             program.send_signal(number)
 
     # Ctrl-Z would stop the renewals, and not a program that is apart.
     with (
-        _handling(PASSED_ON, lambda number, _: received.append(number)),
-        _handling([signal.SIGTSTP] if apart else [], lambda *_: None),
+        _signal_handlers(FORWARDED_SIGNALS, lambda number, _: received.append(number)),
+        _signal_handlers([signal.SIGTSTP] if apart else [], lambda *_: None),
     ):
         try:
             program = subprocess.Popen(command, env=os.environ | told, process_group=0 if apart else None)
         except OSError as error:
-            raise Failure(f"{command[0]} cannot be run: {error.strerror}", code=Exit.USAGE) from error
+            raise CliError(f"{command[0]} cannot be run: {error.strerror}", code=ExitCode.USAGE) from error
         while program.poll() is None:
             while received:
                 send(received.pop(0))
-            if held.lost.wait(LOOK_SECONDS):
+            if held.lost.wait(POLL_SECONDS):
                 send(signal.SIGTERM)
                 with suppress(subprocess.TimeoutExpired):
-                    program.wait(GRACE * ttl)
+                    program.wait(KILL_GRACE_RATIO * ttl)
                 send(signal.SIGKILL)
                 break
         return program.wait()
 
 
 @contextmanager
-def _handling(numbers: Iterable[int], handler: Callable[[int, object], None]) -> Iterator[None]:
+def _signal_handlers(numbers: Iterable[int], handler: Callable[[int, object], None]) -> Iterator[None]:
     """Signals that are ignored, as under nohup, stay so."""
     before = {
         number: signal.signal(number, handler) for number in numbers if signal.getsignal(number) != signal.SIG_IGN

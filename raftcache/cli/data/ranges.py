@@ -5,7 +5,7 @@ import sys
 import click
 
 from raftcache.cli.data.keys import open_client
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
 
@@ -29,12 +29,12 @@ def delete_range(
     raftcache del-range --prefix session:
     raftcache del-range --from log:2025 --to log:2026
     """
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     # An unset variable of a script must not widen the range.
     if b"" in (prefix, start, end) or [bool(prefix), bool(start or end), everything].count(True) != 1:
         raise click.UsageError("give either --prefix, or --from and --to, or --all; none of them may be empty")
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         try:
             deleted = client.delete_range(
                 prefix=prefix,
@@ -66,13 +66,13 @@ def random_key(target: Target, output: str) -> None:
     raftcache random-key
     raftcache random-key -o json | jq -r .key.text
     """
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
-    with reported(writes=False), open_client(target) as client:
+    with translate_errors(writes=False), open_client(target) as client:
         key = client.random_key()
     if output == JSON:
         write_json("random-key", {"key": None if key is None else bytes_document(key)})
     elif key is not None:
         click.echo(printable(key))
     if key is None:
-        raise Failure("there are no keys", code=Exit.NOT_FOUND)
+        raise CliError("there are no keys", code=ExitCode.NOT_FOUND)

@@ -19,8 +19,8 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.data.keys import open_client
 from raftcache.cli.data.redis_source import NO_TTL, ErrorReply, RedisSource, open_source
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import Exit, Failure
-from raftcache.cli.toolkit.failures import reported
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import JSON, note, write_json
 from raftcache.client.model.ops import Operation, put
@@ -38,7 +38,7 @@ PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
 
 
 @dataclass(slots=True)
-class Counts:
+class ImportCounts:
     """Of this run. SCAN may bring a key twice."""
 
     imported: int = 0
@@ -48,16 +48,16 @@ class Counts:
 
 
 def import_redis(url: str, resume: str, target: Target, output: str) -> None:
-    """The command. Raises: `Failure`."""
-    with reported(writes=True), open_source(url, target.timeout) as source:
+    """The command. Raises: `CliError`."""
+    with translate_errors(writes=True), open_source(url, target.timeout) as source:
         info, named = source.info(), bool(target.namespace)
         target = replace(target, namespace=target.namespace or f"redis-{source.database}")
         checksum = zlib.crc32(f"{info.get('run_id')} {source.database} {target.namespace}".encode())
         token_prefix = f"{checksum:08x}-"
         if resume and not resume.startswith(token_prefix):
-            raise Failure(
+            raise CliError(
                 "the token is of another import, or Redis has restarted",
-                code=Exit.PRECONDITION,
+                code=ExitCode.PRECONDITION,
                 hint="begin again, without --resume",
             )
         if resume and "run_id" not in info:
@@ -66,15 +66,15 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
         if source.is_cluster_node(info):
             others = {}
             note("this is one node of a Redis Cluster: import from each of its masters")
-        evicted_before = _evictions(target, create=not named)
+        evicted_before = _eviction_count(target, create=not named)
         with open_client(target) as client:
-            copy = _Copy(source, client)
+            copy = _RedisCopier(source, client)
             counts = copy.run(token_prefix, resume.removeprefix(token_prefix) or "0")
         _note_differences(copy, others)
-        _conclude(counts, others, target.namespace, _evictions(target, create=False) - evicted_before, output)
+        _report_result(counts, others, target.namespace, _eviction_count(target, create=False) - evicted_before, output)
 
 
-def _evictions(target: Target, *, create: bool) -> int:
+def _eviction_count(target: Target, *, create: bool) -> int:
     """Of the target's namespace so far, and one more if it is about to evict."""
     name = target.namespace
     with AdminClient(target) as admin:
@@ -92,7 +92,7 @@ def _evictions(target: Target, *, create: bool) -> int:
     return 0
 
 
-def _note_differences(copy: "_Copy", others: dict[int, int] | None) -> None:
+def _note_differences(copy: "_RedisCopier", others: dict[int, int] | None) -> None:
     """Prints notes on what the import shortened or left out: TTLs, keys of other types, and other databases.
 
     `others` maps each other database to its number of keys. It is None if Redis refused to tell.
@@ -108,7 +108,9 @@ def _note_differences(copy: "_Copy", others: dict[int, int] | None) -> None:
         note(f"left out: {listed}; to import one, end the URL with its number, as in /{min(others)}")
 
 
-def _conclude(counts: Counts, others: dict[int, int] | None, namespace: str, evicted: int, output: str) -> None:
+def _report_result(
+    counts: ImportCounts, others: dict[int, int] | None, namespace: str, evicted: int, output: str
+) -> None:
     if output == JSON:
         left = None if others is None else {str(number): str(size) for number, size in others.items()}
         write_json("import", {name: str(count) for name, count in asdict(counts).items()} | {"other_databases": left})
@@ -119,12 +121,12 @@ def _conclude(counts: Counts, others: dict[int, int] | None, namespace: str, evi
         )
     if evicted > 0:
         hint = f"to keep all: raftcache namespace set {namespace} --max-bytes SIZE, and import again"
-        raise Failure("the namespace is full, and has evicted keys meanwhile", hint=hint)
+        raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)
     if counts.refused:
-        raise Failure(f"{counts.refused:,} keys were refused", hint="all other strings are imported")
+        raise CliError(f"{counts.refused:,} keys were refused", hint="all other strings are imported")
 
 
-class _Copy:
+class _RedisCopier:
     """One run."""
 
     def __init__(self, source: RedisSource, client: Client) -> None:
@@ -134,15 +136,15 @@ class _Copy:
         self._source = source
         self._client = client
         self._clock = SystemClock()
-        self._counts = Counts()
+        self._counts = ImportCounts()
 
-    def run(self, token_prefix: str, cursor: str) -> Counts:
+    def run(self, token_prefix: str, cursor: str) -> ImportCounts:
         total, shown_ns = self._source.try_call(b"DBSIZE"), self._clock.monotonic_ns()
         of_total = f" of about {total:,}" if isinstance(total, int) else ""
         try:
             while True:
                 reached, keys = self._source.call(b"SCAN", cursor.encode(), b"COUNT", b"%d" % PAGE_KEYS)
-                self._copy(keys)
+                self._copy_page(keys)
                 cursor = reached.decode()
                 if cursor == "0":
                     return self._counts
@@ -150,11 +152,11 @@ class _Copy:
                     shown_ns = self._clock.monotonic_ns()
                     read = sum(asdict(self._counts).values())
                     note(f"read {read:,}{of_total} keys (--resume {token_prefix}{cursor})")
-        except (Failure, RaftCacheError, KeyboardInterrupt):
+        except (CliError, RaftCacheError, KeyboardInterrupt):
             note(f"stopped after {self._counts.imported:,} keys; go on with --resume {token_prefix}{cursor}")
             raise
 
-    def _copy(self, keys: list[bytes]) -> None:
+    def _copy_page(self, keys: list[bytes]) -> None:
         batch: dict[bytes, Operation[PutResult]] = {}
         size, asked_ns = 0, self._clock.monotonic_ns()
         no_strings: list[bytes] = []
@@ -163,7 +165,7 @@ class _Copy:
                 self._refuse(key, f"Redis says: {value.text}")
                 continue
             if size + len(value or b"") > BATCH_BYTES:
-                self._write(batch)
+                self._write_batch(batch)
                 batch, size = {}, 0
             left_ms = math.inf if ttl_ms == NO_TTL else ttl_ms - (self._clock.monotonic_ns() - asked_ns) // NS_PER_MS
             if left_ms <= 0:  # Also PTTL's -2: the key is gone.
@@ -179,10 +181,10 @@ class _Copy:
                     size += len(key) + len(value)
                 except (InvalidRequest, ValueError) as error:
                     self._refuse(key, str(error))
-        self._write(batch)
+        self._write_batch(batch)
         self.skipped_types.update(self._source.types(no_strings))
 
-    def _write(self, batch: dict[bytes, Operation[PutResult]]) -> None:
+    def _write_batch(self, batch: dict[bytes, Operation[PutResult]]) -> None:
         for key, outcome in zip(batch, self._client.batch(list(batch.values())), strict=True):
             if isinstance(outcome, InvalidRequest):
                 self._refuse(key, str(outcome))

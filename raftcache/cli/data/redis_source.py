@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 
 LINE_BYTES_MAX = 64 << 10
 BULK_BYTES_MAX = 512 << 20
@@ -30,14 +30,14 @@ class ErrorReply:
 
     text: str
 
-    def failure(self) -> Failure:
+    def failure(self) -> CliError:
         """Returns the error that ends the import."""
         denied = self.text.startswith(("NOAUTH", "WRONGPASS", "NOPERM"))
-        return Failure(f"Redis says: {self.text}", code=Exit.PERMISSION if denied else Exit.FAILURE)
+        return CliError(f"Redis says: {self.text}", code=ExitCode.PERMISSION if denied else ExitCode.FAILURE)
 
 
 class RedisSource:
-    """One database. Everything here raises `Failure`, whose text never has the password."""
+    """One database. Everything here raises `CliError`, whose text never has the password."""
 
     def __init__(self, connection: socket.socket, database: int) -> None:
         self.database = database
@@ -48,7 +48,7 @@ class RedisSource:
         self._replies.close()
 
     def call(self, *words: bytes) -> Any:
-        """Sends one command to Redis and returns its reply. Raises: `Failure` if the reply is an error."""
+        """Sends one command to Redis and returns its reply. Raises: `CliError` if the reply is an error."""
         reply = self.try_call(*words)
         if isinstance(reply, ErrorReply):
             raise reply.failure()
@@ -149,8 +149,8 @@ class RedisSource:
 
 @contextmanager
 def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
-    """Connects, logs in and selects the database. `timeout`: seconds for each step. Raises: `Failure`."""
-    usage = Failure("a Redis is named redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]", code=Exit.USAGE)
+    """Connects, logs in and selects the database. `timeout`: seconds for each step. Raises: `CliError`."""
+    usage = CliError("a Redis is named redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]", code=ExitCode.USAGE)
     try:
         parts = urlsplit(url)
         port, database = parts.port or 6379, int(parts.path.lstrip("/") or 0)
@@ -184,6 +184,6 @@ def _translated() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise Failure(f"Redis cannot be read: {error}", code=Exit.UNAVAILABLE) from error
+        raise CliError(f"Redis cannot be read: {error}", code=ExitCode.UNAVAILABLE) from error
     except (ValueError, RecursionError) as error:
-        raise Failure("the source does not speak Redis' protocol") from error
+        raise CliError("the source does not speak Redis' protocol") from error

@@ -55,20 +55,20 @@ def scan(
     raftcache scan user: --count
     raftcache scan user: --limit 0 -o json | jq -r '.entries[].key.text'
     """
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     prefix = _one_prefix(words, prefix)
     if prefix is not None and (start is not None or end is not None):
         raise click.UsageError("give either a prefix, or --from and --to")
-    with reported(writes=False), open_client(target, consistency) as client:
+    with translate_errors(writes=False), open_client(target, consistency) as client:
         if only_count:
-            _show_count(client.count(prefix=prefix, start=start, end=end), output)
+            _print_count(client.count(prefix=prefix, start=start, end=end), output)
             return
         # One more than wanted tells whether there are more.
         entries = client.scan(
             prefix=prefix, start=start, end=end, limit=limit + 1 if limit else None, keys_only=keys_only
         )
-        _show(entries, limit, keys_only, output)
+        _print_entries(entries, limit, keys_only, output)
 
 
 def _one_prefix(words: tuple[str, ...], prefix: bytes | None) -> bytes | None:
@@ -77,14 +77,14 @@ def _one_prefix(words: tuple[str, ...], prefix: bytes | None) -> bytes | None:
     return text_bytes(words[0]) if words else prefix
 
 
-def _show_count(count: int, output: str) -> None:
+def _print_count(count: int, output: str) -> None:
     if output == JSON:
         write_json("count", {"count": str(count)})
     else:
         click.echo(str(count))
 
 
-def _show(entries: "Iterable[Entry]", limit: int, keys_only: bool, output: str) -> None:
+def _print_entries(entries: "Iterable[Entry]", limit: int, keys_only: bool, output: str) -> None:
     """Writes entries as they come: there may be more than memory holds."""
     shown, more = 0, False
     if output == JSON:

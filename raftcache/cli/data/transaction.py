@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target, keys_options, read_file
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, printable, write_json
-from raftcache.cli.toolkit.ttl_options import ttl_value
+from raftcache.cli.toolkit.ttl_options import parse_ttl
 from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ INT_DIGITS_MAX = 20
 COMPARISONS = ("==", "!=", ">", "<")
 
 
-class Form(NamedTuple):
+class OperationSyntax(NamedTuple):
     """How an operation is written."""
 
     function: str
@@ -47,15 +47,15 @@ class Form(NamedTuple):
     optional: tuple[str, ...] = ()
 
 
-FORMS = {
-    "get": Form("get", ("key",)),
-    "put": Form("put", ("key", "value"), ("ttl", "sliding", "keep_ttl")),
-    "del": Form("delete", ("key",)),
-    "incr": Form("incr", ("key",), ("by", "initial", "ttl", "sliding")),
-    "append": Form("append", ("key", "value"), ("ttl", "sliding")),
-    "ttl": Form("ttl", ("key",)),
-    "touch": Form("touch", ("key", "ttl"), ("sliding",)),
-    "persist": Form("persist", ("key",)),
+OPERATION_SYNTAX = {
+    "get": OperationSyntax("get", ("key",)),
+    "put": OperationSyntax("put", ("key", "value"), ("ttl", "sliding", "keep_ttl")),
+    "del": OperationSyntax("delete", ("key",)),
+    "incr": OperationSyntax("incr", ("key",), ("by", "initial", "ttl", "sliding")),
+    "append": OperationSyntax("append", ("key", "value"), ("ttl", "sliding")),
+    "ttl": OperationSyntax("ttl", ("key",)),
+    "touch": OperationSyntax("touch", ("key", "ttl"), ("sliding",)),
+    "persist": OperationSyntax("persist", ("key",)),
 }
 PARAMETERS = {"by": "delta"}
 """Fields that the function calls something else."""
@@ -93,24 +93,24 @@ def txn(file: Path | None, target: Target, output: str) -> None:
     echo '{"then": [{"put": {"key": "a", "value": "1"}}]}' | raftcache txn -o json
     """
     from raftcache.cli.data.keys import open_client
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     if file is None and (sys.stdin is None or sys.stdin.isatty()):
         raise click.UsageError("Missing argument 'FILE': name one, or pipe the transaction in.")
     conditions, then, otherwise = parse(read_file(file or Path("-")))
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         result = client.txn(conditions, then=then, otherwise=otherwise)
     document = result_document(result, then if result.succeeded else otherwise)
     if output == JSON:
         write_json("txn", document)
     else:
         for number, line in enumerate(document["results"], 1):
-            click.echo(f"{number}  {_line(line)}")
+            click.echo(f"{number}  {_result_line(line)}")
         branch = "then" if result.succeeded else "otherwise"
         count = len(document["results"])
         note(f"{branch}: {count} operation{'s'[: count != 1]} (shard {result.shard}, revision {result.revision})")
     if not result.succeeded:
-        raise Failure("a condition does not hold", code=Exit.PRECONDITION)
+        raise CliError("a condition does not hold", code=ExitCode.PRECONDITION)
 
 
 # --- Reading ------------------------------------------------------------------------------------------------------
@@ -124,134 +124,143 @@ def parse(data: bytes) -> "tuple[list[Condition], Operations, Operations]":
         document = json.loads(data)
     except (ValueError, RecursionError) as error:
         raise click.UsageError(f"the transaction is not JSON: {error}") from error
-    fields = _fields(document, "the transaction", required=(), optional=("conditions", "then", "otherwise"))
-    branches = [_list(fields, name, _operation) for name in ("then", "otherwise")]
-    conditions = _list(fields, "conditions", _condition)
+    fields = _check_fields(document, "the transaction", required=(), optional=("conditions", "then", "otherwise"))
+    branches = [_parse_list(fields, name, _parse_operation) for name in ("then", "otherwise")]
+    conditions = _parse_list(fields, "conditions", _parse_condition)
     if not conditions and not any(branches):
         raise click.UsageError("the transaction is empty: it has neither conditions nor operations")
     return conditions, branches[0], branches[1]
 
 
-def _list(fields: Document, name: str, read: Callable[[Any, str], Any]) -> list[Any]:
+def _parse_list(fields: Document, name: str, read: Callable[[Any, str], Any]) -> list[Any]:
     items = fields.get(name, [])
     if not isinstance(items, list):
-        _wrong(name, "is not a list")
+        _reject(name, "is not a list")
     return [read(item, f"{name}[{number}]") for number, item in enumerate(items)]
 
 
-def _condition(item: Any, where: str) -> "Condition":
+def _parse_condition(item: Any, where: str) -> "Condition":
     from raftcache.client.model.when import Condition
 
     targets = ("exists", "value", "version", "revision", "create_revision")
-    fields = _fields(item, where, required=("key",), optional=(*targets, "compare"))
+    fields = _check_fields(item, where, required=("key",), optional=(*targets, "compare"))
     given = [name for name in targets if name in fields]
     if len(given) != 1:
-        _wrong(where, f"needs exactly one of {', '.join(targets)}")
+        _reject(where, f"needs exactly one of {', '.join(targets)}")
     name = given[0]
     comparison = fields.get("compare", "==")
     if comparison not in COMPARISONS:
-        _wrong(f"{where}.compare", f"{json.dumps(comparison)} is not one of {', '.join(COMPARISONS)}")
+        _reject(f"{where}.compare", f"{json.dumps(comparison)} is not one of {', '.join(COMPARISONS)}")
     operand: bool | int | bytes
     if name == "exists":
-        operand = _flag(fields[name], f"{where}.exists")
+        operand = _parse_flag(fields[name], f"{where}.exists")
         if "compare" in fields:
-            _wrong(f"{where}.compare", "has no meaning beside exists")
+            _reject(f"{where}.compare", "has no meaning beside exists")
     elif name == "value":
-        operand = _bytes(fields[name], f"{where}.value")
+        operand = _parse_bytes(fields[name], f"{where}.value")
     else:
-        operand = _number(fields[name], f"{where}.{name}", 0, UINT64_MAX)
+        operand = _parse_number(fields[name], f"{where}.{name}", 0, UINT64_MAX)
     target = "mod_revision" if name == "revision" else name
-    return Condition(_key(fields["key"], f"{where}.key"), target, comparison, operand)
+    return Condition(_parse_key(fields["key"], f"{where}.key"), target, comparison, operand)
 
 
-def _operation(item: Any, where: str) -> "Operation[Any]":
+def _parse_operation(item: Any, where: str) -> "Operation[Any]":
     from raftcache.client.model import ops
 
     if not isinstance(item, dict) or len(item) != 1:
-        _wrong(where, 'is not one operation; write {"put": {"key": ..., "value": ...}}')
+        _reject(where, 'is not one operation; write {"put": {"key": ..., "value": ...}}')
     ((name, body),) = item.items()
     where = f"{where}.{name}"
-    form = FORMS.get(name)
+    form = OPERATION_SYNTAX.get(name)
     if form is None:
-        _wrong(where, f"is not an operation; there are {', '.join(FORMS)}{_near(name, tuple(FORMS))}")
-    fields = _fields(body, where, required=form.required, optional=form.optional)
-    readers = {"key": _key, "value": _bytes, "ttl": _ttl, "sliding": _flag, "keep_ttl": _flag}  # all others are numbers
+        _reject(
+            where,
+            f"is not an operation; there are {', '.join(OPERATION_SYNTAX)}{_suggestion(name, tuple(OPERATION_SYNTAX))}",
+        )
+    fields = _check_fields(body, where, required=form.required, optional=form.optional)
+    readers = {
+        "key": _parse_key,
+        "value": _parse_bytes,
+        "ttl": _parse_ttl,
+        "sliding": _parse_flag,
+        "keep_ttl": _parse_flag,
+    }  # all others are numbers
     arguments = {
-        PARAMETERS.get(field, field): readers.get(field, _number)(value, f"{where}.{field}")
+        PARAMETERS.get(field, field): readers.get(field, _parse_number)(value, f"{where}.{field}")
         for field, value in fields.items()
     }
     operation: Operation[Any] = getattr(ops, form.function)(**arguments)
     return operation
 
 
-def _fields(item: Any, where: str, *, required: tuple[str, ...], optional: tuple[str, ...] = ()) -> Document:
+def _check_fields(item: Any, where: str, *, required: tuple[str, ...], optional: tuple[str, ...] = ()) -> Document:
     if not isinstance(item, dict):
-        _wrong(where, "is not an object")
+        _reject(where, "is not an object")
     known = (*required, *optional)
     for name in item:
         if name not in known:
-            _wrong(where, f"there is no {json.dumps(name)}; there are {', '.join(known)}{_near(name, known)}")
+            _reject(where, f"there is no {json.dumps(name)}; there are {', '.join(known)}{_suggestion(name, known)}")
     for name in required:
         if name not in item:
-            _wrong(where, f'"{name}" is missing')
+            _reject(where, f'"{name}" is missing')
     return item
 
 
-def _near(name: str, known: tuple[str, ...]) -> str:
+def _suggestion(name: str, known: tuple[str, ...]) -> str:
     matches = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
     return f". Did you mean {matches[0]}?" if matches else ""
 
 
-def _key(value: Any, where: str) -> bytes:
-    key = _bytes(value, where)
+def _parse_key(value: Any, where: str) -> bytes:
+    key = _parse_bytes(value, where)
     if not key:
-        _wrong(where, "is empty; keys have at least one byte")
+        _reject(where, "is empty; keys have at least one byte")
     return key
 
 
-def _bytes(value: Any, where: str) -> bytes:
+def _parse_bytes(value: Any, where: str) -> bytes:
     if isinstance(value, dict) and len(value) == 1:
         ((form, text),) = value.items()
         if form == "b64" and isinstance(text, str):
             try:
                 return base64.b64decode(text, validate=True)
             except (binascii.Error, ValueError):
-                _wrong(where, "is not base64")
+                _reject(where, "is not base64")
         value = text if form == "text" else value
     if not isinstance(value, str):
-        _wrong(where, 'is not text, nor {"b64": ...}')
+        _reject(where, 'is not text, nor {"b64": ...}')
     try:
         return value.encode()
     except UnicodeEncodeError:
         # JSON can write half a surrogate pair; no text has one.
-        _wrong(where, "is not text")
+        _reject(where, "is not text")
 
 
-def _flag(value: Any, where: str) -> bool:
+def _parse_flag(value: Any, where: str) -> bool:
     if not isinstance(value, bool):
-        _wrong(where, "is not true or false")
+        _reject(where, "is not true or false")
     return value
 
 
-def _ttl(value: Any, where: str) -> object:
+def _parse_ttl(value: Any, where: str) -> object:
     try:
-        return ttl_value(str(value))
+        return parse_ttl(str(value))
     except click.BadParameter as error:
-        _wrong(where, error.message)
+        _reject(where, error.message)
 
 
-def _number(value: Any, where: str, lo: int = INT64_MIN, hi: int = INT64_MAX) -> int:
+def _parse_number(value: Any, where: str, lo: int = INT64_MIN, hi: int = INT64_MAX) -> int:
     if isinstance(value, str) and value.removeprefix("-").isascii() and value.removeprefix("-").isdigit():
         # Python refuses to read thousands of digits, which are out of range anyway.
         value = int(value) if len(value) <= INT_DIGITS_MAX else hi + 1
     if not isinstance(value, int) or isinstance(value, bool):
-        _wrong(where, "is not a whole number")
+        _reject(where, "is not a whole number")
     if not lo <= value <= hi:
-        _wrong(where, f"is out of range; allowed are {lo} to {hi}")
+        _reject(where, f"is out of range; allowed are {lo} to {hi}")
     return value
 
 
-def _wrong(where: str, what: str) -> NoReturn:
+def _reject(where: str, what: str) -> NoReturn:
     raise click.UsageError(f"{where}: {what}")
 
 
@@ -260,7 +269,9 @@ def _wrong(where: str, what: str) -> NoReturn:
 
 def result_document(result: "TxnResult", operations: Operations) -> Document:
     """The outcome: which branch ran, and what its operations gave, in their order."""
-    results = [_result(operation, value) for operation, value in zip(operations, result.results, strict=True)]
+    results = [
+        _operation_document(operation, value) for operation, value in zip(operations, result.results, strict=True)
+    ]
     return {
         "succeeded": result.succeeded,
         "shard": result.shard,
@@ -269,7 +280,7 @@ def result_document(result: "TxnResult", operations: Operations) -> Document:
     }
 
 
-def _result(operation: "Operation[Any]", value: Any) -> Document:
+def _operation_document(operation: "Operation[Any]", value: Any) -> Document:
     from raftcache.cli.data.keys import entry_document
     from raftcache.client.model import ops
 
@@ -288,12 +299,12 @@ def _result(operation: "Operation[Any]", value: Any) -> Document:
     return {operation.kind.field: {}}
 
 
-def _line(result: Document) -> str:
+def _result_line(result: Document) -> str:
     """One operation's result for people."""
     ((name, body),) = result.items()
     match name:
         case "get":
-            return f"get   {_shown(body['value']) if body is not None else '(no such key)'}"
+            return f"get   {_printable_value(body['value']) if body is not None else '(no such key)'}"
         case "del":
             return f"del   {'deleted' if body['deleted'] else '(no such key)'}"
         case "incr":
@@ -306,6 +317,6 @@ def _line(result: Document) -> str:
             return f"{name:<5} ok"
 
 
-def _shown(value: dict[str, str]) -> str:
+def _printable_value(value: dict[str, str]) -> str:
     data = base64.b64decode(value["b64"]) if "b64" in value else value["text"].encode()
     return printable(data)

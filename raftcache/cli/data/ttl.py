@@ -5,11 +5,19 @@ from datetime import datetime
 
 import click
 
-from raftcache.cli.data.keys import not_found, open_client
-from raftcache.cli.toolkit.failures import reported
-from raftcache.cli.toolkit.options import Target, TextCommand, complete_key, key_option, keys_options, no_more, take_key
+from raftcache.cli.data.keys import keys_not_found, open_client
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import (
+    Target,
+    TextCommand,
+    complete_key,
+    key_option,
+    keys_options,
+    reject_extra_arguments,
+    take_key,
+)
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, write_json
-from raftcache.cli.toolkit.ttl_options import sliding_option, ttl_value
+from raftcache.cli.toolkit.ttl_options import parse_ttl, sliding_option
 
 
 @click.command(cls=TextCommand)
@@ -27,8 +35,8 @@ def ttl(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: s
     """
     left = list(words)
     key = take_key(left, key_b64)
-    no_more(left)
-    with reported(writes=False), open_client(target) as client:
+    reject_extra_arguments(left)
+    with translate_errors(writes=False), open_client(target) as client:
         seconds = client.ttl(key)
     if output == JSON:
         finite = None if seconds == math.inf else seconds
@@ -36,7 +44,7 @@ def ttl(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: s
     elif seconds is not None:
         click.echo("never" if seconds == math.inf else f"{seconds:.3f}")
     if seconds is None:
-        raise not_found([key])
+        raise keys_not_found([key])
 
 
 @click.command(cls=TextCommand)
@@ -58,8 +66,8 @@ def touch(words: tuple[str, ...], key_b64: bytes | None, sliding: bool, target: 
     key = take_key(left, key_b64)
     if not left:
         raise click.UsageError("Missing argument 'TTL', such as 30s or 7d.")
-    new = ttl_value(left.pop(0))
-    no_more(left)
+    new = parse_ttl(left.pop(0))
+    reject_extra_arguments(left)
     _touch(key, new, target, output, sliding=sliding)
 
 
@@ -78,16 +86,16 @@ def persist(words: tuple[str, ...], key_b64: bytes | None, target: Target, outpu
     """
     left = list(words)
     key = take_key(left, key_b64)
-    no_more(left)
+    reject_extra_arguments(left)
     _touch(key, math.inf, target, output, sliding=False)
 
 
 def _touch(key: bytes, new: float | datetime, target: Target, output: str, *, sliding: bool) -> None:
-    with reported(writes=True), open_client(target) as client:
+    with translate_errors(writes=True), open_client(target) as client:
         found = client.touch(key, new, sliding=sliding)
     if output == JSON:
         write_json("touch", {"key": bytes_document(key), "found": found})
     elif found:
         click.echo("ok")
     if not found:
-        raise not_found([key])
+        raise keys_not_found([key])

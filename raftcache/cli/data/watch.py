@@ -54,7 +54,7 @@ def watch(
     raftcache watch --prefix config/ --events 1 -o json
     """
     from raftcache.cli.toolkit.endpoints import require_cluster
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.sync_client import Client
     from raftcache.errors import Compacted
 
@@ -62,7 +62,7 @@ def watch(
         raise click.UsageError("give either KEY, or --prefix, or --from and --to")
     require_cluster(target)
     with (
-        reported(writes=False),
+        translate_errors(writes=False),
         Client(
             target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls, namespace=target.namespace
         ) as client,
@@ -71,15 +71,15 @@ def watch(
         ) as changes,
     ):
         if events == 0:
-            _show_position(changes.position, output)
+            _print_position(changes.position, output)
             return
         advice = ""
         try:
             for event in islice(changes, events):
                 if output == JSON:
-                    _show_document(event, changes.position)
+                    _print_event_json(event, changes.position)
                 else:
-                    _show_line(event)
+                    _print_event_line(event)
         except Compacted as error:
             advice = f"list the keys again, then: --position {error.position}"
             raise
@@ -87,19 +87,19 @@ def watch(
             note(advice or f"to go on: --position {changes.position}")
 
 
-def _show_position(position: str, output: str) -> None:
+def _print_position(position: str, output: str) -> None:
     if output == JSON:
         write_json("position", {"position": position})
     else:
         click.echo(position)
 
 
-def _show_line(event: "Event") -> None:
+def _print_event_line(event: "Event") -> None:
     values = [event.value or b"", *([] if event.previous is None else [event.previous.value])]
     click.echo("\t".join([event.kind, printable(event.key), *map(printable, values)]).rstrip("\t"))
 
 
-def _show_document(event: "Event", position: str) -> None:
+def _print_event_json(event: "Event", position: str) -> None:
     write_json(
         "event",
         {

@@ -25,7 +25,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of, is_alive, send_signal, wait_gone
@@ -42,7 +42,7 @@ LEADER_SECONDS = 60.0
 STOP_SECONDS = 20.0
 """For a clean end: a node hands over for up to 5 s, and then closes its state."""
 POLL_SECONDS = 0.05
-OWN_SECTIONS = ("node", "listen", "tls")
+RESERVED_SECTIONS = ("node", "listen", "tls")
 """Of the settings: those that nobody else sets for a node of a development cluster."""
 LOG_LINES_SHOWN = 8
 RANDOM_PORTS = (10_000, 20_000)
@@ -54,19 +54,19 @@ comes back."""
 
 
 def ports_from(base: int, nodes: int) -> list[tuple[int, int, int]]:
-    """Client, peer and admin port of each node. Raises: `Failure` where there are not so many."""
+    """Client, peer and admin port of each node. Raises: `CliError` where there are not so many."""
     ports = [(first, first + 1, first + 2) for first in range(base, base + nodes * PORTS_PER_NODE, PORTS_PER_NODE)]
     if ports[-1][2] > 65_535:
-        raise Failure(f"--base-port {base} is too high for {nodes} nodes", code=Exit.USAGE)
+        raise CliError(f"--base-port {base} is too high for {nodes} nodes", code=ExitCode.USAGE)
     return ports
 
 
-def require_free(nodes: Iterable[DevNode]) -> None:
-    """Raises: `Failure` that names the first address in use."""
+def require_free_ports(nodes: Iterable[DevNode]) -> None:
+    """Raises: `CliError` that names the first address in use."""
     for node in nodes:
         for purpose, port in _ports_of(node).items():
             if not _is_free(port):
-                raise Failure(
+                raise CliError(
                     f"port {port} ({node.name}, for {purpose}) is in use by another process",
                     hint="choose other ports with --base-port or --random-ports, or see who has it: "
                     f"ss -ltnp 'sport = :{port}'",
@@ -82,7 +82,7 @@ def random_ports(nodes: int, taken: Collection[int] = ()) -> list[tuple[int, int
             found.append(port)
         if len(found) == 3 * nodes:
             return [(found[3 * n], found[3 * n + 1], found[3 * n + 2]) for n in range(nodes)]
-    raise Failure(f"no {3 * nodes} free ports were found between {RANDOM_PORTS[0]} and {RANDOM_PORTS[1]}")
+    raise CliError(f"no {3 * nodes} free ports were found between {RANDOM_PORTS[0]} and {RANDOM_PORTS[1]}")
 
 
 def new_node(number: int, ports: tuple[int, int, int]) -> DevNode:
@@ -157,7 +157,7 @@ def spawn(cluster: DevCluster, node: DevNode) -> None:
 
 def _environment() -> dict[str, str]:
     """Ours, without what a development cluster decides itself: a node's name, addresses and certificates."""
-    own = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}__" for section in OWN_SECTIONS)
+    own = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}__" for section in RESERVED_SECTIONS)
     return {name: value for name, value in os.environ.items() if not name.startswith(own)}
 
 
@@ -173,29 +173,29 @@ def reap() -> None:
 
 
 def wait_ready(cluster: DevCluster, nodes: Iterable[DevNode]) -> None:
-    """Until the nodes listen. Raises: `Failure` with the log's last lines where one ends instead."""
+    """Until the nodes listen. Raises: `CliError` with the log's last lines where one ends instead."""
     for node in nodes:
         ready_file = _ready_file(cluster, node)
 
         def listens(node: DevNode = node, ready_file: Path = ready_file) -> bool:
             reap()
             if node.state == "dead":
-                raise _did_not_start(cluster, node, "ended")
+                raise _start_failure(cluster, node, "ended")
             return ready_file.exists()
 
-        if not _wait(listens, START_SECONDS):
-            raise _did_not_start(cluster, node, f"does not listen after {START_SECONDS:.0f} s")
+        if not _wait_until(listens, START_SECONDS):
+            raise _start_failure(cluster, node, f"does not listen after {START_SECONDS:.0f} s")
 
 
 def _ready_file(cluster: DevCluster, node: DevNode) -> Path:
     return cluster.node_directory(node) / "ready.json"
 
 
-def _did_not_start(cluster: DevCluster, node: DevNode, what: str) -> Failure:
-    return Failure(f"{node.name} {what}; the last lines of its log:", hint="\n".join(last_words(cluster.log(node))))
+def _start_failure(cluster: DevCluster, node: DevNode, what: str) -> CliError:
+    return CliError(f"{node.name} {what}; the last lines of its log:", hint="\n".join(log_tail(cluster.log(node))))
 
 
-def last_words(log: Path, lines: int = LOG_LINES_SHOWN) -> list[str]:
+def log_tail(log: Path, lines: int = LOG_LINES_SHOWN) -> list[str]:
     """The end of a log."""
     try:
         return log.read_text(errors="replace").splitlines()[-lines:]
@@ -203,7 +203,7 @@ def last_words(log: Path, lines: int = LOG_LINES_SHOWN) -> list[str]:
         return [f"{log}: {error.strerror}"]
 
 
-def _wait(condition: Callable[[], bool], seconds: float) -> bool:
+def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
     clock = SystemClock()
     give_up_ns = clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
     while not condition():
@@ -224,22 +224,22 @@ def target_of(cluster: DevCluster, seconds: float) -> Target:
 def start(cluster: DevCluster) -> int:
     """Starts all nodes, makes them a cluster if they are none, waits until every shard has a leader; the cluster's id.
 
-    Raises: `Failure`; whatever was started by then is the caller's to stop.
+    Raises: `CliError`; whatever was started by then is the caller's to stop.
     """
     for node in cluster.nodes:
         spawn(cluster, node)
     count = len(cluster.nodes)
     note(f"starting {count} node{'s'[: count > 1]}")
     wait_ready(cluster, cluster.nodes)
-    _init(cluster)
+    _init_cluster(cluster)
     return wait_leaders(cluster)
 
 
-def _init(cluster: DevCluster) -> None:
+def _init_cluster(cluster: DevCluster) -> None:
     first = Target((cluster.nodes[0].client,), "this command", START_SECONDS)
     with AdminClient(first) as admin:
         # A node that is in a cluster answers; what it says is of no interest yet.
-        with suppress(Failure):
+        with suppress(CliError):
             admin.cluster()
             return
         peers = [node.peer for node in cluster.nodes]
@@ -248,7 +248,7 @@ def _init(cluster: DevCluster) -> None:
 
 
 def wait_leaders(cluster: DevCluster) -> int:
-    """Until every shard has a leader, and all nodes that run answer; the cluster's id. Raises: `Failure`."""
+    """Until every shard has a leader, and all nodes that run answer; the cluster's id. Raises: `CliError`."""
     missing = "no node answers"
     identity = 0
 
@@ -257,11 +257,11 @@ def wait_leaders(cluster: DevCluster) -> int:
         reap()
         for node in cluster.nodes:
             if node.state == "dead":
-                raise _did_not_start(cluster, node, "ended")
+                raise _start_failure(cluster, node, "ended")
         try:
             with AdminClient(target_of(cluster, 5.0)) as admin:
                 info = admin.cluster()
-        except (Failure, Unavailable) as error:
+        except (CliError, Unavailable) as error:
             missing = error.message
             return False
         identity = info.cluster
@@ -270,13 +270,11 @@ def wait_leaders(cluster: DevCluster) -> int:
         missing = f"no leader in shards {', '.join(leaderless)}" if leaderless else f"no answer of {', '.join(silent)}"
         return len(info.shards) > 1 and not leaderless and not silent
 
-    if not _wait(all_led, LEADER_SECONDS):
-        raise Failure(
+    if not _wait_until(all_led, LEADER_SECONDS):
+        raise CliError(
             f"the nodes run, but after {LEADER_SECONDS:.0f} s: {missing}",
-            code=Exit.UNAVAILABLE,
-            hint="\n".join(
-                line for node in cluster.nodes for line in [f"{node.name}:", *last_words(cluster.log(node))]
-            ),
+            code=ExitCode.UNAVAILABLE,
+            hint="\n".join(line for node in cluster.nodes for line in [f"{node.name}:", *log_tail(cluster.log(node))]),
         )
     return identity
 
@@ -297,24 +295,24 @@ def stop(cluster: DevCluster) -> None:
 
 
 def kill(processes: Iterable[ProcessIdentity]) -> None:
-    """SIGKILL, and waits until they are gone. Raises: `Failure` if they are not."""
+    """SIGKILL, and waits until they are gone. Raises: `CliError` if they are not."""
     processes = list(processes)
     for process in processes:
         send_signal(process, signal.SIGKILL)
     left = wait_gone(processes, STOP_SECONDS)
     reap()
     if left:
-        raise Failure(f"processes {', '.join(str(process.pid) for process in left)} do not end, not even by SIGKILL")
+        raise CliError(f"processes {', '.join(str(process.pid) for process in left)} do not end, not even by SIGKILL")
 
 
 def stop_node(cluster: DevCluster, node: DevNode) -> None:
-    """A clean end of one node: leaderships handed over, state closed. Raises: `Failure`."""
+    """A clean end of one node: leaderships handed over, state closed. Raises: `CliError`."""
     if node.process is None or not is_alive(node.process):
         return
     send_signal(node.process, signal.SIGTERM)
     send_signal(node.process, signal.SIGCONT)
     if wait_gone([node.process], STOP_SECONDS):
-        raise Failure(
+        raise CliError(
             f"{node.name} did not end within {STOP_SECONDS:.0f} s",
             hint=f"`raftcache dev kill {node.name}` ends it at once",
         )

@@ -25,15 +25,15 @@ import click
 from raftcache.cli.dev.lock import locked
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import DEFAULT_TAG, DevCluster, DevNode
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, note, output_option, table, write_json
 from raftcache.cli.toolkit.pids import identity_of, is_alive, set_paused
 
-WATCH_SECONDS = 0.5
+POLL_SECONDS = 0.5
 """How often the foreground command looks after its nodes."""
-ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 """What tells the foreground command to stop: Ctrl-C, `kill`, a closed terminal."""
-ELSEWHERE = ("RAFTCACHE_ENDPOINTS", "RAFTCACHE_CA", "RAFTCACHE_CERT", "RAFTCACHE_KEY")
+TARGET_VARIABLES = ("RAFTCACHE_ENDPOINTS", "RAFTCACHE_CA", "RAFTCACHE_CERT", "RAFTCACHE_KEY")
 """With one of them in the environment commands do not find a development cluster."""
 NODES_MAX = 9
 """More would show nothing new, and only be slower on one machine."""
@@ -105,12 +105,12 @@ def dev(
         raise click.UsageError("--ephemeral deletes its data at the end and --data-dir keeps it: choose one")
     if random_ports and base_port is not None:
         raise click.UsageError("--random-ports and --base-port exclude each other")
-    wanted = Wanted(nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG, redis)
-    _run(wanted, detach=detach, ready_file=ready_file, output=output)
+    wanted = DevOptions(nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG, redis)
+    _start_cluster(wanted, detach=detach, ready_file=ready_file, output=output)
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class DevOptions:
     """What was asked for on the command line; None = not said."""
 
     nodes: int | None
@@ -126,7 +126,7 @@ class Wanted:
 # --- Starting -----------------------------------------------------------------------------------------------------
 
 
-def _run(wanted: Wanted, *, detach: bool, ready_file: Path | None, output: str) -> None:
+def _start_cluster(wanted: DevOptions, *, detach: bool, ready_file: Path | None, output: str) -> None:
     from raftcache.cli.dev import cluster as dev_cluster
 
     _check_settings(wanted.settings)
@@ -142,7 +142,7 @@ def _run(wanted: Wanted, *, detach: bool, ready_file: Path | None, output: str) 
         dev_state.save(cluster)
         try:
             identity = dev_cluster.start(cluster)
-            ending = _wait_for_signals() if not detach else None
+            ending = _open_signal_pipe() if not detach else None
             _announce(cluster, identity, detach=detach, ready_file=ready_file, output=output)
         except BaseException:
             # Interrupted, too, or unable to say that they are there: nobody is there to look after the nodes.
@@ -169,38 +169,38 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def _wait_for_signals() -> int:
+def _open_signal_pipe() -> int:
     """From here on a signal interrupts nothing half-way: it makes the returned file descriptor readable."""
     reader, writer = os.pipe()
 
     def tell(number: int, frame: FrameType | None) -> None:
         os.write(writer, b".")
 
-    for number in ENDING:
+    for number in STOP_SIGNALS:
         signal.signal(number, tell)
     return reader
 
 
 def _check_settings(settings: list[str]) -> None:
     """Raises: `ConfigError` with the nearest name, before anything is started."""
-    from raftcache.cli.dev.cluster import OWN_SECTIONS
+    from raftcache.cli.dev.cluster import RESERVED_SECTIONS
     from raftcache.config.load import load, parse_assignment
 
     flags = dict(parse_assignment(text) for text in settings)
     for path in flags:
-        if path.partition(".")[0] in OWN_SECTIONS:
+        if path.partition(".")[0] in RESERVED_SECTIONS:
             raise click.UsageError(f"--set {path}: names, addresses and TLS of a development cluster are its own")
     load(flags=flags)
 
 
-def _new_cluster(wanted: Wanted) -> DevCluster:
-    """The cluster to start, its data directory in place. Raises: `Failure` where one runs already, or a port is in use."""
+def _new_cluster(wanted: DevOptions) -> DevCluster:
+    """The cluster to start, its data directory in place. Raises: `CliError` where one runs already, or a port is in use."""
     from raftcache.cli.dev import cluster as dev_cluster
 
     _clear_stale(wanted.tag)
-    shape = dev_state.load_shape(wanted.data_dir) if wanted.data_dir is not None else None
+    shape = dev_state.load_layout(wanted.data_dir) if wanted.data_dir is not None else None
     if shape is not None:
-        cluster = _again(shape, wanted)
+        cluster = _reuse_cluster(shape, wanted)
     else:
         count = wanted.nodes or 3
         ports = (
@@ -218,7 +218,7 @@ def _new_cluster(wanted: Wanted) -> DevCluster:
     cluster.settings = wanted.settings
     if wanted.redis:
         dev_cluster.add_redis_ports(cluster.nodes, random=wanted.random_ports)
-    dev_cluster.require_free(cluster.nodes)
+    dev_cluster.require_free_ports(cluster.nodes)
     if wanted.data_dir is None:
         cluster.directory = Path(tempfile.mkdtemp(prefix=f"raftcache-dev-{wanted.tag}-"))
     else:
@@ -226,8 +226,8 @@ def _new_cluster(wanted: Wanted) -> DevCluster:
         try:
             cluster.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise Failure(f"{cluster.directory} cannot be made: {error.strerror}", code=Exit.USAGE) from None
-    dev_state.save_shape(cluster)
+            raise CliError(f"{cluster.directory} cannot be made: {error.strerror}", code=ExitCode.USAGE) from None
+    dev_state.save_layout(cluster)
     return cluster
 
 
@@ -236,9 +236,9 @@ def _clear_stale(tag: str) -> None:
     if found is None:
         return
     if found.alive:
-        raise Failure(
+        raise CliError(
             f"development cluster {tag!r} runs already: {', '.join(found.endpoints)}",
-            code=Exit.PRECONDITION,
+            code=ExitCode.PRECONDITION,
             hint="`raftcache dev ps` shows it, `raftcache dev stop` ends it; with --tag NAME you have a second one"
             + (
                 ""
@@ -250,8 +250,8 @@ def _clear_stale(tag: str) -> None:
     dev_state.forget(found)
 
 
-def _again(shape: DevCluster, wanted: Wanted) -> DevCluster:
-    """The cluster as it was made. Raises: `Failure` where something else is asked for now."""
+def _reuse_cluster(shape: DevCluster, wanted: DevOptions) -> DevCluster:
+    """The cluster as it was made. Raises: `CliError` where something else is asked for now."""
     first_port = int(shape.nodes[0].client.rpartition(":")[2])
     for option, asked, made in (
         ("--nodes", wanted.nodes, len(shape.nodes)),
@@ -259,18 +259,18 @@ def _again(shape: DevCluster, wanted: Wanted) -> DevCluster:
         ("--base-port", wanted.base_port, first_port),
     ):
         if asked is not None and asked != made:
-            raise Failure(
+            raise CliError(
                 f"the cluster in {wanted.data_dir} was made with {option} {made}, not {asked}",
-                code=Exit.PRECONDITION,
+                code=ExitCode.PRECONDITION,
                 hint=f"leave {option} out to start it as it is, or name another --data-dir",
             )
     if wanted.random_ports:
         note(f"the cluster in {wanted.data_dir} keeps its ports; --random-ports is for a new one")
     owner = next((c for c in dev_state.running_clusters() if c.directory == shape.directory), None)
     if owner is not None:
-        raise Failure(
+        raise CliError(
             f"the cluster in {wanted.data_dir} runs already, as {owner.tag!r}",
-            code=Exit.PRECONDITION,
+            code=ExitCode.PRECONDITION,
             hint=f"`raftcache dev stop --tag {owner.tag}` ends it",
         )
     shape.tag = wanted.tag
@@ -307,7 +307,7 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
         "",
         "  Try it" + ("" if detach else ", in another terminal") + ":",
     ]
-    if elsewhere := [name for name in ELSEWHERE if os.environ.get(name)]:
+    if elsewhere := [name for name in TARGET_VARIABLES if os.environ.get(name)]:
         lines.append(f"    unset {' '.join(elsewhere)}      # set here, and not for this cluster")
     if others and cluster.tag != DEFAULT_TAG:
         # Left alone, commands find the only cluster there is, or the one without a tag of its own.
@@ -349,25 +349,27 @@ def _supervise(cluster: DevCluster, ending: int) -> None:
     from raftcache.cli.dev import cluster as dev_cluster
 
     told: set[object] = set()
-    while not select.select([ending], [], [], WATCH_SECONDS)[0]:
+    while not select.select([ending], [], [], POLL_SECONDS)[0]:
         dev_cluster.reap()
         found = dev_state.load(cluster.tag)
         if found is None or found.supervisor != cluster.supervisor:
-            _tell("the cluster was stopped by another command")
+            _note_if_possible("the cluster was stopped by another command")
             return
         for node in found.nodes:
             if node.state == "dead" and node.process not in told:
                 told.add(node.process)
-                _tell(f"{node.name} is dead; `raftcache dev start {node.name}` brings it back")
-    _tell("stopping")
+                _note_if_possible(f"{node.name} is dead; `raftcache dev start {node.name}` brings it back")
+    _note_if_possible("stopping")
     with locked(cluster.tag):
         found = dev_state.load(cluster.tag)
         if found is not None and found.supervisor == cluster.supervisor:
             dev_cluster.stop(found)
-    _tell("stopped; no process is left" + (", the data is deleted" if cluster.ephemeral else ", the data is kept"))
+    _note_if_possible(
+        "stopped; no process is left" + (", the data is deleted" if cluster.ephemeral else ", the data is kept")
+    )
 
 
-def _tell(text: str) -> None:
+def _note_if_possible(text: str) -> None:
     """`note`, to a terminal that may be closed: the nodes end all the same."""
     try:
         note(text)
@@ -379,8 +381,8 @@ def _tell(text: str) -> None:
 # --- From another terminal ----------------------------------------------------------------------------------------
 
 
-def _chosen(ctx: click.Context, tag: str | None) -> str:
-    """The tag that is meant. Raises: `Failure`."""
+def _choose_tag(ctx: click.Context, tag: str | None) -> str:
+    """The tag that is meant. Raises: `CliError`."""
     wanted = dev_state.check_tag(tag) if tag else ctx.obj
     if wanted is not None:
         return str(wanted)
@@ -392,14 +394,14 @@ def _chosen(ctx: click.Context, tag: str | None) -> str:
     return DEFAULT_TAG
 
 
-def _cluster(tag: str) -> DevCluster:
-    """The cluster of this tag. Raises: `Failure`."""
+def _load_cluster(tag: str) -> DevCluster:
+    """The cluster of this tag. Raises: `CliError`."""
     cluster = dev_state.load(tag)
     if cluster is None:
         others = dev_state.all_tags()
-        raise Failure(
+        raise CliError(
             f"there is no development cluster {tag!r}",
-            code=Exit.NOT_FOUND,
+            code=ExitCode.NOT_FOUND,
             hint=f"there are: {', '.join(others)}; --tag says which" if others else "`raftcache dev` starts one",
         )
     return cluster
@@ -417,7 +419,11 @@ def ps(ctx: click.Context, tag: str | None, output: str) -> None:
     raftcache dev ps -o json | jq -r '.clusters[].nodes[] | select(.state == "dead") | .name'
     """
     wanted = tag or ctx.obj
-    clusters = [_cluster(dev_state.check_tag(wanted))] if wanted else [_cluster(each) for each in dev_state.all_tags()]
+    clusters = (
+        [_load_cluster(dev_state.check_tag(wanted))]
+        if wanted
+        else [_load_cluster(each) for each in dev_state.all_tags()]
+    )
     if output == JSON:
         write_json("dev-clusters", {"clusters": [_cluster_document(cluster) for cluster in clusters]})
         return
@@ -427,19 +433,19 @@ def ps(ctx: click.Context, tag: str | None, output: str) -> None:
         if number:
             click.echo()
         kept = "temporary" if cluster.ephemeral else "kept"
-        watched = "in the foreground" if _is_watched(cluster) else "detached"
+        watched = "in the foreground" if _is_in_foreground(cluster) else "detached"
         click.echo(
             f"{cluster.tag}: {cluster.shards} shard{'s'[: cluster.shards > 1]}, {watched}, data {kept} in {cluster.directory}"
         )
-        rows = [(node.name, node.state, _pid(node), *_addresses(node).values()) for node in cluster.nodes]
+        rows = [(node.name, node.state, _pid_text(node), *_addresses(node).values()) for node in cluster.nodes]
         click.echo(table(("NODE", "STATE", "PID", *_addresses(cluster.nodes[0])), rows, right=frozenset({2})))
 
 
-def _is_watched(cluster: DevCluster) -> bool:
+def _is_in_foreground(cluster: DevCluster) -> bool:
     return cluster.supervisor is not None and is_alive(cluster.supervisor)
 
 
-def _pid(node: DevNode) -> str:
+def _pid_text(node: DevNode) -> str:
     return str(node.process.pid) if node.process is not None and node.state != "dead" else "-"
 
 
@@ -448,7 +454,7 @@ def _cluster_document(cluster: DevCluster) -> dict[str, object]:
         "tag": cluster.tag,
         "data_dir": str(cluster.directory),
         "ephemeral": cluster.ephemeral,
-        "foreground": _is_watched(cluster),
+        "foreground": _is_in_foreground(cluster),
         "shards": cluster.shards,
         "nodes": [
             {
@@ -482,9 +488,9 @@ def stop(ctx: click.Context, tag: str | None, every: bool, output: str) -> None:
 
     stopped = []
     # Elsewhere the only cluster is meant; here a `dev stop` too many would delete the data of another one.
-    for each in dev_state.all_tags() if every else [_chosen(ctx, tag or ctx.obj or DEFAULT_TAG)]:
+    for each in dev_state.all_tags() if every else [_choose_tag(ctx, tag or ctx.obj or DEFAULT_TAG)]:
         with locked(each):
-            cluster = _cluster(each)
+            cluster = _load_cluster(each)
             dev_cluster.stop(cluster)
         stopped.append({"tag": each, "data_dir": str(cluster.directory), "deleted": cluster.ephemeral})
         if output != JSON:
@@ -498,13 +504,13 @@ Nodes = tuple[str, ...]
 _nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=True)
 
 
-def _each(
+def _for_each_node(
     ctx: click.Context, tag: str | None, names: Nodes, act: Callable[[DevCluster, DevNode], str], output: str
 ) -> None:
     """Does something with nodes of a cluster, under its lock, and says what was done; in JSON, how the cluster is now."""
-    chosen = _chosen(ctx, tag)
+    chosen = _choose_tag(ctx, tag)
     with locked(chosen):
-        cluster = _cluster(chosen)
+        cluster = _load_cluster(chosen)
         for node in [cluster.node(name) for name in names]:
             text = act(cluster, node)
             if output != JSON:
@@ -514,9 +520,9 @@ def _each(
 
 
 def _set_paused(node: DevNode, paused: bool) -> None:
-    """Raises: `Failure` where the node is dead."""
+    """Raises: `CliError` where the node is dead."""
     if node.process is None or not set_paused(node.process, paused):
-        raise Failure(f"{node.name} is dead", hint=f"`raftcache dev start {node.name}` brings it back")
+        raise CliError(f"{node.name} is dead", hint=f"`raftcache dev start {node.name}` brings it back")
 
 
 @dev.command()
@@ -541,7 +547,7 @@ def kill(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None
         dev_cluster.kill([node.process])
         return f"killed {node.name} (process {node.process.pid})"
 
-    _each(ctx, tag, names, act, output)
+    _for_each_node(ctx, tag, names, act, output)
 
 
 @dev.command()
@@ -562,7 +568,7 @@ def pause(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> Non
         _set_paused(node, True)
         return f"paused {node.name}"
 
-    _each(ctx, tag, names, act, output)
+    _for_each_node(ctx, tag, names, act, output)
 
 
 @dev.command()
@@ -577,7 +583,7 @@ def resume(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> No
         _set_paused(node, False)
         return f"resumed {node.name}"
 
-    _each(ctx, tag, names, act, output)
+    _for_each_node(ctx, tag, names, act, output)
 
 
 @dev.command()
@@ -593,18 +599,18 @@ def start(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> Non
     """
     from raftcache.cli.dev import cluster as dev_cluster
 
-    chosen = _chosen(ctx, tag)
+    chosen = _choose_tag(ctx, tag)
     with locked(chosen):
-        cluster = _cluster(chosen)
+        cluster = _load_cluster(chosen)
         nodes = [cluster.node(name) for name in names] or cluster.nodes
         dead = [node for node in nodes if node.state == "dead"]
         said = [f"{node.name} is {node.state} already" for node in nodes if node not in dead and names]
         _require_directory(cluster)
-        dev_cluster.require_free(dead)
+        dev_cluster.require_free_ports(dead)
         for node in dead:
             dev_cluster.spawn(cluster, node)
         dev_cluster.wait_ready(cluster, dead)
-        said += [f"started {node.name} (process {_pid(node)})" for node in dead]
+        said += [f"started {node.name} (process {_pid_text(node)})" for node in dead]
     if output == JSON:
         write_json("dev-cluster", _cluster_document(cluster))
     else:
@@ -613,7 +619,7 @@ def start(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> Non
 
 def _require_directory(cluster: DevCluster) -> None:
     if not cluster.directory.is_dir():
-        raise Failure(
+        raise CliError(
             f"the data of development cluster {cluster.tag!r} is gone: {cluster.directory}",
             hint="`raftcache dev stop` forgets it, `raftcache dev` starts a new one",
         )
@@ -636,9 +642,9 @@ def restart(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> N
         dev_cluster.stop_node(cluster, node)
         dev_cluster.spawn(cluster, node)
         dev_cluster.wait_ready(cluster, [node])
-        return f"restarted {node.name} (process {_pid(node)})"
+        return f"restarted {node.name} (process {_pid_text(node)})"
 
-    _each(ctx, tag, names, act, output)
+    _for_each_node(ctx, tag, names, act, output)
 
 
 @dev.command()
@@ -657,6 +663,6 @@ def logs(ctx: click.Context, names: Nodes, follow: bool, lines: int, tag: str | 
     """
     from raftcache.cli.dev import logs as dev_logs
 
-    cluster = _cluster(_chosen(ctx, tag))
+    cluster = _load_cluster(_choose_tag(ctx, tag))
     nodes = [cluster.node(name) for name in names] or cluster.nodes
     dev_logs.show(cluster, nodes, lines=lines, follow=follow, as_json=output == JSON)

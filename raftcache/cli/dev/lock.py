@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 
 from raftcache.cli.toolkit.dev_state import state_directory
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import note
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
@@ -20,7 +20,7 @@ LOCK_POLL_SECONDS = 0.05
 
 @contextlib.contextmanager
 def locked(tag: str) -> Iterator[None]:
-    """Holds the lock of a tag. Raises: `Failure` where another command keeps it."""
+    """Holds the lock of a tag. Raises: `CliError` where another command keeps it."""
     directory = state_directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     clock = SystemClock()
@@ -33,9 +33,9 @@ def locked(tag: str) -> Iterator[None]:
                 break
             except BlockingIOError:
                 if clock.monotonic_ns() > give_up_ns:
-                    raise Failure(
+                    raise CliError(
                         f"another `raftcache dev` has been at work on cluster {tag!r} for {LOCK_SECONDS:.0f} s",
-                        code=Exit.UNAVAILABLE,
+                        code=ExitCode.UNAVAILABLE,
                         hint="find it with `ps`, end it, and try again",
                     ) from None
                 if not told:

@@ -7,22 +7,22 @@ import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from raftcache.cli.toolkit.output import table, timestamp
+from raftcache.cli.toolkit.output import format_timestamp, table
 from raftcache.config.quantities import MIB
-from raftcache.telemetry.facts import Facts
+from raftcache.telemetry.facts import NodeFacts
 
 OK, WARNING, FAILURE = "ok", "warning", "failure"
 
 SYNC_MS_MAX = 10
 """etcd asks the same of its disks."""
-OFFSET_MS_MAX = 500
+CLOCK_OFFSET_MS_MAX = 500
 """NTP keeps clocks a hundred times closer. No write depends on it; times of expiry and the order of events do."""
 UNFIT_FILE_SYSTEMS = {
     **dict.fromkeys(("tmpfs", "ramfs"), "which a reboot empties"),
     **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3", "9p"), "where locks and memory maps are unreliable"),
     "overlay": "which goes with its container",
 }
-SAME_EVERYWHERE = {
+UNIFORM_SETTINGS = {
     **dict.fromkeys(("raft.tick_ms", "raft.election_timeout_ticks"), FAILURE),
     **dict.fromkeys(("raft.heartbeat_ticks", "storage.map_bytes", "limits.frame_bytes_max"), WARNING),
     **dict.fromkeys(("limits.key_bytes_max", "limits.value_bytes_max", "limits.batch_bytes_max"), WARNING),
@@ -31,18 +31,18 @@ NAMES_SHOWN_MAX = 5
 
 
 @dataclass(slots=True)
-class Examined:
+class ExaminedNode:
     """One node that has answered."""
 
     name: str
-    facts: Facts
+    facts: NodeFacts
     node: str = ""
     offset_ms: tuple[int, int] = (0, 0)
     """Its clock is ahead of this machine's by something between these two: the answer took time."""
 
 
 @dataclass(slots=True)
-class Result:
+class CheckResult:
     """One line of the report."""
 
     check: str
@@ -52,44 +52,50 @@ class Result:
     nodes: list[str] = field(default_factory=list)
 
 
-def judge(nodes: list[Examined], found: list[Result]) -> list[Result]:
+def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[CheckResult]:
     """What was `found` while asking, and all that the facts show. A check without complaint says what it has seen."""
-    results = found + [result for check in (_differences, _clocks, _connections) for result in check(nodes)]
+    results = found + [
+        result for check in (_check_uniform_settings, _check_clocks, _check_connections) for result in check(nodes)
+    ]
     for node in nodes:
-        for result in (*_disk(node.facts), *_limits(node.facts), *_software(node.facts)):
+        for result in (*_check_disk(node.facts), *_check_limits(node.facts), *_check_software(node.facts)):
             result.nodes = [node.name]
             results.append(result)
     complained = {result.check for result in results}
     if nodes:
-        results += [Result(check, OK, text) for check, text in _seen(nodes).items() if check not in complained]
-    alike: dict[tuple[str, str], Result] = {}
+        results += [
+            CheckResult(check, OK, text) for check, text in _ok_summaries(nodes).items() if check not in complained
+        ]
+    alike: dict[tuple[str, str], CheckResult] = {}
     for result in sorted(results, key=lambda each: each.check):
         if (first := alike.setdefault((result.check, result.text), result)) is not result:
             first.nodes += result.nodes
     return list(alike.values())
 
 
-def report_text(results: list[Result]) -> str:
+def report_text(results: list[CheckResult]) -> str:
     """A table, with the advice below each complaint."""
     rows = []
     for result in results:
         verdict = OK if result.verdict == OK else result.verdict.upper()
-        rows.append((result.check, verdict, f"{_some(result.nodes)}: {result.text}" if result.nodes else result.text))
+        rows.append(
+            (result.check, verdict, f"{_join_names(result.nodes)}: {result.text}" if result.nodes else result.text)
+        )
         if result.advice:
             rows.append(("", "", f"to do: {result.advice}"))
     return table(("CHECK", "RESULT", "DETAILS"), rows)
 
 
-def _some(names: list[str]) -> str:
+def _join_names(names: list[str]) -> str:
     more = len(names) - NAMES_SHOWN_MAX
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
-def _seen(nodes: list[Examined]) -> dict[str, str]:
+def _ok_summaries(nodes: list[ExaminedNode]) -> dict[str, str]:
     facts = [node.facts for node in nodes]
     ends = [each.certificates_end_ms for each in facts if each.certificates_end_ms]
     seen = {
-        "certificates": f"valid until {timestamp(min(ends))[:10]}" if ends else "none: TLS is off",
+        "certificates": f"valid until {format_timestamp(min(ends))[:10]}" if ends else "none: TLS is off",
         "config": "valid",
         "disk": f"{min(each.disk_free_bytes for each in facts) // MIB:,} MiB free, "
         f"{max(each.sync_ms for each in facts):.1f} ms for a durable write",
@@ -107,69 +113,75 @@ def _seen(nodes: list[Examined]) -> dict[str, str]:
 # --- One node -----------------------------------------------------------------------------------------------------
 
 
-def _disk(facts: Facts) -> Iterator[Result]:
+def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
     free, floor = facts.disk_free_bytes, facts.settings["storage.disk_free_bytes_min"]
     if free < max(2 * floor, facts.disk_bytes // 10):
         text = f"{free // MIB:,} of {facts.disk_bytes // MIB:,} MiB are free; writes stop at {floor // MIB:,} MiB"
-        yield Result("disk", FAILURE if free < floor else WARNING, text, "make room: docs/operating/disk-full.md")
+        yield CheckResult("disk", FAILURE if free < floor else WARNING, text, "make room: docs/operating/disk-full.md")
     if why := UNFIT_FILE_SYSTEMS.get(facts.file_system):
         text = f"the data is on {facts.file_system}, {why}"
-        yield Result("disk", WARNING, text, "put node.data_dir on a local disk or a block volume")
+        yield CheckResult("disk", WARNING, text, "put node.data_dir on a local disk or a block volume")
     if facts.sync_ms > SYNC_MS_MAX:
         hangs = facts.sync_ms > facts.settings["raft.tick_ms"] * facts.settings["raft.election_timeout_ticks"]
         text = f"a durable write takes {facts.sync_ms:.0f} ms"
-        yield Result("disk", FAILURE if hangs else WARNING, text, "use an SSD of its own: docs/operating/slow-disk.md")
+        yield CheckResult(
+            "disk", FAILURE if hangs else WARNING, text, "use an SSD of its own: docs/operating/slow-disk.md"
+        )
 
 
-def _limits(facts: Facts) -> Iterator[Result]:
+def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
     connections, advice = facts.settings["limits.connections_max"], "raise LimitNOFILE, or `ulimit -Hn`"
     if facts.files_open > facts.files_max * 0.9:
-        yield Result("limits", FAILURE, f"{facts.files_open:,} of {facts.files_max:,} files are open", advice)
+        yield CheckResult("limits", FAILURE, f"{facts.files_open:,} of {facts.files_max:,} files are open", advice)
     elif facts.files_max <= connections:
         text = f"{facts.files_max:,} files may be open, too few for limits.connections_max ({connections:,})"
-        yield Result("limits", WARNING, text, advice)
+        yield CheckResult("limits", WARNING, text, advice)
     free, floor = facts.memory_free_bytes, facts.memory_reserve_bytes
     if free < 1.5 * floor:
         text = f"{free // MIB:,} of {facts.memory_limit_bytes // MIB:,} MiB of memory are free; writes stop at {floor // MIB} MiB"
         advice = "raise limits.memory_bytes_max or the container's limit, or add nodes"
-        yield Result("limits", FAILURE if free < floor else WARNING, text, advice)
+        yield CheckResult("limits", FAILURE if free < floor else WARNING, text, advice)
 
 
-def _software(facts: Facts) -> Iterator[Result]:
+def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
     settings = facts.settings
     for notice in facts.certificate_notices:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING
-        yield Result("certificates", verdict, notice, "renew it: docs/operating/certificates.md")
+        yield CheckResult("certificates", verdict, notice, "renew it: docs/operating/certificates.md")
     if settings["tls.insecure"] and not (settings["tls.client_cert"] and settings["tls.peer_cert"]):
         text = "tls.insecure is on: whoever reaches the ports owns the data"
-        yield Result("config", WARNING, text, "create certificates: docs/operating/install.md")
+        yield CheckResult("config", WARNING, text, "create certificates: docs/operating/install.md")
     elif settings["tls.client_cert"] and not settings["tls.client_ca"]:
-        yield Result("config", WARNING, "clients need no certificate, even to change the cluster", "set tls.client_ca")
+        yield CheckResult(
+            "config", WARNING, "clients need no certificate, even to change the cluster", "set tls.client_ca"
+        )
     if not settings["storage.scrub_bytes_per_second"]:
-        yield Result("config", WARNING, "the scrub is off: damage is found late", "set storage.scrub_bytes_per_second")
+        yield CheckResult(
+            "config", WARNING, "the scrub is off: damage is found late", "set storage.scrub_bytes_per_second"
+        )
     if facts.build != "compiled":
         text = "the interpreted build takes up to three times the CPU time"
-        yield Result("versions", WARNING, text, "install the compiled one: docs/operating/install.md")
+        yield CheckResult("versions", WARNING, text, "install the compiled one: docs/operating/install.md")
 
 
 # --- Nodes side by side -------------------------------------------------------------------------------------------
 
 
-def differing(values: list[tuple[str, object]]) -> str:
+def describe_differences(values: list[tuple[str, object]]) -> str:
     """Which node has which value; empty if all have the same."""
     names: dict[object, list[str]] = {}
     for name, value in values:
         names.setdefault(value, []).append(name)
-    return "; ".join(f"{value} on {_some(some)}" for value, some in names.items()) if len(names) > 1 else ""
+    return "; ".join(f"{value} on {_join_names(some)}" for value, some in names.items()) if len(names) > 1 else ""
 
 
-def _differences(nodes: list[Examined]) -> Iterator[Result]:
-    for setting, verdict in SAME_EVERYWHERE.items():
-        if told := differing([(node.name, node.facts.settings[setting]) for node in nodes]):
-            yield Result("config", verdict, f"{setting} is {told}", "give all nodes the same value")
+def _check_uniform_settings(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
+    for setting, verdict in UNIFORM_SETTINGS.items():
+        if told := describe_differences([(node.name, node.facts.settings[setting]) for node in nodes]):
+            yield CheckResult("config", verdict, f"{setting} is {told}", "give all nodes the same value")
 
 
-def _clocks(nodes: list[Examined]) -> Iterator[Result]:
+def _check_clocks(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
     """Against the median, and only by what slow answers cannot explain."""
     if not nodes:
         return
@@ -177,16 +189,16 @@ def _clocks(nodes: list[Examined]) -> Iterator[Result]:
     for node in nodes:
         lo, hi = node.offset_ms
         for off_ms, way in ((lo - median_hi, "ahead of"), (median_lo - hi, "behind")):
-            if off_ms > OFFSET_MS_MAX:
+            if off_ms > CLOCK_OFFSET_MS_MAX:
                 text = f"the clock is {off_ms / 1000:.1f} s {way} the others"
-                yield Result("clocks", WARNING, text, "run NTP on every host", [node.name])
+                yield CheckResult("clocks", WARNING, text, "run NTP on every host", [node.name])
 
 
-def _connections(nodes: list[Examined]) -> Iterator[Result]:
+def _check_connections(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
     running = {node.node: node.name for node in nodes}
     for node in nodes:
         if missed := [running[other] for other in node.facts.unreachable if other in running]:
             advice = (
                 "check firewalls and listen.advertise_peer; `raftcache events --event peer_unreachable` has the error"
             )
-            yield Result("ports", FAILURE, f"no connection to {_some(missed)}", advice, [node.name])
+            yield CheckResult("ports", FAILURE, f"no connection to {_join_names(missed)}", advice, [node.name])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
 
@@ -34,12 +34,12 @@ def doctor(
     from raftcache.cli.doctor.checks import OK, WARNING, report_text
     from raftcache.cli.doctor.collect import check_cluster, check_machine
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     if local or path or assignments:
         results = check_machine(path, assignments)
     else:
-        with reported(writes=False), AdminClient(target) as admin:
+        with translate_errors(writes=False), AdminClient(target) as admin:
             results = check_cluster(admin, admin.cluster())
     passed = {result.verdict for result in results} <= ({OK} if strict else {OK, WARNING})
     if output == JSON:
@@ -47,4 +47,4 @@ def doctor(
     else:
         click.echo(report_text(results))
     if not passed:
-        sys.exit(Exit.UNHEALTHY)
+        sys.exit(ExitCode.UNHEALTHY)

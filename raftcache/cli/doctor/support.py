@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 
@@ -34,15 +34,15 @@ def bundle(file: Path | None, target: Target, output: str) -> None:
     """
     from raftcache.cli.doctor.support_bundle import default_path, write_bundle
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import reported
+    from raftcache.cli.toolkit.failures import translate_errors
 
     path = file or default_path()
-    with reported(writes=False), AdminClient(target) as admin:
+    with translate_errors(writes=False), AdminClient(target) as admin:
         try:
             missing = write_bundle(path, admin)
         except OSError as error:
-            code = Exit.USAGE if isinstance(error, FileExistsError | FileNotFoundError) else Exit.FAILURE
-            raise Failure(f"{path} cannot be written: {error.strerror}", code=code, hint="name another file") from None
+            code = ExitCode.USAGE if isinstance(error, FileExistsError | FileNotFoundError) else ExitCode.FAILURE
+            raise CliError(f"{path} cannot be written: {error.strerror}", code=code, hint="name another file") from None
     if output == JSON:
         write_json("support-bundle", {"file": str(path), "missing": missing})
         return

@@ -13,77 +13,77 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.events import event_document, event_text
-from raftcache.cli.cluster.job_view import op_document
+from raftcache.cli.cluster.job_view import job_document
 from raftcache.cli.cluster.status_view import Cluster, status_document, status_text
 from raftcache.cli.doctor.checks import report_text
-from raftcache.cli.doctor.collect import check_cluster, examine
+from raftcache.cli.doctor.collect import check_cluster, examine_node
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import Failure
-from raftcache.cli.toolkit.output import timestamp
+from raftcache.cli.toolkit.exits import CliError
+from raftcache.cli.toolkit.output import format_timestamp
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 from raftcache.telemetry.events import LIMIT_MAX
 from raftcache.version import VERSION
 
-Files = Iterator[tuple[str, str]]
+BundleFiles = Iterator[tuple[str, str]]
 """Names and contents."""
 
 
 def default_path() -> Path:
     """In the working directory, by the time."""
-    return Path(f"raftcache-support-{re.sub('[-:]', '', timestamp(SystemClock().wall_ms())[:19])}Z.zip")
+    return Path(f"raftcache-support-{re.sub('[-:]', '', format_timestamp(SystemClock().wall_ms())[:19])}Z.zip")
 
 
 def write_bundle(path: Path, admin: AdminClient) -> dict[str, str]:
-    """Returns the missing parts, with reasons. Never replaces a file. Raises: `OSError`; `Failure` if no node answers."""
+    """Returns the missing parts, with reasons. Never replaces a file. Raises: `OSError`; `CliError` if no node answers."""
     cluster = admin.cluster()
-    parts = {"status": _status(admin, cluster), "events": _events(admin), "ops": _ops(admin)}
+    parts = {"status": _status_files(admin, cluster), "events": _event_files(admin), "ops": _job_files(admin)}
     for node in cluster.nodes:
         folder = f"nodes/{re.sub('[^A-Za-z0-9-]', '_', node.name)}-{node.node}"
-        parts[folder] = _node(admin, node, folder)
+        parts[folder] = _node_files(admin, node, folder)
     path.touch(0o600, exist_ok=False)
     try:
         with ZipFile(path, "w", ZIP_DEFLATED) as archive:
-            return _fill(archive, parts)
+            return _write_parts(archive, parts)
     except BaseException:
         path.unlink()
         raise
 
 
-def _fill(archive: ZipFile, parts: dict[str, Files]) -> dict[str, str]:
+def _write_parts(archive: ZipFile, parts: dict[str, BundleFiles]) -> dict[str, str]:
     missing = {}
     for part, files in parts.items():
         try:
             for name, content in files:
                 archive.writestr(name, content + "\n")
-        except (Failure, RaftCacheError) as error:
+        except (CliError, RaftCacheError) as error:
             missing[part] = error.message
-    manifest = {"created": timestamp(SystemClock().wall_ms()), "version": VERSION, "missing": missing}
+    manifest = {"created": format_timestamp(SystemClock().wall_ms()), "version": VERSION, "missing": missing}
     archive.writestr("manifest.json", json.dumps(manifest, indent=1) + "\n")
     return missing
 
 
-def _status(admin: AdminClient, cluster: Cluster) -> Files:
+def _status_files(admin: AdminClient, cluster: Cluster) -> BundleFiles:
     yield "status.txt", status_text(cluster)
     yield "status.json", json.dumps(status_document(cluster), indent=1)
     yield "doctor.txt", report_text(check_cluster(admin, cluster))
 
 
-def _events(admin: AdminClient) -> Files:
-    found = admin.look("ListEvents", admin_pb2.ListEventsRequest(limit=LIMIT_MAX), admin_pb2.ListEventsResponse)
+def _event_files(admin: AdminClient) -> BundleFiles:
+    found = admin.query("ListEvents", admin_pb2.ListEventsRequest(limit=LIMIT_MAX), admin_pb2.ListEventsResponse)
     yield "events.txt", "\n".join(map(event_text, found.events))
     yield "events.json", json.dumps([event_document(event) for event in found.events], indent=1)
 
 
-def _ops(admin: AdminClient) -> Files:
+def _job_files(admin: AdminClient) -> BundleFiles:
     """The open ones are part of the status."""
-    found = admin.look("ListOps", admin_pb2.ListOpsRequest(ended=True), admin_pb2.ListOpsResponse)
-    yield "ops-history.json", json.dumps([op_document(op) for op in found.ops], indent=1)
+    found = admin.query("ListOps", admin_pb2.ListOpsRequest(ended=True), admin_pb2.ListOpsResponse)
+    yield "ops-history.json", json.dumps([job_document(op) for op in found.ops], indent=1)
 
 
-def _node(admin: AdminClient, node: admin_pb2.Node, folder: str) -> Files:
-    answer = examine(admin, node, metrics=True)
-    if answer.error:
-        raise Failure(answer.error)
-    yield f"{folder}/facts.json", json.dumps(json.loads(answer.facts), indent=1)
-    yield f"{folder}/metrics.txt", answer.metrics.rstrip()
+def _node_files(admin: AdminClient, node: admin_pb2.Node, folder: str) -> BundleFiles:
+    response = examine_node(admin, node, metrics=True)
+    if response.error:
+        raise CliError(response.error)
+    yield f"{folder}/facts.json", json.dumps(json.loads(response.facts), indent=1)
+    yield f"{folder}/metrics.txt", response.metrics.rstrip()

@@ -8,7 +8,7 @@ import click
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
 
 if TYPE_CHECKING:
-    from raftcache.server.system.dev_ca import Issued
+    from raftcache.server.system.dev_ca import IssuedCertificate
 
 _directory_option = click.option(
     "--dir",
@@ -55,7 +55,7 @@ def ca(directory: Path, days: int | None, force: bool, output: str) -> None:
     """
     from raftcache.server.system.dev_ca import AUTHORITY_DAYS, create_authority
 
-    _show(create_authority(directory, days=days or AUTHORITY_DAYS, force=force), output)
+    _print_certificate(create_authority(directory, days=days or AUTHORITY_DAYS, force=force), output)
 
 
 @certs.command()
@@ -73,7 +73,7 @@ def node(name: str, hosts: tuple[str, ...], directory: Path, days: int | None, f
     """
     from raftcache.server.system.dev_ca import CERTIFICATE_DAYS, issue_node
 
-    _show(issue_node(directory, name, hosts=hosts, days=days or CERTIFICATE_DAYS, force=force), output)
+    _print_certificate(issue_node(directory, name, hosts=hosts, days=days or CERTIFICATE_DAYS, force=force), output)
 
 
 @certs.command()
@@ -90,10 +90,10 @@ def client(name: str, directory: Path, days: int | None, force: bool, output: st
     """
     from raftcache.server.system.dev_ca import CERTIFICATE_DAYS, issue_client
 
-    _show(issue_client(directory, name, days=days or CERTIFICATE_DAYS, force=force), output)
+    _print_certificate(issue_client(directory, name, days=days or CERTIFICATE_DAYS, force=force), output)
 
 
-def _show(issued: "Issued", output: str) -> None:
+def _print_certificate(issued: "IssuedCertificate", output: str) -> None:
     if output == JSON:
         write_json(
             "certificate",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 
 if TYPE_CHECKING:
@@ -63,8 +63,8 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
     except ConfigError as error:
         if output == JSON:
             write_json("config-check", {"ok": False, "problem": error.message})
-        raise Failure(
-            error.message, code=Exit.FAILURE, hint="`raftcache config sample` explains every setting"
+        raise CliError(
+            error.message, code=ExitCode.FAILURE, hint="`raftcache config sample` explains every setting"
         ) from None
     if output == JSON:
         write_json("config-check", {"ok": True})
@@ -76,7 +76,7 @@ def check_certificates(settings: "Config") -> None:
     """Reads the certificates that the settings name. Raises: `ConfigError`."""
     if settings.tls.client_cert or settings.tls.peer_cert:
         # Its library comes with the server, and only who has certificates needs it.
-        from raftcache.server.system.tls_files import check as check_files
+        from raftcache.server.system.tls_files import check_tls_files as check_files
 
         check_files(settings.tls)
 

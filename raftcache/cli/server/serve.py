@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftcache.cli.server.config import check_certificates
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.net.addresses import format_address
 
 if TYPE_CHECKING:
     from raftcache.config.settings import Config
-    from raftcache.server.process import Addresses
+    from raftcache.server.process import ListenAddresses
 
 FLAGS = {
     "data_dir": "node.data_dir",
@@ -90,7 +90,7 @@ def serve(
         --listen-peer 127.0.0.1:7411 --listen-admin 127.0.0.1:7412
     RAFTCACHE_LIMITS__VALUE_BYTES_MAX=2MiB raftcache serve --set log.level=debug
     """
-    _settle()
+    _prepare_process()
     from raftcache.config.load import load, parse_assignment
     from raftcache.errors import IdentityMismatch, RaftCacheError
 
@@ -104,7 +104,7 @@ def serve(
     config = load(path=config_path, environ=os.environ, flags=given)
     check_certificates(config)
 
-    _import_quickly()
+    _speed_up_imports()
     from raftcache.server.system.process_count import require_all_members
 
     if seat is not None:
@@ -113,43 +113,43 @@ def serve(
         require_all_members(config.node.data_dir, 1)
         run = partial(_run_alone, config, ready_file)
     else:
-        run = partial(_supervise, _planned(config), ready_file)
+        run = partial(_supervise, _plan_host(config), ready_file)
     try:
         run()
     except RaftCacheError as error:
         # A supervisor need not try again on a directory that is a copy, or another cluster's.
-        code = Exit.USAGE if isinstance(error, IdentityMismatch) else Exit.FAILURE
-        raise Failure(error.message, code=code) from error
+        code = ExitCode.USAGE if isinstance(error, IdentityMismatch) else ExitCode.FAILURE
+        raise CliError(error.message, code=code) from error
 
 
 def _run_alone(config: "Config", ready_file: Path | None) -> None:
     from raftcache.server.process import NodeProcess, main_loop
 
     gc.enable()
-    main_loop(NodeProcess(config, on_ready=lambda addresses: _tell(addresses, ready_file)))
+    main_loop(NodeProcess(config, on_ready=lambda addresses: _announce_ready(addresses, ready_file)))
 
 
 def _run_supervised(host: "Config", number: int) -> None:
-    from raftcache.config.processes import Seat
+    from raftcache.config.processes import HostedNode
     from raftcache.server.process import NodeProcess, main_loop
     from raftcache.server.supervisor import follow_supervisor
 
-    def on_ready(addresses: "Addresses") -> None:
+    def on_ready(addresses: "ListenAddresses") -> None:
         follow_supervisor(process.stop)
-        _tell(addresses, None)
+        _announce_ready(addresses, None)
 
     gc.enable()
-    seat = Seat(host, number)
+    seat = HostedNode(host, number)
     process = NodeProcess(seat.config(), seat=seat, on_ready=on_ready)
     main_loop(process)
 
 
-def _planned(config: "Config") -> "Config":
+def _plan_host(config: "Config") -> "Config":
     from raftcache.clock import SystemClock
-    from raftcache.server.system.memory import Memory
+    from raftcache.server.system.memory import MemoryMonitor
     from raftcache.server.system.process_count import plan_host, usable_cores
 
-    memory = Memory(config.limits.memory_bytes_max, SystemClock())
+    memory = MemoryMonitor(config.limits.memory_bytes_max, SystemClock())
     return plan_host(config, cores=usable_cores(), memory_bytes=memory.limit_bytes)
 
 
@@ -161,11 +161,11 @@ def _supervise(host: "Config", ready_file: Path | None) -> None:
     gc.enable()
     # -P: the working directory must not decide which code runs.
     command = [sys.executable, "-P", "-m", "raftcache.cli", "serve", "--seat"]
-    if not asyncio.run(Supervisor(host, command, lambda addresses: _tell(addresses, ready_file)).run()):
-        raise Failure("nodes of this host have failed; the log above says why")
+    if not asyncio.run(Supervisor(host, command, lambda addresses: _announce_ready(addresses, ready_file)).run()):
+        raise CliError("nodes of this host have failed; the log above says why")
 
 
-def _settle() -> None:
+def _prepare_process() -> None:
     """What a process is to be sure of before it opens files and serves for months."""
     # Operators send these to have files read again or a log reopened. By default each of them ends a process, and the node
     # has something to do for SIGHUP only when it runs.
@@ -179,10 +179,10 @@ def _settle() -> None:
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # gets the lowest free number, which is this one
     # A damaged page of a mapped file ends the process by a signal. Standard error then gets the stack.
-    faulthandler.enable(_open_for_last_words())
+    faulthandler.enable(_open_crash_output())
 
 
-def _open_for_last_words() -> int:
+def _open_crash_output() -> int:
     """Standard error once more, such that writing never waits: a full pipe that nobody reads must not keep a crashed node alive."""
     try:
         return os.open("/dev/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
@@ -190,7 +190,7 @@ def _open_for_last_words() -> int:
         return 2  # a socket, as systemd gives, cannot be opened again
 
 
-def _import_quickly() -> None:
+def _speed_up_imports() -> None:
     """Half of a quick restart is imports: some 600 modules, two thirds of a second."""
     # structlog imports rich, where that is installed, for tracebacks in colour, which a node never prints: 50 ms.
     sys.modules.setdefault("rich", None)  # type: ignore[arg-type] # that is how an import is refused
@@ -198,7 +198,7 @@ def _import_quickly() -> None:
     gc.disable()
 
 
-def _tell(addresses: "Addresses", ready_file: Path | None) -> None:
+def _announce_ready(addresses: "ListenAddresses", ready_file: Path | None) -> None:
     document: dict[str, Any] = {
         "schema": "raftcache.ready/v1",
         "event": "ready",

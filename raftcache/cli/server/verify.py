@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
 
 if TYPE_CHECKING:
-    from raftcache.server.offline.verify import Inspection
+    from raftcache.server.offline.verify import DataDirectoryCheck
 
 _LAST_RESORT = "If the other nodes have lost the same, `raftcache recover --dry-run` says what is left of the cluster."
 ADVICE = {
@@ -35,19 +35,22 @@ def verify(ctx: click.Context, directory: str, output: str) -> None:
     raftcache verify /var/lib/raftcache
     raftcache verify ./copy-of-n2 -o json
     """
-    from raftcache.server.offline.verify import Inspection
+    from raftcache.server.offline.verify import DataDirectoryCheck
     from raftcache.server.system.process_count import node_directories
 
-    nodes = {path: Inspection(path) for path in node_directories(directory.rstrip("/")).values()}
+    nodes = {path: DataDirectoryCheck(path) for path in node_directories(directory.rstrip("/")).values()}
     if output == JSON:
-        write_json("verify", _document(list(nodes.values())))
+        write_json("verify", _report_document(list(nodes.values())))
     else:
-        texts = [f"{path}:\n{_text(found)}" if len(nodes) > 1 else _text(found) for path, found in nodes.items()]
+        texts = [
+            f"{path}:\n{_report_text(found)}" if len(nodes) > 1 else _report_text(found)
+            for path, found in nodes.items()
+        ]
         click.echo("\n\n".join(texts))
-    ctx.exit(Exit.UNHEALTHY if any(found.verdict for found in nodes.values()) else Exit.OK)
+    ctx.exit(ExitCode.UNHEALTHY if any(found.verdict for found in nodes.values()) else ExitCode.OK)
 
 
-def _document(nodes: list["Inspection"]) -> Document:
+def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
     verdict = max(found.verdict for found in nodes).name.lower()
     damage = [{"file": path, "reason": reason} for found in nodes for path, reason in found.damage]
     replicas = [
@@ -58,7 +61,7 @@ def _document(nodes: list["Inspection"]) -> Document:
     return {"verdict": verdict, "advice": ADVICE[verdict], "damage": damage, "replicas": replicas}
 
 
-def _text(found: "Inspection") -> str:
+def _report_text(found: "DataDirectoryCheck") -> str:
     rows = [
         [
             "?" if each.shard is None else each.shard,

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, Document, bytes_document, note, output_option, write_json
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index
 
 if TYPE_CHECKING:
-    from raftcache.raft.messages import Entry
-    from raftcache.storage.wal.inspection import Survey
+    from raftcache.raft.messages import LogEntry
+    from raftcache.storage.wal.inspection import WalInspection
 
 KEY_FIELDS = frozenset({"key", "keys", "lo", "hi", "name", "lock"})
 PAGE_BYTES = 1 << 20
@@ -63,26 +63,26 @@ def dump(
     try:
         found = survey_log(directory)
     except OSError as error:
-        raise Failure(f"the log cannot be read: {error}", hint=f"`raftcache verify {directory}` says more") from None
+        raise CliError(f"the log cannot be read: {error}", hint=f"`raftcache verify {directory}` says more") from None
     with closing(found):
-        for of_shard, status, entry in _entries(found, shard, range(first, last + 1)):
-            commands = [_document(command, "", values) for command in _commands(entry)]
+        for of_shard, status, entry in _read_entries(found, shard, range(first, last + 1)):
+            commands = [_to_json(command, "", values) for command in _decode_commands(entry)]
             if output == JSON:
                 place = {"shard": of_shard, "index": str(entry.index), "term": str(entry.term), "status": status}
                 write_json("log-entry", place | {"commands": commands})
             else:
                 for command in commands or ["-"]:
-                    click.echo(f"{of_shard:<3} {entry.index:<8} {entry.term:<4} {status:<9}  {_text(command)}")
+                    click.echo(f"{of_shard:<3} {entry.index:<8} {entry.term:<4} {status:<9}  {_to_text(command)}")
     for damage in found.damage:
         note(f"damaged: {damage}")
-    ctx.exit(Exit.UNHEALTHY if found.damage else Exit.OK)
+    ctx.exit(ExitCode.UNHEALTHY if found.damage else ExitCode.OK)
 
 
-def _entries(found: "Survey", shard: int | None, wanted: range) -> "Iterator[tuple[int, str, Entry]]":
-    """With shard and status. Raises: `Failure`."""
+def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> "Iterator[tuple[int, str, LogEntry]]":
+    """With shard and status. Raises: `CliError`."""
     logs = [each for each in found.logs.values() if shard in (None, each.shard)]
     if shard is not None and not logs:
-        raise Failure(f"this log has no replica of shard {shard}", code=Exit.NOT_FOUND)
+        raise CliError(f"this log has no replica of shard {shard}", code=ExitCode.NOT_FOUND)
     for own in sorted(logs, key=lambda each: each.shard):
         for piece in (own, *found.remnants.get(own.replica, [])):
             lo, hi = max(wanted.start, piece.first_index()), min(wanted.stop, piece.last_index() + 1)
@@ -93,7 +93,7 @@ def _entries(found: "Survey", shard: int | None, wanted: range) -> "Iterator[tup
                     yield own.shard, status if piece is own else "remnant", entry
 
 
-def _commands(entry: "Entry") -> list[object]:
+def _decode_commands(entry: "LogEntry") -> list[object]:
     from raftcache.raft.configuration import decode_configuration
     from raftcache.raft.messages import EntryKind
     from raftcache.statemachine.codec import PutRun, decode_batch
@@ -107,28 +107,28 @@ def _commands(entry: "Entry") -> list[object]:
     return [each.operation for run in batch for each in (run.commands() if isinstance(run, PutRun) else [run])]
 
 
-def _document(value: object, name: str, values: bool) -> Any:
+def _to_json(value: object, name: str, values: bool) -> Any:
     """The field `name` as JSON, without the fields that have their defaults."""
     if isinstance(value, bytes):
         return bytes_document(value) if values or name in KEY_FIELDS else {"bytes": len(value)}
     if isinstance(value, (list, tuple)):
-        return [_document(each, name, values) for each in value]
+        return [_to_json(each, name, values) for each in value]
     if is_dataclass(value):
         document: Document = {"type": type(value).__name__}
         for field in fields(value):
             if (content := getattr(value, field.name)) != field.default:
-                document[field.name] = _document(content, field.name, values)
+                document[field.name] = _to_json(content, field.name, values)
         return document
     if isinstance(value, Enum):
         return value.name
     return value if value is None or isinstance(value, (bool, dict)) else str(value)
 
 
-def _text(document: Any) -> str:
+def _to_text(document: Any) -> str:
     """The same for people."""
     match document:
         case {"type": kind, **rest}:
-            return f"{kind}({', '.join(f'{name}={_text(value)}' for name, value in rest.items())})"
+            return f"{kind}({', '.join(f'{name}={_to_text(value)}' for name, value in rest.items())})"
         case {"text": text}:
             return repr(text)
         case {"b64": text}:
@@ -136,6 +136,6 @@ def _text(document: Any) -> str:
         case {"bytes": size}:
             return f"<{size} bytes>"
         case list():
-            return f"[{', '.join(map(_text, document))}]"
+            return f"[{', '.join(map(_to_text, document))}]"
         case _:
             return str(document)

@@ -3,7 +3,7 @@
 Rules of this file:
 - every call of the service may be repeated (see `admin.proto`), so a node that does not answer costs a try and nothing else;
 - a node that answers may be cut off from the others. Its view of the cluster is used only if no endpoint has a wider one;
-- a `Failure` of the transport ends here: what leaves is a `RaftCacheError`, the node's own where it sent one;
+- a `CliError` of the transport ends here: what leaves is a `RaftCacheError`, the node's own where it sent one;
 - the deadline is one for all tries together;
 - what is changed is the cluster that was looked at: a node of another one refuses.
 """
@@ -19,11 +19,11 @@ from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.endpoints import require_cluster
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall
-from raftcache.client.model.ops import Method
-from raftcache.client.model.options import Options
+from raftcache.client.model.ops import UnaryMethod
+from raftcache.client.model.options import ClientOptions
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unauthenticated, Unavailable
@@ -31,17 +31,17 @@ from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unauthenticated, U
 if TYPE_CHECKING:
     from raftcache.cli.toolkit.options import Target
 
-ANSWER_SECONDS_MAX = 3.0
+RESPONSE_SECONDS_MAX = 3.0
 """For one node to answer while there are others to ask: twice what it waits for nodes that are down itself."""
 
-CHOICE_SECONDS = 5.0
+ENDPOINT_CHOICE_SECONDS = 5.0
 """For how long the endpoint with the widest view is relied on. A command that waits for longer compares the views again."""
 
-STARTING_SECONDS = 5.0
+STARTUP_WAIT_SECONDS = 5.0
 """For nodes that were started just before the command, as scripts do, to answer. They take about one."""
-STARTING_PAUSE_SECONDS = 0.2
+RETRY_PAUSE_SECONDS = 0.2
 
-_OF_ONE_NODE = frozenset({DeadlineExpired.reason, Unavailable.reason})
+_NODE_LOCAL_REASONS = frozenset({DeadlineExpired.reason, Unavailable.reason})
 """Reasons for which a node that is cut off, removed or stopping refuses a change that another node may make."""
 
 Response = TypeVar("Response", bound=Message)
@@ -61,7 +61,7 @@ class AdminClient:
         self._chosen_until_ns = 0
         """Until when the first of `_endpoints` counts as the one with the widest view."""
         self._deadline_ns = self._clock.monotonic_ns() + int(target.timeout * NS_PER_SECOND)
-        self._transport = BlockingTransport(Options(endpoints=target.endpoints, tls=target.tls))
+        self._transport = BlockingTransport(ClientOptions(endpoints=target.endpoints, tls=target.tls))
 
     def __enter__(self) -> AdminClient:
         return self
@@ -76,23 +76,23 @@ class AdminClient:
         """Until the deadline; never negative."""
         return max(0.0, (self._deadline_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
 
-    def when_started(self, ask: Callable[[], Value], longer_seconds: float = 0.0) -> Value:
+    def retry_during_startup(self, ask: Callable[[], Value], longer_seconds: float = 0.0) -> Value:
         """What `ask` returns; it is called again while a node does not answer that may be starting. Raises: as `ask` in the end."""
-        give_up = max(0.0, self.seconds_left - STARTING_SECONDS - longer_seconds)
+        give_up = max(0.0, self.seconds_left - STARTUP_WAIT_SECONDS - longer_seconds)
         while True:
             try:
                 return ask()
-            except (Failure, Unavailable) as error:
-                if (isinstance(error, Failure) and error.code != Exit.UNAVAILABLE) or self.seconds_left <= give_up:
+            except (CliError, Unavailable) as error:
+                if (isinstance(error, CliError) and error.code != ExitCode.UNAVAILABLE) or self.seconds_left <= give_up:
                     raise
-            time.sleep(STARTING_PAUSE_SECONDS)
+            time.sleep(RETRY_PAUSE_SECONDS)
 
     def cluster(self) -> admin_pb2.GetClusterResponse:
         """Returns the state of the cluster from the endpoint that sees most of it. Later calls ask that endpoint
         first.
 
         The search ends at the first endpoint that reaches a majority of every shard.
-        Raises: `RaftCacheError`, `Failure` where no node answers.
+        Raises: `RaftCacheError`, `CliError` where no node answers.
         """
         request, response = admin_pb2.GetClusterRequest(), admin_pb2.GetClusterResponse
         untried = list(self._endpoints)
@@ -101,16 +101,16 @@ class AdminClient:
         for endpoint in untried[untried.index(self._endpoints[0]) + 1 :]:
             if widest.failure_tolerance >= 0:
                 break
-            answer = self._ask(endpoint, "GetCluster", request, response, min(self.seconds_left, ANSWER_SECONDS_MAX))
-            if not isinstance(answer, CallFailure) and _width(answer) > _width(widest):
+            answer = self._call(endpoint, "GetCluster", request, response, min(self.seconds_left, RESPONSE_SECONDS_MAX))
+            if not isinstance(answer, CallFailure) and _view_rank(answer) > _view_rank(widest):
                 widest = answer
                 self._prefer(endpoint)
-        self._chosen_until_ns = self._clock.monotonic_ns() + int(CHOICE_SECONDS * NS_PER_SECOND)
+        self._chosen_until_ns = self._clock.monotonic_ns() + int(ENDPOINT_CHOICE_SECONDS * NS_PER_SECOND)
         return widest
 
     def locate(self, key: bytes) -> admin_pb2.LocateKeyResponse:
         """A key's slot and shard."""
-        return self._read_copy("LocateKey", admin_pb2.LocateKeyRequest(key=key), admin_pb2.LocateKeyResponse)
+        return self._read_metadata("LocateKey", admin_pb2.LocateKeyRequest(key=key), admin_pb2.LocateKeyResponse)
 
     def init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
         """Makes a cluster of the first endpoint's node and others."""
@@ -136,15 +136,17 @@ class AdminClient:
         """Files an op for some nodes."""
         return self._change("ChangeNodes", request, admin_pb2.ChangeNodesResponse)
 
-    def ops(self, *, ended: bool) -> list[admin_pb2.Op]:
+    def jobs(self, *, ended: bool) -> list[admin_pb2.Op]:
         """The open ops, or the history."""
-        return list(self._read_copy("ListOps", admin_pb2.ListOpsRequest(ended=ended), admin_pb2.ListOpsResponse).ops)
+        return list(
+            self._read_metadata("ListOps", admin_pb2.ListOpsRequest(ended=ended), admin_pb2.ListOpsResponse).ops
+        )
 
-    def op(self, name: str, *, steps: bool = False) -> admin_pb2.GetOpResponse:
+    def job(self, name: str, *, steps: bool = False) -> admin_pb2.GetOpResponse:
         """The op with this number or key, if there is one."""
-        return self._read_copy("GetOp", admin_pb2.GetOpRequest(name=name, steps=steps), admin_pb2.GetOpResponse)
+        return self._read_metadata("GetOp", admin_pb2.GetOpRequest(name=name, steps=steps), admin_pb2.GetOpResponse)
 
-    def cancel_op(self, request: admin_pb2.CancelOpRequest) -> admin_pb2.Op:
+    def cancel_job(self, request: admin_pb2.CancelOpRequest) -> admin_pb2.Op:
         """Stops an op."""
         return self._change("CancelOp", request, admin_pb2.CancelOpResponse).op
 
@@ -178,14 +180,14 @@ class AdminClient:
     def namespaces(self, name: str) -> list[admin_pb2.Namespace]:
         """One namespace, or all without a name."""
         request = admin_pb2.ListNamespacesRequest(name=name)
-        return list(self._read_copy("ListNamespaces", request, admin_pb2.ListNamespacesResponse).namespaces)
+        return list(self._read_metadata("ListNamespaces", request, admin_pb2.ListNamespacesResponse).namespaces)
 
-    def look(self, name: str, request: Message, response: type[Response]) -> Response:
+    def query(self, name: str, request: Message, response: type[Response]) -> Response:
         """A call that changes nothing. It has the whole timeout to itself, and each node is asked once."""
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
-        return self._read_copy(name, request, response)
+        return self._read_metadata(name, request, response)
 
-    def insist(self, name: str, request: Message, response: type[Response]) -> Response:
+    def call_with_retries(self, name: str, request: Message, response: type[Response]) -> Response:
         """One of the many calls of a long command. It has the whole timeout to itself, and is repeated while that may help."""
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         while True:
@@ -193,10 +195,10 @@ class AdminClient:
                 if name == "GetCluster":
                     return cast(Response, self.cluster())
                 return self._read(name, request, response)
-            except Failure:
-                if self.seconds_left <= 2 * STARTING_PAUSE_SECONDS:
+            except CliError:
+                if self.seconds_left <= 2 * RETRY_PAUSE_SECONDS:
                     raise
-            time.sleep(STARTING_PAUSE_SECONDS)
+            time.sleep(RETRY_PAUSE_SECONDS)
 
     # --- Asking -------------------------------------------------------------------------------------------------------
 
@@ -205,17 +207,17 @@ class AdminClient:
         failed: list[CallFailure] = []
         for endpoint in list(self._endpoints):
             last = endpoint == self._endpoints[-1]
-            seconds = self.seconds_left if last else min(self.seconds_left, ANSWER_SECONDS_MAX)
-            answer = self._ask(endpoint, name, request, response, seconds)
+            seconds = self.seconds_left if last else min(self.seconds_left, RESPONSE_SECONDS_MAX)
+            answer = self._call(endpoint, name, request, response, seconds)
             if not isinstance(answer, CallFailure):
                 self._prefer(endpoint)
                 return answer
-            if not answer.again:
+            if not answer.retryable:
                 raise answer.error
             failed.append(answer)
-        raise self._nobody(failed)
+        raise self._no_response_error(failed)
 
-    def _read_copy(self, name: str, request: Message, response: type[Response]) -> Response:
+    def _read_metadata(self, name: str, request: Message, response: type[Response]) -> Response:
         """Makes a read that a node answers from its own copy of the cluster metadata, which is stale if the node is cut
         off.
 
@@ -241,7 +243,7 @@ class AdminClient:
             failed: list[CallFailure] = []
             for endpoint in self._endpoints:
                 seconds = self.seconds_left
-                answer = self._ask(endpoint, name, request, response, seconds)
+                answer = self._call(endpoint, name, request, response, seconds)
                 if not isinstance(answer, CallFailure):
                     return answer
                 if answer.timed_out and not answer.definite:
@@ -249,39 +251,41 @@ class AdminClient:
                         f"{endpoint} has not answered within {self._target.timeout:g} s: the change may be under way"
                     ) from answer.error
                 took = seconds - self.seconds_left
-                elsewhere = answer.reason in _OF_ONE_NODE and self.seconds_left >= took + ANSWER_SECONDS_MAX
+                elsewhere = answer.reason in _NODE_LOCAL_REASONS and self.seconds_left >= took + RESPONSE_SECONDS_MAX
                 if not (answer.definite and (answer.unreachable or elsewhere)):
                     raise answer.error
                 failed.append(answer)
             if all(failure.reason != DeadlineExpired.reason for failure in failed):
-                raise next((each.error for each in failed if not each.unreachable), None) or self._nobody(failed)
-            time.sleep(STARTING_PAUSE_SECONDS)
+                raise next((each.error for each in failed if not each.unreachable), None) or self._no_response_error(
+                    failed
+                )
+            time.sleep(RETRY_PAUSE_SECONDS)
 
-    def _ask(
+    def _call(
         self, endpoint: str, name: str, request: Message, response: type[Response], seconds: float
     ) -> Response | CallFailure:
         """One call to one node."""
-        method = Method(f"/raftcache.admin.v1.AdminService/{name}", response.FromString)
+        method = UnaryMethod(f"/raftcache.admin.v1.AdminService/{name}", response.FromString)
         answer: Response | CallFailure = self._transport.call(
-            ClientCall(endpoint, method, request, seconds, self._cluster, hurried=endpoint != self._endpoints[-1])
+            ClientCall(endpoint, method, request, seconds, self._cluster, can_fail_over=endpoint != self._endpoints[-1])
         )
         return answer
 
-    def _nobody(self, failed: list[CallFailure]) -> Failure | Unauthenticated:
+    def _no_response_error(self, failed: list[CallFailure]) -> CliError | Unauthenticated:
         if all(failure.reason == Unavailable.reason and not failure.unreachable for failure in failed):
             # They did answer.
-            return Failure(failed[0].error.message, code=Exit.UNAVAILABLE)
+            return CliError(failed[0].error.message, code=ExitCode.UNAVAILABLE)
         reasons = "; ".join(dict.fromkeys(failure.error.message for failure in failed))
         if any(failure.reason == Unauthenticated.reason for failure in failed):
             return Unauthenticated(reasons)
-        return Failure(
+        return CliError(
             f"no node answers: {reasons}",
-            code=Exit.UNAVAILABLE,
-            hint=f"the addresses come from {self._target.found_by}; are they those for clients, and is TLS as it should be?",
+            code=ExitCode.UNAVAILABLE,
+            hint=f"the addresses come from {self._target.origin}; are they those for clients, and is TLS as it should be?",
         )
 
 
-def _width(view: admin_pb2.GetClusterResponse) -> tuple[bool, int, int]:
+def _view_rank(view: admin_pb2.GetClusterResponse) -> tuple[bool, int, int]:
     """Returns a sort key that is greater for a node that sees more of the cluster.
 
     It compares whether every shard has a majority, then the number of live nodes, then the epoch.

@@ -19,7 +19,7 @@ from typing import Any
 
 import click
 
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.pids import ProcessIdentity, is_alive, is_paused
 
 DEFAULT_TAG = "default"
@@ -79,13 +79,13 @@ class DevCluster:
         return self.node_directory(node) / "log.jsonl"
 
     def node(self, text: str) -> DevNode:
-        """The node of this number or name. Raises: `Failure`."""
+        """The node of this number or name. Raises: `CliError`."""
         for number, node in enumerate(self.nodes, 1):
             if text in (node.name, str(number)):
                 return node
         names = ", ".join(f"{number} ({node.name})" for number, node in enumerate(self.nodes, 1))
-        raise Failure(
-            f"development cluster {self.tag!r} has no node {text!r}", code=Exit.NOT_FOUND, hint=f"there are {names}"
+        raise CliError(
+            f"development cluster {self.tag!r} has no node {text!r}", code=ExitCode.NOT_FOUND, hint=f"there are {names}"
         )
 
     @property
@@ -113,14 +113,14 @@ def check_tag(tag: str) -> str:
 
 
 def load(tag: str) -> DevCluster | None:
-    """The cluster of this tag, dead or alive; None if there is none. Raises: `Failure` for a file that is not ours."""
+    """The cluster of this tag, dead or alive; None if there is none. Raises: `CliError` for a file that is not ours."""
     path = state_directory() / f"{tag}.json"
     try:
-        return _decoded(json.loads(path.read_text()))
+        return _decode(json.loads(path.read_text()))
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError, OSError) as error:
-        raise Failure(
+        raise CliError(
             f"{path} cannot be read: {error}",
             hint="it lists the processes of a development cluster; look for `raftcache serve` among yours, then remove it",
         ) from error
@@ -130,7 +130,7 @@ def save(cluster: DevCluster) -> None:
     """Records it."""
     directory = state_directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_file(directory / f"{cluster.tag}.json", json.dumps(_encoded(cluster), indent=1))
+    write_file(directory / f"{cluster.tag}.json", json.dumps(_encode(cluster), indent=1))
 
 
 def forget(cluster: DevCluster) -> None:
@@ -141,40 +141,40 @@ def forget(cluster: DevCluster) -> None:
     (state_directory() / f"{cluster.tag}.json").unlink(missing_ok=True)
 
 
-def save_shape(cluster: DevCluster) -> None:
+def save_layout(cluster: DevCluster) -> None:
     """Writes into the data directory how the cluster was made."""
-    document = _encoded(cluster)
+    document = _encode(cluster)
     for node in document["nodes"]:
         node.pop("process")
     document.pop("supervisor")
     write_file(cluster.directory / DATA_FILE, json.dumps(document, indent=1))
 
 
-def load_shape(directory: Path) -> DevCluster | None:
-    """How the cluster in a data directory was made; None if there is none. Raises: `Failure`."""
+def load_layout(directory: Path) -> DevCluster | None:
+    """How the cluster in a data directory was made; None if there is none. Raises: `CliError`."""
     path = directory / DATA_FILE
     try:
-        return _decoded(json.loads(path.read_text()))
+        return _decode(json.loads(path.read_text()))
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError, OSError) as error:
-        raise Failure(f"{path} cannot be read: {error}", hint="name another --data-dir") from error
+        raise CliError(f"{path} cannot be read: {error}", hint="name another --data-dir") from error
 
 
 def write_file(path: Path, text: str) -> None:
-    """Whole or not at all. Raises: `Failure`."""
+    """Whole or not at all. Raises: `CliError`."""
     temporary = path.with_name(f"{path.name}.{os.getpid()}.new")
     try:
         temporary.write_text(text + "\n")
         temporary.replace(path)
     except OSError as error:
-        raise Failure(
+        raise CliError(
             f"{path} cannot be written: {error.strerror}", hint="free space, or name another directory"
         ) from error
 
 
 def _delete_ephemeral(directory: Path) -> None:
-    shape = load_shape(directory)
+    shape = load_layout(directory)
     if shape is not None and shape.ephemeral:
         import shutil
 
@@ -190,7 +190,7 @@ def running_clusters() -> list[DevCluster]:
     """The clusters of which a node lives. A record that cannot be read is none."""
     found = []
     for tag in all_tags():
-        with contextlib.suppress(Failure):
+        with contextlib.suppress(CliError):
             cluster = load(tag)
             if cluster is not None and any(node.state != "dead" for node in cluster.nodes):
                 found.append(cluster)
@@ -200,7 +200,7 @@ def running_clusters() -> list[DevCluster]:
 # --- The file's form ----------------------------------------------------------------------------------------------
 
 
-def _encoded(cluster: DevCluster) -> dict[str, Any]:
+def _encode(cluster: DevCluster) -> dict[str, Any]:
     return {
         "schema": SCHEMA,
         "tag": cluster.tag,
@@ -208,7 +208,7 @@ def _encoded(cluster: DevCluster) -> dict[str, Any]:
         "ephemeral": cluster.ephemeral,
         "shards": cluster.shards,
         "settings": cluster.settings,
-        "supervisor": _encoded_process(cluster.supervisor),
+        "supervisor": _encode_process(cluster.supervisor),
         "nodes": [
             {
                 "name": node.name,
@@ -216,18 +216,18 @@ def _encoded(cluster: DevCluster) -> dict[str, Any]:
                 "peer": node.peer,
                 "admin": node.admin,
                 "redis": node.redis,
-                "process": _encoded_process(node.process),
+                "process": _encode_process(node.process),
             }
             for node in cluster.nodes
         ],
     }
 
 
-def _encoded_process(process: ProcessIdentity | None) -> dict[str, Any] | None:
+def _encode_process(process: ProcessIdentity | None) -> dict[str, Any] | None:
     return None if process is None else {"pid": process.pid, "started": process.started}
 
 
-def _decoded(document: dict[str, Any]) -> DevCluster:
+def _decode(document: dict[str, Any]) -> DevCluster:
     if document["schema"] != SCHEMA:
         raise ValueError(f"its schema is {document['schema']!r}, not {SCHEMA!r}")
     return DevCluster(
@@ -236,14 +236,14 @@ def _decoded(document: dict[str, Any]) -> DevCluster:
         ephemeral=document["ephemeral"],
         shards=document["shards"],
         settings=document["settings"],
-        supervisor=_decoded_process(document.get("supervisor")),
+        supervisor=_decode_process(document.get("supervisor")),
         nodes=[
             DevNode(
                 node["name"],
                 node["client"],
                 node["peer"],
                 node["admin"],
-                _decoded_process(node.get("process")),
+                _decode_process(node.get("process")),
                 node.get("redis", {}),
             )
             for node in document["nodes"]
@@ -251,5 +251,5 @@ def _decoded(document: dict[str, Any]) -> DevCluster:
     )
 
 
-def _decoded_process(document: dict[str, Any] | None) -> ProcessIdentity | None:
+def _decode_process(document: dict[str, Any] | None) -> ProcessIdentity | None:
     return None if document is None else ProcessIdentity(int(document["pid"]), str(document["started"]))

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.toolkit.dev_state import DEFAULT_TAG, all_tags, running_clusters
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.net.addresses import parse_address
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 DEFAULT_ENDPOINT = "127.0.0.1:7400"
 """Where a node listens whose settings say nothing else."""
-GUESSED = "the default address"
+DEFAULT_ORIGIN = "the default address"
 """Where such endpoints come from."""
 CONNECT_SECONDS = 1.0
 """For this machine to say whether anybody listens there, which it does at once."""
@@ -38,13 +38,13 @@ def find_endpoints(given: str | None) -> tuple[tuple[str, ...], str]:
     chosen = clusters.get(DEFAULT_TAG) or next(iter(clusters.values()), None)
     if chosen is not None:
         return chosen.endpoints, f"the development cluster {chosen.tag!r}"
-    return (DEFAULT_ENDPOINT,), GUESSED
+    return (DEFAULT_ENDPOINT,), DEFAULT_ORIGIN
 
 
 def require_cluster(target: "Target") -> None:
-    """Raises: `Failure` where nobody has said that there is a cluster, and there is none: why wait for one?"""
+    """Raises: `CliError` where nobody has said that there is a cluster, and there is none: why wait for one?"""
     # A command that has added the nodes' own addresses has found its cluster already.
-    if target.found_by != GUESSED or len(target.endpoints) > 1:
+    if target.origin != DEFAULT_ORIGIN or len(target.endpoints) > 1:
         return
     (address,) = target.endpoints
     try:
@@ -53,9 +53,9 @@ def require_cluster(target: "Target") -> None:
         start = "`raftcache dev` starts a cluster on this machine"
         if all_tags():
             start = "all nodes of the development cluster are dead: `raftcache dev start` brings them back"
-        raise Failure(
+        raise CliError(
             f"no cluster runs here: nobody listens on {address}",
-            code=Exit.UNAVAILABLE,
+            code=ExitCode.UNAVAILABLE,
             hint=f"{start}\n--endpoints or RAFTCACHE_ENDPOINTS names one that runs elsewhere",
         ) from None
 

@@ -3,7 +3,7 @@
 Rules of this file:
 - a code says what a script can do next, not which part of the program failed; `docs/using/command-line.md` has this table for people, and a
   test holds the two equal;
-- a `Failure` has two parts: what happened, and what to do now. Both go to standard error, whatever `-o` says.
+- a `CliError` has two parts: what happened, and what to do now. Both go to standard error, whatever `-o` says.
 """
 
 from enum import IntEnum
@@ -11,7 +11,7 @@ from enum import IntEnum
 import click
 
 
-class Exit(IntEnum):
+class ExitCode(IntEnum):
     """The exit codes. 128 + n for a signal n is the shell's own convention."""
 
     OK = 0
@@ -34,10 +34,10 @@ class Exit(IntEnum):
     INTERRUPTED = 130
 
 
-class Failure(Exception):
+class CliError(Exception):
     """A command's bad end, as the person who typed it should read it."""
 
-    def __init__(self, message: str, *, code: Exit = Exit.FAILURE, hint: str = "") -> None:
+    def __init__(self, message: str, *, code: ExitCode = ExitCode.FAILURE, hint: str = "") -> None:
         """`hint` is what to do now: one or more lines."""
         super().__init__(message)
         self.message = message

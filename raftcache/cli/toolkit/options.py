@@ -41,7 +41,7 @@ _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "": 1.0}
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d|)")
 
 
-def seconds_of(text: str) -> float:
+def parse_seconds(text: str) -> float:
     """Of a number with a unit of time; 0 where it is none."""
     match = _DURATION.fullmatch(text.strip())
     return float(match[1]) * _UNITS[match[2]] if match else 0.0
@@ -51,7 +51,7 @@ def duration(value: str | float) -> float:
     """`500ms`, `10s`, `2m`, as seconds. Raises: `BadParameter`."""
     if isinstance(value, float):
         return value
-    seconds = seconds_of(value)
+    seconds = parse_seconds(value)
     if not 0 < seconds <= DURATION_SECONDS_MAX:
         raise click.BadParameter(f"{value!r} is not a duration; write 500ms, 10s or 2m (more than 0, at most 24h)")
     return seconds
@@ -90,7 +90,7 @@ class Target:
     """The cluster that a command talks to."""
 
     endpoints: tuple[str, ...]
-    found_by: str
+    origin: str
     """Where the endpoints come from, for error messages."""
     timeout: float
     """Seconds for the command as a whole."""
@@ -99,7 +99,7 @@ class Target:
     """Of the command's keys; empty: the default one."""
 
 
-def patient(ctx: click.Context, target: Target, seconds: float) -> Target:
+def with_default_timeout(ctx: click.Context, target: Target, seconds: float) -> Target:
     """The target with a longer timeout, unless one was given: for what creates things on several disks."""
     if ctx.get_parameter_source("timeout") is ParameterSource.DEFAULT:
         return replace(target, timeout=seconds)
@@ -119,7 +119,7 @@ def target_options(function: Decorated) -> Decorated:
         tls_key: str | None,
         **options: Any,
     ) -> Any:
-        target = _target(endpoints, timeout, tls_ca, tls_cert, tls_key)
+        target = _build_target(endpoints, timeout, tls_ca, tls_cert, tls_key)
         return function(*args, target=target, **options)
 
     path = click.Path(dir_okay=False)
@@ -179,7 +179,7 @@ def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return run
 
 
-def _target(
+def _build_target(
     endpoints: str | None, timeout: float, tls_ca: str | None, tls_cert: str | None, tls_key: str | None
 ) -> Target:
     from raftcache.cli.toolkit.endpoints import find_endpoints
@@ -232,18 +232,18 @@ def key_option(function: Decorated) -> Decorated:
 def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Keys that begin with what was typed; none where it is no key, or nobody answers at once."""
     from raftcache.cli.data.keys import open_client
-    from raftcache.cli.toolkit.exits import Failure
+    from raftcache.cli.toolkit.exits import CliError
     from raftcache.errors import RaftCacheError
 
     if ctx.params.get(parameter.name or "") and "..." not in (parameter.metavar or ""):
         return []
     names = ("endpoints", "tls_ca", "tls_cert", "tls_key")
     try:
-        target = _target(timeout=COMPLETION_SECONDS, **{name: ctx.params.get(name) for name in names})
+        target = _build_target(timeout=COMPLETION_SECONDS, **{name: ctx.params.get(name) for name in names})
         with open_client(replace(target, namespace=ctx.params.get("namespace") or "")) as client:
             entries = client.scan(prefix=incomplete, limit=COMPLETIONS_MAX, keys_only=True)
             return [entry.key.decode() for entry in entries if entry.key.isascii() and entry.key.decode().isprintable()]
-    except (Failure, click.ClickException, RaftCacheError):
+    except (CliError, click.ClickException, RaftCacheError):
         return []
 
 
@@ -269,7 +269,7 @@ def take_keys(words: tuple[str, ...], key_b64: bytes | None) -> list[bytes]:
     return keys
 
 
-def no_more(words: list[str]) -> None:
+def reject_extra_arguments(words: list[str]) -> None:
     """Raises: `UsageError` where arguments are left over."""
     if words:
         raise click.UsageError(f"Got unexpected extra argument {words[0]!r}; put quotes around text with spaces.")

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import click
 
-from raftcache.cli.toolkit.exits import Failure
+from raftcache.cli.toolkit.exits import CliError
 
 TABLE, JSON = "table", "json"
 
@@ -78,19 +78,19 @@ def printable(data: bytes, *, lines: bool = False) -> str:
     try:
         text = data.decode()
     except UnicodeDecodeError:
-        return "".join(_escaped_byte(byte) for byte in data)
+        return "".join(_escape_byte(byte) for byte in data)
     if all(character.isprintable() or (lines and character in "\n\t") for character in text):
         return text
-    return "".join(_escaped_character(character) for character in text)
+    return "".join(_escape_character(character) for character in text)
 
 
-def _escaped_byte(byte: int) -> str:
+def _escape_byte(byte: int) -> str:
     if byte == 0x5C:
         return "\\\\"
     return chr(byte) if 0x20 <= byte < 0x7F else f"\\x{byte:02x}"
 
 
-def _escaped_character(character: str) -> str:
+def _escape_character(character: str) -> str:
     if character == "\\":
         return "\\\\"
     return character if character.isprintable() else ascii(character)[1:-1]
@@ -99,7 +99,7 @@ def _escaped_character(character: str) -> str:
 def write_value(value: bytes) -> None:
     """A value: on a terminal as text, elsewhere exactly its bytes and nothing more."""
     if sys.stdout is None:
-        raise Failure("there is no standard output to write the value to")
+        raise CliError("there is no standard output to write the value to")
     if not sys.stdout.isatty():
         sys.stdout.buffer.write(value)
         sys.stdout.buffer.flush()
@@ -110,12 +110,12 @@ def write_value(value: bytes) -> None:
         note(f"({len(value)} bytes, shown with escapes; a pipe or -o json gives them exactly)")
 
 
-def timestamp(time_ms: int) -> str:
+def format_timestamp(time_ms: int) -> str:
     """RFC 3339: `2026-01-31T09:30:00.250Z`."""
     return datetime.fromtimestamp(time_ms / 1000, tz=UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def age(passed_ms: int) -> str:
+def format_age(passed_ms: int) -> str:
     """Roughly: `90s`, `12m`, `3d`."""
     seconds = max(0, passed_ms) // 1000
     for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):

@@ -34,19 +34,19 @@ class ProcessIdentity:
 
 def identity_of(pid: int) -> ProcessIdentity | None:
     """The process that has this pid now; None if none has."""
-    found = _look(pid)
+    found = _read_status(pid)
     return None if found is None else ProcessIdentity(pid, found[0])
 
 
 def is_alive(process: ProcessIdentity) -> bool:
     """Whether that very process still runs (or is paused)."""
-    found = _look(process.pid)
+    found = _read_status(process.pid)
     return found is not None and found[0] == process.started
 
 
 def is_paused(process: ProcessIdentity) -> bool:
     """Whether it was stopped by a signal, as `SIGSTOP`."""
-    found = _look(process.pid)
+    found = _read_status(process.pid)
     return found is not None and found[0] == process.started and found[1] in "Tt"
 
 
@@ -102,26 +102,26 @@ def wait_gone(processes: Iterable[ProcessIdentity], seconds: float) -> list[Proc
     return left
 
 
-def _look(pid: int) -> tuple[str, str] | None:
+def _read_status(pid: int) -> tuple[str, str] | None:
     """When the process started, and its state's letter; None if there is none, or a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except (FileNotFoundError, ProcessLookupError):
-        return None if Path("/proc/self/stat").exists() else _look_by_ps(pid)
+        return None if Path("/proc/self/stat").exists() else _read_status_with_ps(pid)
     # The second field is the program's name, in parentheses, and may hold anything, even parentheses.
     fields = stat.rpartition(")")[2].split()
     state, started = fields[0], fields[19]
-    return None if state in "ZXx" else (f"{_boot()}/{started}", state)
+    return None if state in "ZXx" else (f"{_kernel_boot_id()}/{started}", state)
 
 
-def _boot() -> str:
+def _kernel_boot_id() -> str:
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return ""
 
 
-def _look_by_ps(pid: int) -> tuple[str, str] | None:
+def _read_status_with_ps(pid: int) -> tuple[str, str] | None:
     import subprocess
 
     done = subprocess.run(

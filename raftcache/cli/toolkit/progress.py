@@ -13,7 +13,7 @@ BURST_NS = NS_PER_SECOND // 4
 """So much of a pause may be made up for."""
 
 
-class Progress:
+class TransferProgress:
     """One transfer. The bar is on standard error, if that is a terminal."""
 
     def __init__(self, label: str, records: int, *, bytes_per_second: int = 0) -> None:

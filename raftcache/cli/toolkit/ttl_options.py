@@ -9,12 +9,12 @@ from typing import Any
 
 import click
 
-from raftcache.cli.toolkit.options import Decorated, seconds_of
+from raftcache.cli.toolkit.options import Decorated, parse_seconds
 
 
-def ttl_value(text: str) -> float | datetime:
+def parse_ttl(text: str) -> float | datetime:
     """`30s`, `7d`, `never`, or a time by ISO 8601, local unless it names a zone. Raises: `BadParameter`."""
-    if seconds := math.inf if text == "never" else seconds_of(text):
+    if seconds := math.inf if text == "never" else parse_seconds(text):
         return seconds
     if "-" in text:
         with contextlib.suppress(ValueError, OverflowError):
@@ -38,7 +38,7 @@ def ttl_options(*, replaces: bool) -> Callable[[Decorated], Decorated]:
         if replaces:
             decorated = click.option("--keep-ttl", is_flag=True, help="The key keeps the TTL that it has.")(decorated)
         about = f"{'The' if replaces else 'A new'} key expires after this time (30s, 7d), or at it (2030-01-01T12:00Z)."
-        result: Decorated = click.option("--ttl", type=ttl_value, metavar="TTL", help=about)(sliding_option(decorated))
+        result: Decorated = click.option("--ttl", type=parse_ttl, metavar="TTL", help=about)(sliding_option(decorated))
         return result
 
     return decorate

@@ -5,17 +5,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.options import Target, patient, target_options
+from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, Decorated, output_option, write_json
 
 if TYPE_CHECKING:
-    from raftcache.cli.upgrade.runner import Rolling
+    from raftcache.cli.upgrade.runner import RollingRunner
 
 HOST_SECONDS = 3600.0
 """For one host to restart and catch up: a person may be doing it by hand."""
 
 
-def _names_host(ctx: click.Context, parameter: click.Parameter, command: str | None) -> str | None:
+def _require_host_placeholder(ctx: click.Context, parameter: click.Parameter, command: str | None) -> str | None:
     if command is not None and "{host}" not in command:
         raise click.BadParameter("it must contain {host}, as in 'ssh {host} sudo systemctl restart raftcache'")
     return command
@@ -26,7 +26,7 @@ def _rolling_options(function: Decorated) -> Decorated:
         "--run",
         "command",
         metavar="COMMAND",
-        callback=_names_host,
+        callback=_require_host_placeholder,
         help="A shell command that does it to {host}: the label `host`, or else the node's name. Default: you do it.",
     )
     force = click.option(
@@ -59,14 +59,16 @@ def upgrade(
     raftcache upgrade --run 'ssh {host} sudo ./upgrade.sh'
     raftcache upgrade --to 0.4.0        go back
     """
-    from raftcache.cli.upgrade.plan import Rotation
-    from raftcache.cli.upgrade.runner import Rolling, first_look, is_older, release_for
+    from raftcache.cli.upgrade.plan import RollingPlan
+    from raftcache.cli.upgrade.runner import RollingRunner, choose_release, fetch_cluster, is_older
 
-    cluster = first_look(target)
-    rotation = Rotation(cluster, release_for(cluster, to), force=force)
-    goes_back = is_older(rotation.release, than=release_for(cluster, None))
-    rolling = Rolling(_patient(target), rotation, command=command, raises_level=not (keep_level or goes_back))
-    _carry_out("upgrade", rolling, dry_run=dry_run, output=output)
+    cluster = fetch_cluster(target)
+    rotation = RollingPlan(cluster, choose_release(cluster, to), force=force)
+    goes_back = is_older(rotation.release, than=choose_release(cluster, None))
+    rolling = RollingRunner(
+        _with_host_timeout(target), rotation, command=command, raises_level=not (keep_level or goes_back)
+    )
+    _run_or_preview("upgrade", rolling, dry_run=dry_run, output=output)
 
 
 @click.command()
@@ -83,19 +85,19 @@ def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, 
     raftcache restart
     raftcache restart --run 'ssh {host} sudo systemctl restart raftcache'
     """
-    from raftcache.cli.upgrade.plan import Rotation
-    from raftcache.cli.upgrade.runner import Rolling, first_look
+    from raftcache.cli.upgrade.plan import RollingPlan
+    from raftcache.cli.upgrade.runner import RollingRunner, fetch_cluster
 
-    rotation = Rotation(first_look(target), "", force=force)
-    rolling = Rolling(_patient(target), rotation, command=command, raises_level=False)
-    _carry_out("restart", rolling, dry_run=dry_run, output=output)
-
-
-def _patient(target: Target) -> Target:
-    return patient(click.get_current_context(), target, HOST_SECONDS)
+    rotation = RollingPlan(fetch_cluster(target), "", force=force)
+    rolling = RollingRunner(_with_host_timeout(target), rotation, command=command, raises_level=False)
+    _run_or_preview("restart", rolling, dry_run=dry_run, output=output)
 
 
-def _carry_out(schema: str, rolling: "Rolling", *, dry_run: bool, output: str) -> None:
+def _with_host_timeout(target: Target) -> Target:
+    return with_default_timeout(click.get_current_context(), target, HOST_SECONDS)
+
+
+def _run_or_preview(schema: str, rolling: "RollingRunner", *, dry_run: bool, output: str) -> None:
     # A closed terminal ends the command as Ctrl-C does, so that it can mark its record as paused.
     fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
     for number in fatal:

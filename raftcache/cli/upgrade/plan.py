@@ -14,31 +14,31 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.cluster.status_view import Cluster, name_of
+from raftcache.cli.cluster.status_view import Cluster, node_name
 
 VOTING = ("voter", "leaving")
 
 
 @dataclass(slots=True, frozen=True)
-class Wait:
+class WaitForCluster:
     """No host may stop now."""
 
     reason: str
 
 
 @dataclass(slots=True, frozen=True)
-class Restart:
+class RestartHost:
     """This host may stop now."""
 
     host: str
 
 
 @dataclass(slots=True, frozen=True)
-class Finish:
+class FinishRestart:
     """All hosts have restarted and caught up."""
 
 
-class Rotation:
+class RollingPlan:
     """One pass over all hosts. A node without the label `host` is a host of its own."""
 
     def __init__(self, cluster: Cluster, release: str, *, force: bool = False) -> None:
@@ -50,34 +50,34 @@ class Rotation:
         """The nodes that need no restart any more."""
         self._force = force
         self._started_ms = {node.node: node.started_ms for node in cluster.nodes}
-        self._turn = ""
-        self._note_restarts()
+        self._current_host = ""
+        self._update_done()
 
     def hosts(self) -> dict[str, set[int]]:
         """The nodes of each host, in the order of their turns."""
         hosts: dict[str, set[int]] = {}
         for node in self.cluster.nodes:
-            hosts.setdefault(node.host or name_of(self.cluster, node.node), set()).add(node.node)
+            hosts.setdefault(node.host or node_name(self.cluster, node.node), set()).add(node.node)
         return dict(sorted(hosts.items()))
 
-    def pending(self) -> list[str]:
+    def pending_hosts(self) -> list[str]:
         """The hosts that have yet to restart."""
         return [host for host, nodes in self.hosts().items() if not nodes <= self.done]
 
-    def step(self, cluster: Cluster) -> Wait | Restart | Finish:
+    def next_step(self, cluster: Cluster) -> WaitForCluster | RestartHost | FinishRestart:
         """Takes a new look, a moment after the last."""
         if cluster.epoch < self.cluster.epoch or not cluster.nodes:
-            return Wait("the node that answers has an old directory")
+            return WaitForCluster("the node that answers has an old directory")
         before, self.cluster = self.cluster, cluster
-        self._note_restarts()
-        pending = self.pending()
-        host = self._turn if self._turn in pending else next(iter(pending), "")
-        if reason := next(self._obstacles(before, host), ""):
-            return Wait(reason)
-        self._turn = host
-        return Restart(host) if host else Finish()
+        self._update_done()
+        pending = self.pending_hosts()
+        host = self._current_host if self._current_host in pending else next(iter(pending), "")
+        if reason := next(self._reasons_to_wait(before, host), ""):
+            return WaitForCluster(reason)
+        self._current_host = host
+        return RestartHost(host) if host else FinishRestart()
 
-    def _note_restarts(self) -> None:
+    def _update_done(self) -> None:
         for node in self.cluster.nodes:
             if not self.release:
                 if self._has_restarted(node):
@@ -91,10 +91,10 @@ class Rotation:
         first_ms = self._started_ms[node.node] = self._started_ms.get(node.node) or node.started_ms
         return node.started_ms not in (0, first_ms)
 
-    def _obstacles(self, before: Cluster, host: str) -> Iterator[str]:
+    def _reasons_to_wait(self, before: Cluster, host: str) -> Iterator[str]:
         """Why `host` may not stop now; without a host, why the pass is not over."""
         cluster, stopping = self.cluster, self.hosts().get(host, set())
-        yield from _unsteady_nodes(cluster, before=before)
+        yield from _unstable_nodes(cluster, before=before)
         if host or not self._force:
             yield from _lagging_shards(cluster, before=before, stopping=stopping)
         if self._force:
@@ -108,7 +108,7 @@ class Rotation:
                 yield f"shard {shard.shard} has no majority without {host} (--force accepts the outage)"
 
 
-def _unsteady_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
+def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
     for node in cluster.nodes:
         if not node.alive:
             advice = "" if node.replicas else "; it holds nothing: `raftcache node remove` it if it is gone for good"
@@ -128,6 +128,6 @@ def _lagging_shards(cluster: Cluster, *, before: Cluster, stopping: set[int]) ->
             if replica.membership not in VOTING or replica.node in stopping:
                 continue
             if replica.role == "unknown":
-                yield f"the replica of shard {shard.shard} on {name_of(cluster, replica.node)} does not run"
+                yield f"the replica of shard {shard.shard} on {node_name(cluster, replica.node)} does not run"
             if "candidate" in replica.role or replica.match_index < committed.get(shard.shard, shard.commit_index):
-                yield f"{name_of(cluster, replica.node)} is catching up"
+                yield f"{node_name(cluster, replica.node)} is catching up"

@@ -19,47 +19,47 @@ from dataclasses import replace
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import Cluster
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
-from raftcache.cli.upgrade.plan import Finish, Restart, Rotation, Wait
+from raftcache.cli.upgrade.plan import FinishRestart, RestartHost, RollingPlan, WaitForCluster
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.feature_level import BASE, FIRST_RELEASES
 from raftcache.version import VERSION
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 """Between two looks: shorter than a restart, and longer than nodes take to connect to one that is back."""
 CALL_SECONDS = 15.0
 """For one call, through whichever node answers: several elections."""
 STANDARD_ERROR = 2
 
 
-def first_look(target: Target) -> Cluster:
-    """Raises: `Failure` at once if no node answers: the address may be wrong."""
+def fetch_cluster(target: Target) -> Cluster:
+    """Raises: `CliError` at once if no node answers: the address may be wrong."""
     with AdminClient(replace(target, timeout=min(target.timeout, CALL_SECONDS))) as admin:
         return admin.cluster()
 
 
-def release_for(cluster: Cluster, wanted: str | None) -> str:
-    """The release to go to: `wanted`, or the newest in sight. Raises: `Failure` if it cannot run in this cluster."""
+def choose_release(cluster: Cluster, wanted: str | None) -> str:
+    """The release to go to: `wanted`, or the newest in sight. Raises: `CliError` if it cannot run in this cluster."""
     for node in cluster.nodes:
         if node.version and is_older(node.version, than=FIRST_RELEASES[BASE]):
-            raise Failure(
+            raise CliError(
                 f"{node.name} runs {node.version}, and release {VERSION} cannot read its data directory: "
                 "this cluster cannot be upgraded node by node",
-                code=Exit.PRECONDITION,
+                code=ExitCode.PRECONDITION,
                 hint="save it with `raftcache backup save DIRECTORY`, and restore that into a new cluster: "
                 "docs/operating/upgrade.md#when-the-format-has-changed",
             )
     release = wanted or max([*(node.version for node in cluster.nodes), VERSION], key=_release_order)
     if not re.fullmatch(r"\d+\.\d+\.\d+[\w.+-]{0,32}", release):
-        raise Failure(f"{release!r} is no release", code=Exit.USAGE, hint=f"name one as in --to {VERSION}")
+        raise CliError(f"{release!r} is no release", code=ExitCode.USAGE, hint=f"name one as in --to {VERSION}")
     oldest = FIRST_RELEASES.get(cluster.feature_level, VERSION)
     if is_older(release, than=oldest):
-        raise Failure(
+        raise CliError(
             f"release {release} cannot start at feature level {cluster.feature_level}, and the level never falls",
-            code=Exit.PRECONDITION,
+            code=ExitCode.PRECONDITION,
             hint=f"choose {oldest} or newer",
         )
     return release
@@ -67,154 +67,154 @@ def release_for(cluster: Cluster, wanted: str | None) -> str:
 
 def is_older(release: str, *, than: str) -> bool:
     """Compares two releases by their numbers."""
-    return _numbers(release) < _numbers(than)
+    return _version_numbers(release) < _version_numbers(than)
 
 
 def _release_order(release: str) -> tuple[list[int], bool, str]:
     """Sorts releases from old to new, each after its development builds."""
-    return _numbers(release), re.fullmatch(r"[\d.]+", release) is not None, release
+    return _version_numbers(release), re.fullmatch(r"[\d.]+", release) is not None, release
 
 
-def _numbers(release: str) -> list[int]:
+def _version_numbers(release: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", release)[:3]]
 
 
-class Rolling:
+class RollingRunner:
     """One run of the command."""
 
-    def __init__(self, target: Target, rotation: Rotation, *, command: str | None, raises_level: bool) -> None:
+    def __init__(self, target: Target, rotation: RollingPlan, *, command: str | None, raises_level: bool) -> None:
         """`target.timeout` is for each host. `command` restarts one; None: the operator does."""
         # The nodes that were named will restart too.
         endpoints = dict.fromkeys((*target.endpoints, *(node.client_address for node in rotation.cluster.nodes)))
         anywhere = replace(target, endpoints=tuple(endpoints), timeout=CALL_SECONDS)
         self._admin = AdminClient(anywhere, rotation.cluster.cluster)
-        self._rotation = rotation
+        self._plan = rotation
         self._command = command
         self._raises_level = raises_level
-        self._patience_seconds = target.timeout
-        self._runner = secrets.randbits(62) + 1
-        self._op = 0
+        self._timeout_seconds = target.timeout
+        self._runner_id = secrets.randbits(62) + 1
+        self._job_id = 0
         """The id of the record; 0: there is none yet."""
-        self._commanded = ""
+        self._last_commanded_host = ""
         """The host for which the command ran last."""
-        self._said = ""
+        self._last_message = ""
 
     def preview(self) -> str:
         """What `run` would do."""
         with self._admin:
-            step = self._look()
-            if isinstance(step, Finish):
-                return self._outcome(dry_run=True)
-        plan = [self._order(host) for host in self._rotation.pending()]
+            step = self._poll()
+            if isinstance(step, FinishRestart):
+                return self._conclude(dry_run=True)
+        plan = [self._instruction(host) for host in self._plan.pending_hosts()]
         plan += ["raise the feature level"] if self._raises_level else []
-        waits = [self._words(step)] if isinstance(step, Wait) else []
+        waits = [self._describe_step(step)] if isinstance(step, WaitForCluster) else []
         return "\n".join([*waits, *plan, "(dry run: nothing was changed)"])
 
     def run(self) -> str:
-        """Until all hosts have restarted; returns the outcome in words. Raises: `Failure`, `RaftCacheError`."""
+        """Until all hosts have restarted; returns the outcome in words. Raises: `CliError`, `RaftCacheError`."""
         with self._admin:
             try:
-                return self._take_turns()
+                return self._restart_hosts()
             except BaseException:
-                if self._op:
-                    with contextlib.suppress(Failure, RaftCacheError):
+                if self._job_id:
+                    with contextlib.suppress(CliError, RaftCacheError):
                         self._record("its command, which has stopped: run it again", admin_pb2.ROLL_STATE_PAUSED)
                 raise
 
-    def _take_turns(self) -> str:
-        rotation, clock = self._rotation, SystemClock()
+    def _restart_hosts(self) -> str:
+        rotation, clock = self._plan, SystemClock()
         done, since_ns = len(rotation.done), clock.monotonic_ns()
         while True:
             try:
-                step = self._recorded_step()
-                if isinstance(step, Finish):
+                step = self._poll_and_record()
+                if isinstance(step, FinishRestart):
                     return self._finish()
-            except Failure as silence:
-                step = Wait(silence.message)
-            self._say(self._words(step))
-            if isinstance(step, Restart) and self._command and step.host != self._commanded:
+            except CliError as silence:
+                step = WaitForCluster(silence.message)
+            self._print_progress(self._describe_step(step))
+            if isinstance(step, RestartHost) and self._command and step.host != self._last_commanded_host:
                 self._run_command(self._command, step.host)
                 since_ns = clock.monotonic_ns()
             elif len(rotation.done) > done:
                 done, since_ns = len(rotation.done), clock.monotonic_ns()
-            elif clock.monotonic_ns() - since_ns > self._patience_seconds * NS_PER_SECOND:
-                raise Failure(
-                    f"no progress in {self._patience_seconds:g} s at: {self._words(step)}",
-                    code=Exit.PRECONDITION,
+            elif clock.monotonic_ns() - since_ns > self._timeout_seconds * NS_PER_SECOND:
+                raise CliError(
+                    f"no progress in {self._timeout_seconds:g} s at: {self._describe_step(step)}",
+                    code=ExitCode.PRECONDITION,
                     hint="`raftcache status` shows what is wrong; the same command goes on from here",
                 )
 
-    def _look(self) -> Wait | Restart | Finish:
-        time.sleep(LOOK_SECONDS)
+    def _poll(self) -> WaitForCluster | RestartHost | FinishRestart:
+        time.sleep(POLL_SECONDS)
         request = admin_pb2.GetClusterRequest()
-        return self._rotation.step(self._admin.insist("GetCluster", request, admin_pb2.GetClusterResponse))
+        return self._plan.next_step(self._admin.call_with_retries("GetCluster", request, admin_pb2.GetClusterResponse))
 
-    def _recorded_step(self) -> Wait | Restart | Finish:
-        if not self._op:
+    def _poll_and_record(self) -> WaitForCluster | RestartHost | FinishRestart:
+        if not self._job_id:
             # First, because the record knows which nodes an earlier run has restarted.
             self._record("its first step")
-        step = self._look()
-        if isinstance(step, Wait):
+        step = self._poll()
+        if isinstance(step, WaitForCluster):
             self._record(f"the cluster: {step.reason}")
         else:
-            self._record(f"the restart of {step.host}" if isinstance(step, Restart) else "its last step")
+            self._record(f"the restart of {step.host}" if isinstance(step, RestartHost) else "its last step")
         return step
 
     def _finish(self) -> str:
         try:
-            outcome = self._outcome(dry_run=False)
+            outcome = self._conclude(dry_run=False)
         except PreconditionFailed as refusal:
             # A node has stopped since the last look.
-            raise Failure(refusal.message) from refusal
+            raise CliError(refusal.message) from refusal
         self._record(outcome, admin_pb2.ROLL_STATE_FINISHED)
         return outcome
 
-    def _outcome(self, *, dry_run: bool) -> str:
-        release = self._rotation.release
+    def _conclude(self, *, dry_run: bool) -> str:
+        release = self._plan.release
         if not release:
             return "all nodes have restarted"
         if not self._raises_level:
             return f"all nodes run {release}; the feature level is unchanged"
         request = admin_pb2.RaiseFeatureLevelRequest(dry_run=dry_run)
-        raised = self._admin.insist("RaiseFeatureLevel", request, admin_pb2.RaiseFeatureLevelResponse)
+        raised = self._admin.call_with_retries("RaiseFeatureLevel", request, admin_pb2.RaiseFeatureLevelResponse)
         return f"all nodes run {release}; {raised.description}"
 
     def _record(self, words: str, state: "admin_pb2.RollState.ValueType" = admin_pb2.ROLL_STATE_RUNNING) -> None:
-        rotation = self._rotation
+        rotation = self._plan
         request = admin_pb2.RecordRollRequest(
-            runner=self._runner,
+            runner=self._runner_id,
             release=rotation.release,
             done_nodes=rotation.done,
             note=words,
             state=state,
         )
-        recorded = self._admin.insist("RecordRoll", request, admin_pb2.RecordRollResponse)
-        self._op = recorded.op
+        recorded = self._admin.call_with_retries("RecordRoll", request, admin_pb2.RecordRollResponse)
+        self._job_id = recorded.op
         if not rotation.release:
             rotation.done.update(recorded.done_nodes)
 
     def _run_command(self, command: str, host: str) -> None:
         line = command.replace("{host}", shlex.quote(host))
         if status := subprocess.call(line, shell=True, stdout=STANDARD_ERROR):
-            raise Failure(
+            raise CliError(
                 f"`{line}` ended with status {status}",
                 hint=f"see that {host} runs; then the same command goes on from here",
             )
-        self._commanded = host
+        self._last_commanded_host = host
 
-    def _words(self, step: Wait | Restart) -> str:
-        if isinstance(step, Wait):
+    def _describe_step(self, step: WaitForCluster | RestartHost) -> str:
+        if isinstance(step, WaitForCluster):
             return f"wait: {step.reason}"
-        if step.host == self._commanded:
-            lacking = f"does not run {self._rotation.release}" if self._rotation.release else "has not restarted"
+        if step.host == self._last_commanded_host:
+            lacking = f"does not run {self._plan.release}" if self._plan.release else "has not restarted"
             return f"wait: the command has ended, but {step.host} {lacking} yet"
-        return f"now: {self._order(step.host)}"
+        return f"now: {self._instruction(step.host)}"
 
-    def _order(self, host: str) -> str:
-        release = self._rotation.release
+    def _instruction(self, host: str) -> str:
+        release = self._plan.release
         return f"stop {host}, install {release}, start it" if release else f"restart {host}"
 
-    def _say(self, words: str) -> None:
-        if words != self._said:
-            self._said, hosts = words, len(self._rotation.hosts())
-            note(f"[{hosts - len(self._rotation.pending())}/{hosts}] {words}")
+    def _print_progress(self, words: str) -> None:
+        if words != self._last_message:
+            self._last_message, hosts = words, len(self._plan.hosts())
+            note(f"[{hosts - len(self._plan.pending_hosts())}/{hosts}] {words}")

@@ -41,7 +41,7 @@ class CallKey:
     """Tells apart calls that have the same `name`. They have separate results, and are invalidated together."""
 
 
-def spell(value: Any, *, sort_dicts: bool = False) -> str:
+def canonical_text(value: Any, *, sort_dicts: bool = False) -> str:
     """Returns text that is the same for this value in every process, and different for every other value.
 
     With `sort_dicts`, dicts that differ only in their order get the same text.
@@ -59,32 +59,34 @@ def spell(value: Any, *, sort_dicts: bool = False) -> str:
             f"cached cannot make a key of the time zone {zone!r}: convert to UTC or a ZoneInfo, or give `key`"
         )
     if kind is dict:
-        pairs = [f"{spell(key)}:{spell(item, sort_dicts=sort_dicts)}" for key, item in value.items()]
+        pairs = [f"{canonical_text(key)}:{canonical_text(item, sort_dicts=sort_dicts)}" for key, item in value.items()]
         return f"dict({','.join(sorted(pairs) if sort_dicts else pairs)})"
     if kind in _CONTAINERS:
-        items = [spell(item, sort_dicts=sort_dicts) for item in value]
+        items = [canonical_text(item, sort_dicts=sort_dicts) for item in value]
         return f"{kind.__name__}({','.join(items if kind in (list, tuple) else sorted(items))})"
     if issubclass(kind, Enum):
         # Combined flags, and members that `_missing_` makes up, differ only in their value.
         declared = kind.__members__.get(value.name) is value
-        content = "" if declared and type(value.value) not in _SCALARS else spell(value.value)
+        content = "" if declared and type(value.value) not in _SCALARS else canonical_text(value.value)
         return f"{class_name(kind)}({value.name!a},{content})"
     if kind.__bases__ == (tuple,) and hasattr(kind, "_fields") and not hasattr(value, "__dict__"):
-        return f"{class_name(kind)}({spell(kind._fields)},{spell(tuple(value), sort_dicts=sort_dicts)})"
+        return (
+            f"{class_name(kind)}({canonical_text(kind._fields)},{canonical_text(tuple(value), sort_dicts=sort_dicts)})"
+        )
     raise TypeError(
         f"cached cannot make a key or tag of a {kind.__name__}, which may have more state than it shows: "
         "give `key` and name a field, as in key='user:{user.id}', or give a function"
     )
 
 
-def _holds_set(value: Any) -> bool:
-    """Returns whether a value that `spell` accepts is a set, or has one inside."""
+def _contains_set(value: Any) -> bool:
+    """Returns whether a value that `canonical_text` accepts is a set, or has one inside."""
     if isinstance(value, dict):
         value = list(value.items())
-    return isinstance(value, set | frozenset) or (isinstance(value, list | tuple) and any(map(_holds_set, value)))
+    return isinstance(value, set | frozenset) or (isinstance(value, list | tuple) and any(map(_contains_set, value)))
 
 
-class Template:
+class KeyTemplate:
     """A template for a key or a tag, such as `"user:{user.id}"`. Its fields name parameters of the cached function."""
 
     def __init__(self, text: str) -> None:
@@ -112,8 +114,8 @@ class Template:
             variant.append(literal)
             if field is not None:
                 value = _field(field, arguments)
-                variant.append(spell(value))
-                name += quote(_printed(value, conversion), safe="", errors="surrogatepass")
+                variant.append(canonical_text(value))
+                name += quote(_field_text(value, conversion), safe="", errors="surrogatepass")
         return CallKey(name, ascii(variant))
 
     def tag(self, arguments: Mapping[str, Any]) -> str:
@@ -130,8 +132,8 @@ class Template:
             text += literal
             if field is not None:
                 value = _field(field, arguments)
-                spell(value)
-                if _holds_set(value):
+                canonical_text(value)
+                if _contains_set(value):
                     raise TypeError(
                         f"{{{field}}} is a set or holds one, which prints in another order in each process: give a function as `tags`"
                     )
@@ -162,10 +164,10 @@ def _field(field: str, arguments: Mapping[str, Any]) -> Any:
     return _FORMATTER.get_field(field, (), arguments)[0]
 
 
-def _printed(value: Any, conversion: str | None) -> str:
+def _field_text(value: Any, conversion: str | None) -> str:
     """Returns the text of a field's value in a key. Containers get a canonical form, because a set prints in another
     order in each process.
     """
     if isinstance(value, _CONTAINERS):
-        return spell(value, sort_dicts=True)
+        return canonical_text(value, sort_dicts=True)
     return format(_FORMATTER.convert_field(value, conversion))

@@ -33,14 +33,14 @@ from typing import Any, TypeVar
 
 from raftcache.client.caching.cache_keys import CallKey
 from raftcache.client.flows.calls import get_many, grant_lease, revoke_lease
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow, Pause
 from raftcache.client.flows.unary import run_operation
 from raftcache.client.model import ops, when
 from raftcache.client.model.codecs import Codec
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded
-from raftcache.client.model.expiry import SECONDS_MAX
-from raftcache.client.model.keys import shortened, tag_key
+from raftcache.client.model.expiry import TTL_SECONDS_MAX
+from raftcache.client.model.keys import shorten_name, tag_key
 from raftcache.client.model.results import Entry
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import RaftCacheError
@@ -54,20 +54,20 @@ POLL_SECONDS_MIN = 0.005
 POLL_SECONDS_MAX = 0.2
 """Pauses of a waiting caller double: it adds little to a short computation, and asks five times a second during a long one."""
 TOKEN_BYTES = 16
-TURNS_MAX = 2
+COMPUTATIONS_AWAITED_MAX = 2
 """Computations that a caller waits for: one may die, and the next succeed. Where results are never stored, callers must not queue up."""
 
-_HEAD = Struct(">16s16sd?")
+_HEADER = Struct(">16s16sd?")
 """The header of a stored result: its variant, its seal, the final seconds of the TTL in which it is stale, and whether
 it is None. The encoded value follows."""
 _FORMAT = b"raftcache memo 2"
 """Goes into the seal, so results of another format are misses."""
-_CLAIMANTS: ContextVar[tuple["Memo", ...]] = ContextVar("raftcache_claimants", default=())
+_CLAIMANTS: ContextVar[tuple["CachedCall", ...]] = ContextVar("raftcache_claimants", default=())
 """The calls that have taken a claim in this context, or in the one that it was copied from. Some may have ended since."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Policy:
+class CachePolicy:
     """The parameters of `cached`; times in seconds."""
 
     ttl: float
@@ -79,7 +79,7 @@ class Policy:
 
 
 @dataclass(frozen=True, slots=True)
-class Hit:
+class CacheHit:
     """A stored result."""
 
     value: Any
@@ -87,12 +87,12 @@ class Hit:
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class ComputeClaim:
     """The right to store a result."""
 
     key: bytes
     token: bytes
-    seal: bytes
+    fingerprint: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,26 +107,26 @@ class _Lookup:
     """The revision that created the first variant's key, if `key` is that of another variant; else 0."""
 
 
-class Memo:
-    """One call of a cached function: `look`, after a miss `store`, and always `release`."""
+class CachedCall:
+    """One call of a cached function: `lookup`, after a miss `store`, and always `release`."""
 
-    def __init__(self, core: Core, policy: Policy, key: CallKey, tags: list[str]) -> None:
+    def __init__(self, core: ClientCore, policy: CachePolicy, key: CallKey, tags: list[str]) -> None:
         self._core = core
         self._policy = policy
-        self._key = b"{cached:%b}" % shortened(key.name)
+        self._key = b"{cached:%b}" % shorten_name(key.name)
         self._variant = hashlib.sha256(key.variant.encode()).digest()[:16]
         self._claim_key = self._key + b":claim"
         self._tag_keys = sorted({tag_key(tag) for tag in tags})
         self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
-        self._claim: Claim | None = None
+        self._claim: ComputeClaim | None = None
         self._claim_lease = 0
         """The lease under which this caller has, or may have, written the claim; 0: none."""
         self._leased_tags: list[tuple[int, ops.Operation[Any]]] = []
         """For each token that this caller may have created: its lease, and the operation that detaches it from the lease."""
-        self._turns: set[int] = set()
+        self._awaited_claims: set[int] = set()
         """Revisions of the claims that it has waited for."""
 
-    def look(self) -> Flow[Hit | None]:
+    def lookup(self) -> Flow[CacheHit | None]:
         """Returns the cached result, and waits for it if another caller is computing it. Returns None if this caller
         must compute it.
 
@@ -136,26 +136,30 @@ class Memo:
             return None
         self._core.breaker.admit(self._shards())
         clock, pause = self._core.clock, POLL_SECONDS_MIN
-        give_up_ns = clock.monotonic_ns() + TURNS_MAX * self._policy.compute_timeout * NS_PER_SECOND
+        give_up_ns = clock.monotonic_ns() + COMPUTATIONS_AWAITED_MAX * self._policy.compute_timeout * NS_PER_SECOND
         while True:
             found = yield from self._read()
-            hit = self._hit(found)
+            hit = self._validate(found)
             if hit is not None and hit.fresh:
                 return hit
             if (yield from self._try_claim(found)):
                 return None
-            if hit is not None or len(self._turns) > TURNS_MAX or clock.monotonic_ns() >= give_up_ns:
+            if (
+                hit is not None
+                or len(self._awaited_claims) > COMPUTATIONS_AWAITED_MAX
+                or clock.monotonic_ns() >= give_up_ns
+            ):
                 return hit
             yield Pause(pause)
             pause = min(2 * pause, POLL_SECONDS_MAX)
 
     def store(self, data: bytes | None) -> Flow[None]:
-        """Stores the encoded result, unless it was invalidated since `look`."""
+        """Stores the encoded result, unless it was invalidated since `lookup`."""
         policy, claim = self._policy, self._claim
         if claim is None:
             return
         ttl = (policy.negative_ttl if data is None else policy.ttl) * self._core.random.uniform(1 - policy.jitter, 1)
-        value = _HEAD.pack(self._variant, claim.seal, policy.stale_ttl, data is None) + (data or b"")
+        value = _HEADER.pack(self._variant, claim.fingerprint, policy.stale_ttl, data is None) + (data or b"")
         put = ops.put(claim.key, value, ttl=ttl + policy.stale_ttl)
         store = ops.txn([when.value(self._claim_key) == claim.token], [put, ops.delete(self._claim_key)])
         yield from self._run(store)
@@ -177,7 +181,7 @@ class Memo:
         for key in (self._claim_key, self._key):
             yield from run_operation(self._core, ops.delete(key), None)
 
-    def _claims_key_of(self, other: "Memo") -> bool:
+    def _claims_key_of(self, other: "CachedCall") -> bool:
         """Returns whether this call is computing the result of the same key as `other`, so that `other` would wait for
         it.
         """
@@ -190,25 +194,25 @@ class Memo:
     def _read(self) -> Flow[_Lookup]:
         """Reads the stored result for this call's arguments, and the entries of its tags, from the cluster."""
         entry, *tags = yield from self._send(get_many, [self._key, *self._tag_keys], consistency="linearizable")
-        self._core.breaker.on_answer(self._shards())
-        if entry is None or len(entry.value) < _HEAD.size or entry.value.startswith(self._variant):
+        self._core.breaker.on_response(self._shards())
+        if entry is None or len(entry.value) < _HEADER.size or entry.value.startswith(self._variant):
             return _Lookup(self._key, entry, tags, 0)
         key = b"%b:%b" % (self._key, self._variant.hex().encode())
         other = yield from self._run(ops.get(key))
         return _Lookup(key, other, tags, entry.create_revision)
 
-    def _hit(self, found: _Lookup) -> Hit | None:
+    def _validate(self, found: _Lookup) -> CacheHit | None:
         entry = found.entry
-        if entry is None or len(entry.value) < _HEAD.size:
+        if entry is None or len(entry.value) < _HEADER.size:
             return None
-        _, seal, stale_seconds, is_none = _HEAD.unpack_from(entry.value)
-        if seal != self._seal(found, [b"" if tag is None else tag.value for tag in found.tags]):
+        _, seal, stale_seconds, is_none = _HEADER.unpack_from(entry.value)
+        if seal != self._fingerprint(found, [b"" if tag is None else tag.value for tag in found.tags]):
             return None
         try:
-            value = None if is_none else self._policy.codec.decode(entry.value[_HEAD.size :])
+            value = None if is_none else self._policy.codec.decode(entry.value[_HEADER.size :])
         except ValueError:
             return None
-        return Hit(value, fresh=entry.ttl > stale_seconds)
+        return CacheHit(value, fresh=entry.ttl > stale_seconds)
 
     def _try_claim(self, found: _Lookup) -> Flow[bool]:
         """Tries to claim the right to compute the result, and returns whether that succeeded.
@@ -217,7 +221,7 @@ class Memo:
         """
         held = yield from self._run(ops.get(self._claim_key))
         if held is not None and held.ttl > OVERDUE_SECONDS:
-            self._turns.add(held.revision)
+            self._awaited_claims.add(held.revision)
             return False
         token = os.urandom(TOKEN_BYTES) if held is None else held.value
         unchanged = [
@@ -230,7 +234,9 @@ class Memo:
         )
         taken = yield from self._run(ops.txn(unchanged, [put]))
         if taken:
-            self._claim = Claim(found.key, token, self._seal(found, (yield from self._tag_tokens(found.tags))))
+            self._claim = ComputeClaim(
+                found.key, token, self._fingerprint(found, (yield from self._tag_tokens(found.tags)))
+            )
             _CLAIMANTS.set((*(outer for outer in _CLAIMANTS.get() if outer._claim), self))
         return taken.succeeded
 
@@ -255,8 +261,8 @@ class Memo:
 
     def _grant_lease(self, key: bytes) -> Flow[int]:
         """Grants a lease for `key` that outlasts the longest wait for other callers and an overdue computation after it."""
-        ttl = (TURNS_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
-        return self._send(grant_lease, key, min(ttl, SECONDS_MAX))
+        ttl = (COMPUTATIONS_AWAITED_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
+        return self._send(grant_lease, key, min(ttl, TTL_SECONDS_MAX))
 
     def _run(self, operation: ops.Operation[T]) -> Flow[T]:
         """Runs one operation under the circuit breaker and returns its result. A read is linearizable."""
@@ -265,7 +271,7 @@ class Memo:
     def _send(self, request: Callable[..., Flow[T]], *args: object, **options: object) -> Flow[T]:
         """Makes a request with the timeout that the circuit breaker allows, and tells the breaker if it times out."""
         breaker = self._core.breaker
-        timeout = breaker.timeout(self._shards(), self._core.options.timeout_of(None))
+        timeout = breaker.timeout(self._shards(), self._core.options.resolve_timeout(None))
         try:
             return (yield from request(self._core, *args, timeout=timeout, **options))
         except (DeadlineExceeded, AmbiguousResult) as error:
@@ -276,6 +282,6 @@ class Memo:
         """Returns the shards of the result and of its tags, as far as the client knows them."""
         return [self._core.routes.shard_of(slot) for slot in self._slots]
 
-    def _seal(self, found: _Lookup, tokens: list[bytes]) -> bytes:
+    def _fingerprint(self, found: _Lookup, tokens: list[bytes]) -> bytes:
         parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]
         return hashlib.sha256(b"\0".join(parts)).digest()[:16]

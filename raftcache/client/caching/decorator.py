@@ -1,4 +1,4 @@
-"""`@cached` and its wrappers for threads and asyncio. `cache_keys` makes the keys, and `memo` talks to the cluster."""
+"""`@cached` and its wrappers for threads and asyncio. `cache_keys` makes the keys, and `cached_call` talks to the cluster."""
 
 import functools
 import inspect
@@ -7,15 +7,15 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
 from raftcache.client.async_client import AsyncClient
-from raftcache.client.caching.cache_keys import CallKey, Template, custom_key, spell
-from raftcache.client.caching.cached_call import Memo, Policy
+from raftcache.client.caching.cache_keys import CallKey, KeyTemplate, canonical_text, custom_key
+from raftcache.client.caching.cached_call import CachedCall, CachePolicy
 from raftcache.client.caching.function_identity import identify
 from raftcache.client.flows.circuit_breaker import CircuitOpen
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.steps import Flow
 from raftcache.client.model import codecs
 from raftcache.client.model.codecs import Codec
-from raftcache.client.model.expiry import Duration, milliseconds
+from raftcache.client.model.expiry import Duration, to_milliseconds
 from raftcache.client.sync_client import Client
 from raftcache.errors import InvalidRequest, RaftCacheError
 
@@ -68,12 +68,12 @@ def cached(
         raise InvalidRequest(f"jitter is at least 0 and below 1, and not {jitter!r}", metadata={"field": "jitter"})
     if not isinstance(codec, Codec):
         raise TypeError(f"codec is a Codec such as `codecs.JSON`, and not {codec!r}")
-    policy = Policy(
-        ttl=milliseconds("ttl", ttl) / 1000,
-        negative_ttl=milliseconds("negative_ttl", ttl if negative_ttl is None else negative_ttl) / 1000,
-        stale_ttl=milliseconds("stale_ttl", stale_ttl) / 1000 if stale_ttl else 0.0,
+    policy = CachePolicy(
+        ttl=to_milliseconds("ttl", ttl) / 1000,
+        negative_ttl=to_milliseconds("negative_ttl", ttl if negative_ttl is None else negative_ttl) / 1000,
+        stale_ttl=to_milliseconds("stale_ttl", stale_ttl) / 1000 if stale_ttl else 0.0,
         jitter=jitter,
-        compute_timeout=milliseconds("compute_timeout", compute_timeout) / 1000,
+        compute_timeout=to_milliseconds("compute_timeout", compute_timeout) / 1000,
         codec=codec,
     )
 
@@ -99,15 +99,15 @@ def _key_maker(
     if callable(key):
         return lambda bound: custom_key(key(*bound.args, **bound.kwargs), bound.arguments)
     if key is not None:
-        template = Template(key)
+        template = KeyTemplate(key)
         template.check_lossless()
         return lambda bound: template.key(bound.arguments)
     identity = identify(function, (frozenset(client._options.endpoints), client._options.namespace))
 
     def default_key(bound: inspect.BoundArguments) -> CallKey:
         values = bound.arguments.values()
-        name = f"{identity.name}({','.join([spell(value, sort_dicts=True) for value in values])})"
-        return CallKey(name, identity.variant + spell(tuple(values)))
+        name = f"{identity.name}({','.join([canonical_text(value, sort_dicts=True) for value in values])})"
+        return CallKey(name, identity.variant + canonical_text(tuple(values)))
 
     return default_key
 
@@ -118,7 +118,7 @@ class _FunctionCache:
     def __init__(
         self,
         function: Callable[..., Any],
-        policy: Policy,
+        policy: CachePolicy,
         key_of: Callable[[inspect.BoundArguments], CallKey],
         tags: Sequence[str] | Callable[..., Iterable[str]],
         *,
@@ -129,26 +129,26 @@ class _FunctionCache:
         self._signature = inspect.signature(function)
         self._policy = policy
         self._key_of = key_of
-        self._tags = tags if callable(tags) else [Template(tag) for tag in _listed(tags)]
+        self._tags = tags if callable(tags) else [KeyTemplate(tag) for tag in _tag_list(tags)]
         self._fail_open = fail_open
 
     def for_threads(self, client: Client) -> tuple[Callable[..., Any], Callable[..., Any]]:
         """The wrapper, and its `invalidate`."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            driver = client._here()
-            memo = self._memo(driver.core, args, kwargs)
+            driver = client._current_driver()
+            cached_call = self._new_call(driver.core, args, kwargs)
             try:
-                hit = driver.run(self._forgiving(memo.look()))
+                hit = driver.run(self._with_fail_open(cached_call.lookup()))
                 if hit is not None:
                     return hit.value
-                return driver.run(self._keep(memo, self._function(*args, **kwargs)))
+                return driver.run(self._store_result(cached_call, self._function(*args, **kwargs)))
             finally:
-                driver.run(memo.release())
+                driver.run(cached_call.release())
 
         def invalidate(*args: Any, **kwargs: Any) -> None:
-            driver = client._here()
-            driver.run(self._memo(driver.core, args, kwargs).invalidate())
+            driver = client._current_driver()
+            driver.run(self._new_call(driver.core, args, kwargs).invalidate())
 
         return call, invalidate
 
@@ -156,41 +156,41 @@ class _FunctionCache:
         """The same, to be awaited."""
 
         async def call(*args: Any, **kwargs: Any) -> Any:
-            driver = client._here()
-            memo = self._memo(driver.core, args, kwargs)
+            driver = client._current_driver()
+            cached_call = self._new_call(driver.core, args, kwargs)
             try:
-                hit = await driver.run(self._forgiving(memo.look()))
+                hit = await driver.run(self._with_fail_open(cached_call.lookup()))
                 if hit is not None:
                     return hit.value
-                return await driver.run(self._keep(memo, await self._function(*args, **kwargs)))
+                return await driver.run(self._store_result(cached_call, await self._function(*args, **kwargs)))
             finally:
-                await driver.run(memo.release())
+                await driver.run(cached_call.release())
 
         async def invalidate(*args: Any, **kwargs: Any) -> None:
-            driver = client._here()
-            await driver.run(self._memo(driver.core, args, kwargs).invalidate())
+            driver = client._current_driver()
+            await driver.run(self._new_call(driver.core, args, kwargs).invalidate())
 
         return call, invalidate
 
-    def _memo(self, core: Core, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Memo:
+    def _new_call(self, core: ClientCore, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CachedCall:
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         if callable(self._tags):
-            tags = _listed(self._tags(*bound.args, **bound.kwargs))
+            tags = _tag_list(self._tags(*bound.args, **bound.kwargs))
         else:
             tags = [tag.tag(bound.arguments) for tag in self._tags]
-        return Memo(core, self._policy, self._key_of(bound), tags)
+        return CachedCall(core, self._policy, self._key_of(bound), tags)
 
-    def _keep(self, memo: Memo, result: Any) -> Flow[Any]:
+    def _store_result(self, cached_call: CachedCall, result: Any) -> Flow[Any]:
         """Stores a result, and returns it as a hit would: what the codec changes must not depend on who computed."""
         codec, data = self._policy.codec, None
         if result is not None:
             data = codec.encode(result)
             result = codec.decode(data)
-        yield from self._forgiving(memo.store(data))
+        yield from self._with_fail_open(cached_call.store(data))
         return result
 
-    def _forgiving(self, flow: Flow[T]) -> Flow[T | None]:
+    def _with_fail_open(self, flow: Flow[T]) -> Flow[T | None]:
         try:
             return (yield from flow)
         except RaftCacheError as error:
@@ -202,7 +202,7 @@ class _FunctionCache:
             return None
 
 
-def _listed(tags: Iterable[str]) -> list[str]:
+def _tag_list(tags: Iterable[str]) -> list[str]:
     if isinstance(tags, str):
         raise TypeError(f"tags is a list of tags, and not the one tag {tags!r}")
     return list(tags)

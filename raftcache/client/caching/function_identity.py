@@ -6,7 +6,7 @@ A function's name is not unique. Two programs may each have a `main.py`, and a f
 - between processes, a result is taken only from a function with the same source file contents and the same captured values. These
   are part of the variant and not of the name (see `cache_keys`), so that an invalidation reaches every release of a running program.
 
-Caveat: captured objects that `spell` refuses, such as a database connection, are not compared between processes. Nor are globals.
+Caveat: captured objects that `canonical_text` refuses, such as a database connection, are not compared between processes. Nor are globals.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any
 
-from raftcache.client.caching.cache_keys import CallKey, spell
+from raftcache.client.caching.cache_keys import CallKey, canonical_text
 from raftcache.client.caching.module_names import module_name
 
 
@@ -75,7 +75,7 @@ def identify(function: Callable[..., Any], key_space: Hashable) -> CallKey:
     _DEFINITIONS[place] = definition
     for value in _captured(inner):
         with suppress(TypeError, RecursionError):
-            digest.update(b"\0" + spell(value).encode())
+            digest.update(b"\0" + canonical_text(value).encode())
     return CallKey(name, digest.hexdigest())
 
 
@@ -118,6 +118,6 @@ def _captured(function: FunctionType) -> list[object]:
 def _same(first: object, second: object) -> bool:
     """Whether two objects are the same one, or are immutable and have the same value."""
     try:
-        return first is second or (spell(first) == spell(second) and hash(first) == hash(second))
+        return first is second or (canonical_text(first) == canonical_text(second) and hash(first) == hash(second))
     except TypeError:
         return False

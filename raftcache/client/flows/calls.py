@@ -7,25 +7,25 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, overload
 
 from raftcache.client.flows.batch import BatchRun
-from raftcache.client.flows.leases import ask, ask_about, holder_of
-from raftcache.client.flows.retry import Core, Course
-from raftcache.client.flows.routes import shard_map_of
+from raftcache.client.flows.leases import parse_holder, send_for_lease, send_lease_request
+from raftcache.client.flows.retry import ClientCore, RetryState
+from raftcache.client.flows.routes import parse_shard_map
 from raftcache.client.flows.steps import Flow
-from raftcache.client.flows.unary import NO_SLOT, adopt, is_stale, perform, run_operation
-from raftcache.client.model.arguments import whole
+from raftcache.client.flows.unary import NO_SLOT, allows_stale, apply_shard_map, run_operation, send_with_retries
+from raftcache.client.model.arguments import check_integer
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
-from raftcache.client.model.expiry import Duration, milliseconds
-from raftcache.client.model.keys import bounds_of, encode_key, tag_key
+from raftcache.client.model.expiry import Duration, to_milliseconds
+from raftcache.client.model.keys import encode_key, range_bounds, tag_key
 from raftcache.client.model.ops import (
     DELETE_RANGE,
     RANDOM_KEY,
     SCAN,
     SHARD_MAP,
     Operation,
-    age_of,
+    age_seconds,
     delete,
-    entry_of,
     get,
+    parse_entry,
 )
 from raftcache.client.model.options import Consistency
 from raftcache.client.model.results import Entry, Holder, LeaseInfo, Outcome, Pong, ShardMap, Value
@@ -40,7 +40,7 @@ SCAN_PAGE_ENTRIES = 1_000
 
 @overload
 def batch(
-    core: Core,
+    core: ClientCore,
     operations: Sequence[Operation[Value]],
     *,
     consistency: Consistency | None = None,
@@ -48,14 +48,14 @@ def batch(
 ) -> Flow[list[Value | RaftCacheError]]: ...
 @overload
 def batch(
-    core: Core,
+    core: ClientCore,
     operations: Sequence[Operation[Any]],
     *,
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Outcome]]: ...
 def batch(
-    core: Core,
+    core: ClientCore,
     operations: Sequence[Operation[Any]],
     *,
     consistency: Consistency | None = None,
@@ -69,7 +69,7 @@ def batch(
 
 
 def get_many(
-    core: Core,
+    core: ClientCore,
     keys: Iterable[str | bytes],
     *,
     max_age: Duration | None = None,
@@ -91,7 +91,7 @@ def get_many(
 
 
 def scan(
-    core: Core,
+    core: ClientCore,
     *,
     prefix: str | bytes | None = None,
     start: str | bytes | None = None,
@@ -105,14 +105,14 @@ def scan(
 
     There is no common snapshot of pages, nor of shards. `timeout` is each page's.
     """
-    lo, hi = bounds_of(prefix, start, end)
+    lo, hi = range_bounds(prefix, start, end)
     request = kv_pb2.ScanRequest(lo=lo, hi=hi, keys_only=keys_only)
-    limit = None if limit is None else whole("limit", limit)
-    return _pages(core, request, limit, is_stale(core, consistency), core.options.timeout_of(timeout))
+    limit = None if limit is None else check_integer("limit", limit)
+    return _pages(core, request, limit, allows_stale(core, consistency), core.options.resolve_timeout(timeout))
 
 
 def count(
-    core: Core,
+    core: ClientCore,
     *,
     prefix: str | bytes | None = None,
     start: str | bytes | None = None,
@@ -121,8 +121,8 @@ def count(
     timeout: float | None = None,
 ) -> Flow[int]:
     """The number of keys with a prefix, or in `[start, end)`. Counts as `scan` reads."""
-    lo, hi = bounds_of(prefix, start, end)
-    request, stale = kv_pb2.ScanRequest(lo=lo, hi=hi, count_only=True), is_stale(core, consistency)
+    lo, hi = range_bounds(prefix, start, end)
+    request, stale = kv_pb2.ScanRequest(lo=lo, hi=hi, count_only=True), allows_stale(core, consistency)
     found, last = 0, False
     while not last:
         response = yield from _fetch_page(core, request, stale, timeout)
@@ -132,7 +132,7 @@ def count(
 
 
 def delete_range(
-    core: Core,
+    core: ClientCore,
     *,
     prefix: str | bytes | None = None,
     start: str | bytes | None = None,
@@ -147,20 +147,22 @@ def delete_range(
 
     Raises: `AmbiguousResult` if it stops halfway; another call deletes the rest.
     """
-    lo, hi = bounds_of(prefix, start, end)
+    lo, hi = range_bounds(prefix, start, end)
     request, deleted = kv_pb2.DeleteRangeRequest(lo=lo, hi=hi), 0
     response: kv_pb2.DeleteRangeResponse
     while True:
         try:
             # Like a read, a step may be repeated without a session.
-            course = Course(core, timeout)
-            response = yield from perform(core, course, DELETE_RANGE, request, NO_SLOT, writes=False, stale=False)
+            retry = RetryState(core, timeout)
+            response = yield from send_with_retries(
+                core, retry, DELETE_RANGE, request, NO_SLOT, writes=False, stale=False
+            )
         except RaftCacheError as error:
             refused = error.definite and error.attempts == 1 and not isinstance(error, DeadlineExceeded | ClientClosed)
             if not request.token or (refused and not deleted):
                 raise
             halfway = f"the range delete stopped after {deleted} keys or more; repeat it for the rest: {error.message}"
-            raise course.marked(AmbiguousResult(halfway)) from error
+            raise retry.annotate(AmbiguousResult(halfway)) from error
         deleted += response.deleted
         if progress is not None and response.deleted:
             progress(deleted)
@@ -169,66 +171,72 @@ def delete_range(
         request.token = response.next_token
 
 
-def random_key(core: Core, *, timeout: float | None = None) -> Flow[bytes | None]:
+def random_key(core: ClientCore, *, timeout: float | None = None) -> Flow[bytes | None]:
     """One of all keys, each about equally likely; None if there is none. Asks every shard."""
     request = kv_pb2.RandomKeyRequest()
-    response = yield from perform(core, Course(core, timeout), RANDOM_KEY, request, NO_SLOT, writes=False, stale=False)
+    response = yield from send_with_retries(
+        core, RetryState(core, timeout), RANDOM_KEY, request, NO_SLOT, writes=False, stale=False
+    )
     return response.key or None
 
 
-def invalidate_tag(core: Core, tag: str, *, timeout: float | None = None) -> Flow[None]:
+def invalidate_tag(core: ClientCore, tag: str, *, timeout: float | None = None) -> Flow[None]:
     """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
     yield from run_operation(core, delete(tag_key(tag)), timeout)
 
 
-def shard_map(core: Core, *, timeout: float | None = None) -> Flow[ShardMap]:
+def shard_map(core: ClientCore, *, timeout: float | None = None) -> Flow[ShardMap]:
     """The routing table, as some node knows it now."""
-    response = yield from _ask_any(core, Course(core, timeout))
-    return shard_map_of(response)
+    response = yield from _fetch_shard_map(core, RetryState(core, timeout))
+    return parse_shard_map(response)
 
 
-def grant_lease(core: Core, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> Flow[int]:
+def grant_lease(core: ClientCore, key: str | bytes, ttl: Duration, *, timeout: float | None = None) -> Flow[int]:
     """Grants a lease for keys in the slot of `key`, and returns its id. Unlike `lease`, nothing keeps it alive."""
-    request = lease_pb2.GrantLeaseRequest(key=encode_key(key), ttl_ms=milliseconds("ttl", ttl))
-    return int((yield from ask(core, request, slot_of(request.key), timeout, once=True)).lease)
+    request = lease_pb2.GrantLeaseRequest(key=encode_key(key), ttl_ms=to_milliseconds("ttl", ttl))
+    return int((yield from send_lease_request(core, request, slot_of(request.key), timeout, exactly_once=True)).lease)
 
 
-def keep_alive(core: Core, lease: int, *, timeout: float | None = None) -> Flow[float]:
+def keep_alive(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[float]:
     """Begins the TTL of a lease anew, and returns it. Raises: `LeaseExpired`, `AmbiguousResult`."""
-    return float((yield from ask_about(core, lease_pb2.KeepAliveRequest, lease, timeout, once=True)).ttl_ms / 1000)
+    return float(
+        (yield from send_for_lease(core, lease_pb2.KeepAliveRequest, lease, timeout, exactly_once=True)).ttl_ms / 1000
+    )
 
 
-def revoke_lease(core: Core, lease: int, *, timeout: float | None = None) -> Flow[bool]:
+def revoke_lease(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[bool]:
     """Ends a lease and deletes its keys, at one revision; False if it was gone. Raises: `AmbiguousResult`."""
-    return bool((yield from ask_about(core, lease_pb2.RevokeLeaseRequest, lease, timeout, once=True)).found)
+    return bool(
+        (yield from send_for_lease(core, lease_pb2.RevokeLeaseRequest, lease, timeout, exactly_once=True)).found
+    )
 
 
-def lease_info(core: Core, lease: int, *, timeout: float | None = None) -> Flow[LeaseInfo | None]:
+def lease_info(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[LeaseInfo | None]:
     """The remaining time and the keys of a lease; None if it is gone."""
-    found = yield from ask_about(core, lease_pb2.GetLeaseRequest, lease, timeout)
+    found = yield from send_for_lease(core, lease_pb2.GetLeaseRequest, lease, timeout)
     return LeaseInfo(found.ttl_ms / 1000, found.granted_ttl_ms / 1000, tuple(found.keys)) if found.ttl_ms else None
 
 
-def lock_holder(core: Core, name: str | bytes, *, timeout: float | None = None) -> Flow[Holder | None]:
+def lock_holder(core: ClientCore, name: str | bytes, *, timeout: float | None = None) -> Flow[Holder | None]:
     """Who holds a lock; None if it is free."""
     request = lease_pb2.ObserveLockRequest(name=encode_key(name))
-    return holder_of((yield from ask(core, request, slot_of(request.name), timeout)))
+    return parse_holder((yield from send_lease_request(core, request, slot_of(request.name), timeout)))
 
 
-def ping(core: Core, *, timeout: float | None = None) -> Flow[Pong]:
+def ping(core: ClientCore, *, timeout: float | None = None) -> Flow[Pong]:
     """Asks any node whether it is there."""
     started_ns = core.clock.monotonic_ns()
-    course = Course(core, timeout)
-    response = yield from _ask_any(core, course)
+    retry = RetryState(core, timeout)
+    response = yield from _fetch_shard_map(core, retry)
     seconds = (core.clock.monotonic_ns() - started_ns) / NS_PER_SECOND
-    return Pong(course.endpoint, response.answered_by, response.cluster, seconds)
+    return Pong(retry.endpoint, response.answered_by, response.cluster, seconds)
 
 
 # --- What they share ------------------------------------------------------------------------------------------------
 
 
 def _pages(
-    core: Core, request: kv_pb2.ScanRequest, left: int | None, stale: bool, timeout: float
+    core: ClientCore, request: kv_pb2.ScanRequest, left: int | None, stale: bool, timeout: float
 ) -> Iterator[Flow[list[Entry]]]:
     """The pages of a scan; each is run to its end before the next is asked for. One may be empty and yet not the last."""
 
@@ -238,8 +246,8 @@ def _pages(
         response = yield from _fetch_page(core, request, stale, timeout)
         if left is not None:
             left -= response.count
-        age = age_of(max((header.age_ms for header in response.headers), default=0))
-        return [entry_of(entry, age) for entry in response.entries]
+        age = age_seconds(max((header.age_ms for header in response.headers), default=0))
+        return [parse_entry(entry, age) for entry in response.entries]
 
     if left != 0:
         yield page()
@@ -247,21 +255,23 @@ def _pages(
             yield page()
 
 
-def _fetch_page(core: Core, request: kv_pb2.ScanRequest, stale: bool, timeout: float | None) -> Flow[Any]:
+def _fetch_page(core: ClientCore, request: kv_pb2.ScanRequest, stale: bool, timeout: float | None) -> Flow[Any]:
     """One page, after which `request` asks for the next: its token is empty after the last. The page has the whole timeout."""
     if stale:
         request.consistency = types_pb2.CONSISTENCY_STALE
-    response = yield from perform(core, Course(core, timeout), SCAN, request, NO_SLOT, writes=False, stale=stale)
+    response = yield from send_with_retries(
+        core, RetryState(core, timeout), SCAN, request, NO_SLOT, writes=False, stale=stale
+    )
     request.page_token = response.next_page_token
     return response
 
 
-def _ask_any(core: Core, course: Course) -> Flow[Any]:
+def _fetch_shard_map(core: ClientCore, retry: RetryState) -> Flow[Any]:
     """A node's shard map, which the client goes by from now on."""
     request = shard_map_pb2.ShardMapRequest()
-    response = yield from perform(core, course, SHARD_MAP, request, NO_SLOT, writes=False, stale=False)
+    response = yield from send_with_retries(core, retry, SHARD_MAP, request, NO_SLOT, writes=False, stale=False)
     if response.shards:
-        failure = yield from adopt(core, course, response)
+        failure = yield from apply_shard_map(core, retry, response)
         if failure is not None:
-            raise course.marked(failure.error)
+            raise retry.annotate(failure.error)
     return response

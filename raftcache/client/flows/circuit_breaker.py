@@ -57,7 +57,7 @@ class CircuitBreaker:
         is_open = any(circuit in self._probe_at_ns for circuit in (_CLUSTER, *shards))
         return min(usual, PROBE_SECONDS) if is_open else usual
 
-    def on_answer(self, shards: Collection[int]) -> None:
+    def on_response(self, shards: Collection[int]) -> None:
         """Closes the circuits of shards that have answered, and that of the cluster."""
         for circuit in (_CLUSTER, *shards):
             self._probe_at_ns.pop(circuit, None)

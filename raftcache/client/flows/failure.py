@@ -4,8 +4,8 @@ Rules of this file:
 - the facts come from the details that the server sends; the class only names them. What a newer release calls by a name
   unknown here keeps its `definite` and `retryable`;
 - a status without details comes from a gRPC library or a proxy, and does not say how far the request came;
-- a transport that knows how far it came says so: `never_sent`, `refused`, `lost`, `overdue`, `closed`;
-- `again` means that sending the same request again may help. Whether it is *allowed* is the flows' to decide.
+- a transport that knows how far it came says so: `never_sent`, `stream_refused`, `response_lost`, `attempt_timed_out`, `client_closed`;
+- `retryable` means that sending the same request again may help. Whether it is *allowed* is the flows' to decide.
 """
 
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ from raftcache.errors import (
     Unauthenticated,
     Unavailable,
     UnsupportedVersion,
-    error_of,
+    error_from_reason,
 )
 from raftcache.net.http2.grpc_wire import (
     DEADLINE_EXCEEDED,
@@ -43,7 +43,7 @@ DOMAIN = "raftcache"
 _CERTIFICATE_REFUSED = "'s certificate: "
 """Part of what `handshakes.why_not_connected` says of a refused certificate, whichever side's it is."""
 
-_AGAIN = frozenset(
+_ALSO_RETRYABLE = frozenset(
     {
         # Definite, and worth another attempt while the caller's own time is not up: an attempt may have less than that.
         DeadlineExpired.reason,
@@ -58,7 +58,7 @@ _AGAIN = frozenset(
 )
 """Reasons that are not `retryable` as such, but worth another attempt here."""
 
-_REFUSED: dict[int, type[RaftCacheError]] = {
+_DEFINITE_STATUSES: dict[int, type[RaftCacheError]] = {
     # The other end's gRPC library refused to read a message of this size.
     RESOURCE_EXHAUSTED: BatchTooLarge,
     UNIMPLEMENTED: UnsupportedVersion,
@@ -75,7 +75,7 @@ class CallFailure:
     error: RaftCacheError
     definite: bool
     """It had no effect, and never will."""
-    again: bool
+    retryable: bool
     """Sending it again may help."""
     unreachable: bool = False
     """The endpoint itself did not answer: another one may."""
@@ -90,22 +90,22 @@ class CallFailure:
         return self.error.reason
 
 
-def failure_of_status(endpoint: str, code: int, message: str, details: bytes) -> CallFailure:
+def failure_from_status(endpoint: str, code: int, message: str, details: bytes) -> CallFailure:
     """What a call's status means; `details` is a serialised google.rpc.Status, or empty."""
     if details:
-        failure = _of_details(message, details)
+        failure = _failure_from_rpc_status(message, details)
         if failure is not None:
             return failure
     name = STATUS_NAMES[code]
     said = f"{endpoint}: {message or name}"
     if code == UNIMPLEMENTED and "method" in message.lower():
         said += "; the node's release may be too old for this request (`raftcache status` shows it)"
-    cls = _REFUSED.get(code)
+    cls = _DEFINITE_STATUSES.get(code)
     if cls is not None:
-        return CallFailure(cls(said), definite=True, again=False)
+        return CallFailure(cls(said), definite=True, retryable=False)
     if code == DEADLINE_EXCEEDED:
-        return CallFailure(OutcomeUnknown(f"no answer in time: {said}"), definite=False, again=True, timed_out=True)
-    return CallFailure(OutcomeUnknown(f"no answer: {name}: {said}"), definite=False, again=True, unreachable=True)
+        return CallFailure(OutcomeUnknown(f"no answer in time: {said}"), definite=False, retryable=True, timed_out=True)
+    return CallFailure(OutcomeUnknown(f"no answer: {name}: {said}"), definite=False, retryable=True, unreachable=True)
 
 
 def never_sent(endpoint: str, why: str) -> CallFailure:
@@ -116,42 +116,46 @@ def never_sent(endpoint: str, why: str) -> CallFailure:
     """
     kind = Unauthenticated if _CERTIFICATE_REFUSED in why else Unavailable
     error = kind(f"cannot connect: {endpoint}: {why}")
-    return CallFailure(error, definite=True, again=True, unreachable=True)
+    return CallFailure(error, definite=True, retryable=True, unreachable=True)
 
 
-def refused(endpoint: str) -> CallFailure:
+def stream_refused(endpoint: str) -> CallFailure:
     """The node says that it has not looked at the request (RFC 9113 §8.7)."""
-    return CallFailure(Unavailable(f"{endpoint} takes no more requests on this connection"), definite=True, again=True)
+    return CallFailure(
+        Unavailable(f"{endpoint} takes no more requests on this connection"), definite=True, retryable=True
+    )
 
 
-def lost(endpoint: str, why: str) -> CallFailure:
+def response_lost(endpoint: str, why: str) -> CallFailure:
     """The request was sent, at least in part, and there will be no answer that can be understood."""
-    return CallFailure(OutcomeUnknown(f"no answer: {endpoint}: {why}"), definite=False, again=True, unreachable=True)
+    return CallFailure(
+        OutcomeUnknown(f"no answer: {endpoint}: {why}"), definite=False, retryable=True, unreachable=True
+    )
 
 
-def overdue(endpoint: str, *, sent: bool) -> CallFailure:
+def attempt_timed_out(endpoint: str, *, sent: bool) -> CallFailure:
     """The attempt's time is over."""
     if sent:
         error: RaftCacheError = OutcomeUnknown(f"no answer in time: {endpoint}")
     else:
         error = Unavailable(f"no connection in time: {endpoint}")
-    return CallFailure(error, definite=not sent, again=True, timed_out=True)
+    return CallFailure(error, definite=not sent, retryable=True, timed_out=True)
 
 
-def closed(*, sent: bool) -> CallFailure:
+def client_closed(*, sent: bool) -> CallFailure:
     """The client was closed under the call."""
     if sent:
-        return CallFailure(OutcomeUnknown("no answer: the client was closed"), definite=False, again=True)
-    return CallFailure(ClientClosed("the client is closed"), definite=True, again=False)
+        return CallFailure(OutcomeUnknown("no answer: the client was closed"), definite=False, retryable=True)
+    return CallFailure(ClientClosed("the client is closed"), definite=True, retryable=False)
 
 
-def failure_of_detail(detail: types_pb2.ErrorDetail) -> CallFailure:
+def failure_from_detail(detail: types_pb2.ErrorDetail) -> CallFailure:
     """What the error in the place of one result means."""
-    error = error_of(detail.reason, detail.message, dict(detail.metadata))
+    error = error_from_reason(detail.reason, detail.message, dict(detail.metadata))
     return _failure(error, definite=detail.definite, retryable=detail.retryable, retry_after=0.0)
 
 
-def _of_details(message: str, data: bytes) -> CallFailure | None:
+def _failure_from_rpc_status(message: str, data: bytes) -> CallFailure | None:
     """From a serialised google.rpc.Status; None if it is not one of raftcache's."""
     # Imported by the first error: a program that meets none does without.
     from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped] # no py.typed in the package
@@ -167,7 +171,7 @@ def _of_details(message: str, data: bytes) -> CallFailure | None:
                 info = error_details_pb2.ErrorInfo.FromString(packed.value)
                 if info.domain == DOMAIN:
                     facts = dict(info.metadata)
-                    error = error_of(info.reason, status.message or message, facts)
+                    error = error_from_reason(info.reason, status.message or message, facts)
             elif name == "google.rpc.RetryInfo":
                 delay = error_details_pb2.RetryInfo.FromString(packed.value).retry_delay
                 retry_after = delay.seconds + delay.nanos / 1e9
@@ -190,7 +194,7 @@ def _failure(error: RaftCacheError, *, definite: bool, retryable: bool, retry_af
     return CallFailure(
         error,
         definite,
-        retryable or error.reason in _AGAIN,
+        retryable or error.reason in _ALSO_RETRYABLE,
         unreachable=error.reason == IdentityMismatch.reason,
         retry_after=retry_after,
     )

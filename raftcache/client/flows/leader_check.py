@@ -7,32 +7,32 @@ endpoint who leads. A node that is cut off knows no leader, and a node that has 
 from typing import Final
 
 from raftcache.client.flows.failure import CallFailure
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.routes import LeaderReport
 from raftcache.client.flows.steps import RECHECK_EVERY_SECONDS, ClientCall, Flow
 from raftcache.client.model.ops import SHARD_MAP
 from raftcache.clock import NS_PER_SECOND
 from raftcache.v1 import shard_map_pb2
 
-ASK_SECONDS: Final = RECHECK_EVERY_SECONDS
+REQUEST_SECONDS: Final = RECHECK_EVERY_SECONDS
 """The timeout of the request that asks a node for the shards' leaders. The node answers it from memory."""
 
 
-def has_same_leaders(core: Core, leaders: dict[int, str | None], call: ClientCall) -> Flow[bool]:
+def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: ClientCall) -> Flow[bool]:
     """Asks the endpoint of a slow write whether the written shards still have the same leaders. Returns True if so, or
     if it does not answer.
 
     `leaders` has the address of each written shard's leader at the time of sending, or None where that was not known.
     """
     routes, now_ns = core.routes, core.clock.monotonic_ns()
-    report = routes.reports.get(call.endpoint)
+    report = routes.leader_reports.get(call.endpoint)
     # All slow writes to one endpoint share one question.
-    if report is None or now_ns - report.asked_ns >= RECHECK_EVERY_SECONDS * NS_PER_SECOND:
-        report = routes.reports[call.endpoint] = LeaderReport(
+    if report is None or now_ns - report.requested_ns >= RECHECK_EVERY_SECONDS * NS_PER_SECOND:
+        report = routes.leader_reports[call.endpoint] = LeaderReport(
             now_ns, report.response if report and report.is_recent(now_ns) else None
         )
         request = shard_map_pb2.ShardMapRequest()
-        answer = yield ClientCall(call.endpoint, SHARD_MAP, request, ASK_SECONDS, call.cluster, repeatable=True)
+        answer = yield ClientCall(call.endpoint, SHARD_MAP, request, REQUEST_SECONDS, call.cluster, repeatable=True)
         report.response = None if type(answer) is CallFailure else answer
     response = report.response
     if response is None:

@@ -1,7 +1,7 @@
 """Leases, locks and elections as flows: every decision, once for both clients. `lock_contexts` runs them in `with` blocks.
 
 The one rule: *the holder gives up first*. The cluster counts a TTL from the moment at which its leader proposes the renewal. The holder
-counts from before it sent it, and trusts only `TRUSTED` of it.
+counts from before it sent it, and trusts only `TRUSTED_TTL_FRACTION` of it.
 """
 
 import math
@@ -9,14 +9,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
-from raftcache.client.flows.retry import Core, Course
+from raftcache.client.flows.retry import ClientCore, RetryState
 from raftcache.client.flows.steps import Flow, Pause, Waiter, WaitFor
-from raftcache.client.flows.unary import perform
-from raftcache.client.model.arguments import seconds, whole
+from raftcache.client.flows.unary import send_with_retries
+from raftcache.client.model.arguments import check_integer, check_seconds
 from raftcache.client.model.errors import AmbiguousResult, DeadlineExceeded, LockHeld, LockLost
-from raftcache.client.model.expiry import Duration, milliseconds
+from raftcache.client.model.expiry import Duration, to_milliseconds
 from raftcache.client.model.keys import encode_key
-from raftcache.client.model.ops import SERVICE, Method
+from raftcache.client.model.ops import SERVICE, UnaryMethod
 from raftcache.client.model.results import Guard, Holder
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import LeaseExpired, RaftCacheError
@@ -25,7 +25,7 @@ from raftcache.v1 import lease_pb2
 
 Signal = TypeVar("Signal", bound=Waiter)
 
-TRUSTED: Final = 0.9
+TRUSTED_TTL_FRACTION: Final = 0.9
 """Shard time may run 1 % fast. The rest is for the holder's own clock, and for its timer to fire."""
 RENEWALS_PER_TTL: Final = 3
 WAIT_SECONDS_MAX: Final = 1.0
@@ -37,49 +37,53 @@ PAUSE_SECONDS: Final = 0.05
 # --- Single requests ------------------------------------------------------------------------------------------------
 
 
-def ask(core: Core, request: Any, slot: int, timeout: float | None, *, once: bool = False) -> Flow[Any]:
-    """Sends a request of `lease.proto`. `once`: a repetition would matter, so it goes under a session."""
+def send_lease_request(
+    core: ClientCore, request: Any, slot: int, timeout: float | None, *, exactly_once: bool = False
+) -> Flow[Any]:
+    """Sends a request of `lease.proto`. `exactly_once`: a repetition would matter, so it goes under a session."""
     name = type(request).__name__.removesuffix("Request")
-    method = Method(f"{SERVICE}/{name}", getattr(lease_pb2, f"{name}Response").FromString)
-    return perform(core, Course(core, timeout), method, request, slot, writes=once, stale=False)
+    method = UnaryMethod(f"{SERVICE}/{name}", getattr(lease_pb2, f"{name}Response").FromString)
+    return send_with_retries(core, RetryState(core, timeout), method, request, slot, writes=exactly_once, stale=False)
 
 
-def ask_about(core: Core, kind: type, lease: int, timeout: float | None, *, once: bool = False) -> Flow[Any]:
+def send_for_lease(
+    core: ClientCore, kind: type, lease: int, timeout: float | None, *, exactly_once: bool = False
+) -> Flow[Any]:
     """The same for a request that names nothing but a lease."""
-    lease = whole("lease", lease, lo=1)
-    return ask(core, kind(lease=lease), lease % SLOT_COUNT, timeout, once=once)
+    lease = check_integer("lease", lease, lo=1)
+    return send_lease_request(core, kind(lease=lease), lease % SLOT_COUNT, timeout, exactly_once=exactly_once)
 
 
-def holder_of(response: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> Holder | None:
+def parse_holder(response: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> Holder | None:
     """Who holds the lock, by an answer."""
     holder = response.holder
     return Holder(holder.value, holder.token, holder.lease, holder.waiting) if holder.token else None
 
 
-def next_holder(core: Core, name: bytes, known: Holder | None) -> Flow[Holder | None]:
+def wait_for_new_holder(core: ClientCore, name: bytes, known: Holder | None) -> Flow[Holder | None]:
     """Waits until the lock's holder is not `known`."""
     token = known.token if known else 0
     request = lease_pb2.ObserveLockRequest(name=name, known_token=token, wait_ms=int(WAIT_SECONDS_MAX * 1000))
-    while (response := (yield from ask(core, request, slot_of(name), None))).holder.token == token:
+    while (response := (yield from send_lease_request(core, request, slot_of(name), None))).holder.token == token:
         yield Pause(PAUSE_SECONDS)
-    return holder_of(response)
+    return parse_holder(response)
 
 
 # --- What a `with` block holds --------------------------------------------------------------------------------------
 
 
-def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[Core, Signal], Lease[Signal]]":
+def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[ClientCore, Signal], Lease[Signal]]":
     """Returns a function that makes a new `Lease` for each use. Raises: `InvalidRequest` or `TypeError` for a wrong argument."""
-    data, ttl_ms = encode_key(key), milliseconds("ttl", ttl)
+    data, ttl_ms = encode_key(key), to_milliseconds("ttl", ttl)
     return lambda core, lost: Lease(core, lost, data, ttl_ms)
 
 
 def lock_factory(
     name: str | bytes, ttl: Duration, wait: float | None, value: str | bytes
-) -> "Callable[[Core, Signal], Lock[Signal]]":
+) -> "Callable[[ClientCore, Signal], Lock[Signal]]":
     """Returns a function that makes a new `Lock` for each use. Raises: `InvalidRequest` or `TypeError` for a wrong argument."""
-    key, ttl_ms = encode_key(name), milliseconds("ttl", ttl)
-    wait_seconds = math.inf if wait is None or wait == math.inf else seconds("wait", wait)
+    key, ttl_ms = encode_key(name), to_milliseconds("ttl", ttl)
+    wait_seconds = math.inf if wait is None or wait == math.inf else check_seconds("wait", wait)
     data = value.encode() if isinstance(value, str) else value
     return lambda core, lost: Lock(core, lost, key, ttl_ms, wait_seconds, data)
 
@@ -91,7 +95,7 @@ class Lease(Generic[Signal]):
     `ensure()` raises `LeaseExpired` from then on.
     """
 
-    def __init__(self, core: Core, lost: Signal, key: bytes, ttl_ms: int) -> None:
+    def __init__(self, core: ClientCore, lost: Signal, key: bytes, ttl_ms: int) -> None:
         self.id = 0
         self._core = core
         self._lost = lost
@@ -107,7 +111,7 @@ class Lease(Generic[Signal]):
     @property
     def lost(self) -> Signal:
         """Looks at the clock, too: after a pause of the process it is right before any timer has fired."""
-        if self._left() <= 0:
+        if self._seconds_left() <= 0:
             self._lost.set()
         return self._lost
 
@@ -116,53 +120,55 @@ class Lease(Generic[Signal]):
         if self.lost.is_set():
             raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended")
 
-    def asking(self) -> Flow[None]:
+    def grant_flow(self) -> Flow[None]:
         """The first request. Without its answer nobody can revoke what it was granted."""
         self._renewed_at = self._now()
         request = lease_pb2.GrantLeaseRequest(key=self._key, ttl_ms=self._ttl_ms)
-        self.id = (yield from self._ask(request, once=True)).lease
+        self.id = (yield from self._send(request, exactly_once=True)).lease
 
-    def acquiring(self) -> Flow[None]:
-        """After `asking`, before the block."""
-        if self._due_in() <= 0:
+    def acquire_flow(self) -> Flow[None]:
+        """After `grant_flow`, before the block."""
+        if self._seconds_to_renewal() <= 0:
             yield from self._renew(None)
         self.ensure()
 
-    def keeping(self) -> Flow[None]:
+    def keep_alive_flow(self) -> Flow[None]:
         """Beside the block, until the lease is lost. No step of it lasts beyond that moment."""
         try:
             while not (self.lost.is_set() or self._core.closed):
-                if (due_in := self._due_in()) > 0:
+                if (due_in := self._seconds_to_renewal()) > 0:
                     yield WaitFor(self._lost, due_in)
                     continue
                 try:
-                    yield from self._renew(min(self._left(), self._period, self._core.options.timeout_of(None)))
+                    yield from self._renew(
+                        min(self._seconds_left(), self._period, self._core.options.resolve_timeout(None))
+                    )
                 except LeaseExpired:
                     return
                 except RaftCacheError:
-                    yield WaitFor(self._lost, max(0.0, min(self._left(), PAUSE_SECONDS)))
+                    yield WaitFor(self._lost, max(0.0, min(self._seconds_left(), PAUSE_SECONDS)))
         finally:
             self._lost.set()
 
-    def releasing(self) -> Flow[None]:
+    def release_flow(self) -> Flow[None]:
         """After the block. Where the cluster does not answer, the lease expires by itself."""
         self._lost.set()
         if self.id:
             with suppress(RaftCacheError):
-                yield from self._ask(lease_pb2.RevokeLeaseRequest(lease=self.id))
+                yield from self._send(lease_pb2.RevokeLeaseRequest(lease=self.id))
 
     def _renew(self, timeout: float | None) -> Flow[None]:
         sent_at = self._now()
-        yield from self._ask(lease_pb2.KeepAliveRequest(lease=self.id), timeout)
+        yield from self._send(lease_pb2.KeepAliveRequest(lease=self.id), timeout)
         self._renewed_at = sent_at
 
-    def _ask(self, request: Any, timeout: float | None = None, *, once: bool = False) -> Flow[Any]:
-        return ask(self._core, request, slot_of(self._key), timeout, once=once)
+    def _send(self, request: Any, timeout: float | None = None, *, exactly_once: bool = False) -> Flow[Any]:
+        return send_lease_request(self._core, request, slot_of(self._key), timeout, exactly_once=exactly_once)
 
-    def _left(self) -> float:
-        return round(self._renewed_at + TRUSTED * self._ttl_ms / 1000 - self._now(), 4)
+    def _seconds_left(self) -> float:
+        return round(self._renewed_at + TRUSTED_TTL_FRACTION * self._ttl_ms / 1000 - self._now(), 4)
 
-    def _due_in(self) -> float:
+    def _seconds_to_renewal(self) -> float:
         return round(self._renewed_at + self._period - self._now(), 4)
 
     def _now(self) -> float:
@@ -176,7 +182,7 @@ class Lock(Lease[Signal]):
     and pass on; `ensure()` raises `LockLost` from then on.
     """
 
-    def __init__(self, core: Core, lost: Signal, name: bytes, ttl_ms: int, wait: float, value: bytes) -> None:
+    def __init__(self, core: ClientCore, lost: Signal, name: bytes, ttl_ms: int, wait: float, value: bytes) -> None:
         super().__init__(core, lost, name, ttl_ms)
         self.token = 0
         self._wait = wait
@@ -194,7 +200,7 @@ class Lock(Lease[Signal]):
         if self.lost.is_set():
             raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: somebody else may hold it")
 
-    def check_not_blocking(self, wanted: Lease[Any]) -> None:
+    def check_not_reentered(self, wanted: Lease[Any]) -> None:
         """Checks that the holder of this lock would not wait for itself by asking for `wanted`.
 
         Raises: `LockHeld` if `wanted` is the same lock of the same client.
@@ -205,12 +211,12 @@ class Lock(Lease[Signal]):
                 holder=self._holder,
             )
 
-    def acquiring(self) -> Flow[None]:
+    def acquire_flow(self) -> Flow[None]:
         """Once the cluster has answered, a waiter outlasts its outages, and queues again if its claim has expired."""
         give_up_at = self._renewed_at + self._wait
         while True:
             try:
-                if self.id and self._due_in() <= 0:
+                if self.id and self._seconds_to_renewal() <= 0:
                     yield from self._renew(None)
                 if self.token:
                     break
@@ -220,7 +226,7 @@ class Lock(Lease[Signal]):
                     yield from self._observe(give_up_at)
                 else:
                     yield Pause(max(0.0, min(WAIT_SECONDS_MAX, give_up_at - self._now())))
-                    yield from self.asking()
+                    yield from self.grant_flow()
             except LeaseExpired:
                 if self.token:
                     self._lost.set()
@@ -231,16 +237,16 @@ class Lock(Lease[Signal]):
                     raise
         self.ensure()
 
-    def asking(self) -> Flow[None]:
+    def grant_flow(self) -> Flow[None]:
         """Joins the queue."""
         self._renewed_at = self._now()
         request = lease_pb2.LockRequest(name=self._key, ttl_ms=self._ttl_ms, value=self._value, if_free=self._wait <= 0)
-        self._learn((yield from self._ask(request, once=True)))
+        self._on_response((yield from self._send(request, exactly_once=True)))
 
     def _observe(self, give_up_at: float) -> Flow[None]:
-        wait = max(0.0, min(WAIT_SECONDS_MAX, self._due_in(), give_up_at - self._now()))
+        wait = max(0.0, min(WAIT_SECONDS_MAX, self._seconds_to_renewal(), give_up_at - self._now()))
         request = lease_pb2.ObserveLockRequest(name=self._key, lease=self.id, wait_ms=math.ceil(wait * 1000))
-        self._learn((yield from self._ask(request)))
+        self._on_response((yield from self._send(request)))
 
-    def _learn(self, answer: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> None:
-        self.id, self.token, self._holder = answer.lease, answer.token, holder_of(answer)
+    def _on_response(self, response: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> None:
+        self.id, self.token, self._holder = response.lease, response.token, parse_holder(response)

@@ -16,7 +16,7 @@ from collections import deque
 from dataclasses import replace
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from raftcache.client.flows.failure import CallFailure, failure_of_detail
+from raftcache.client.flows.failure import CallFailure, failure_from_detail
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed
 from raftcache.client.model.ops import Operation, fill_operation
 from raftcache.clock import NS_PER_SECOND, Clock
@@ -31,7 +31,7 @@ GRACE_SECONDS = 1.0
 """How much later than its deadline an answer may come: the server refuses in time, and the answer has its way to go."""
 
 
-class Settable(Protocol):
+class FutureLike(Protocol):
     """A `concurrent.futures.Future` or an `asyncio.Future`."""
 
     def set_result(self, result: Any, /) -> None: ...
@@ -41,7 +41,7 @@ class Settable(Protocol):
     def done(self) -> bool: ...
 
 
-F = TypeVar("F", bound=Settable)
+F = TypeVar("F", bound=FutureLike)
 
 
 class _Enqueued(NamedTuple, Generic[F]):
@@ -51,14 +51,14 @@ class _Enqueued(NamedTuple, Generic[F]):
     future: F
 
 
-class _Sent(NamedTuple, Generic[F]):
+class _SentRequest(NamedTuple, Generic[F]):
     """One request in flight."""
 
     items: list[_Enqueued[F]]
     expires_ns: int
 
 
-class Settled(NamedTuple, Generic[F]):
+class OperationOutcome(NamedTuple, Generic[F]):
     """What became of one operation."""
 
     future: F
@@ -82,15 +82,15 @@ class PipelineState(Generic[F]):
         self.endpoint = endpoint
         self._namespace = namespace
         self._timeout = timeout
-        self.patience = timeout + GRACE_SECONDS
+        self.response_timeout = timeout + GRACE_SECONDS
         """Seconds from a request to the latest moment of its answer."""
         self._window = window
         self._clock = clock
         self._queue: deque[_Enqueued[F]] = deque()
-        self._in_flight: dict[int, _Sent[F]] = {}
+        self._in_flight: dict[int, _SentRequest[F]] = {}
         """By request id, in the order of sending."""
         self._next_id = 1
-        self._open = 0
+        self._unfinished = 0
         """Operations enqueued whose callers do not know the outcome."""
         self.closing = False
         """No more will be enqueued."""
@@ -99,9 +99,9 @@ class PipelineState(Generic[F]):
         self.failing = False
         """The latest operation has failed in a way that another node might avoid."""
 
-    def has_room(self) -> bool:
+    def can_enqueue(self) -> bool:
         """Whether an operation may be enqueued; also true where it will be refused."""
-        return self._open < self._window or self.broken is not None or self.closing
+        return self._unfinished < self._window or self.broken is not None or self.closing
 
     def enqueue(self, operation: Operation[Any], future: F) -> None:
         """Takes an operation. Raises: `ClientClosed`, or why the stream is broken; definite."""
@@ -110,7 +110,7 @@ class PipelineState(Generic[F]):
         if self.broken is not None:
             raise Unavailable(f"the pipeline to {self.endpoint} is broken; this was not sent: {self.broken.message}")
         self._queue.append(_Enqueued(operation, future))
-        self._open += 1
+        self._unfinished += 1
 
     def next_request(self) -> kv_pb2.PipelineRequest | None:
         """What to send next; None: nothing at the moment."""
@@ -129,48 +129,53 @@ class PipelineState(Generic[F]):
             item = queue.popleft()
             fill_operation(request.operations.add(), item.operation)
             items.append(item)
-        expires_ns = self._clock.monotonic_ns() + int(self.patience * NS_PER_SECOND)
-        self._in_flight[self._next_id] = _Sent(items, expires_ns)
+        expires_ns = self._clock.monotonic_ns() + int(self.response_timeout * NS_PER_SECOND)
+        self._in_flight[self._next_id] = _SentRequest(items, expires_ns)
         self._next_id += 1
         return request
 
-    def on_response(self, response: kv_pb2.PipelineResponse) -> list[Settled[F]]:
+    def on_response(self, response: kv_pb2.PipelineResponse) -> list[OperationOutcome[F]]:
         """Takes an answer."""
         sent = self._in_flight.pop(response.request_id, None)
         if sent is None:
             return []
         if response.HasField("error"):
-            failure = failure_of_detail(response.error)
-            return [self._failed(item, failure) for item in sent.items]
+            failure = failure_from_detail(response.error)
+            return [self._outcome_of_failure(item, failure) for item in sent.items]
         if len(response.results) != len(sent.items):
             short = RaftCacheError(f"{self.endpoint} answered {len(response.results)} of {len(sent.items)} operations")
-            return [self._failed(item, CallFailure(short, definite=False, again=False)) for item in sent.items]
-        return [self._answered(item, result) for item, result in zip(sent.items, response.results, strict=True)]
+            return [
+                self._outcome_of_failure(item, CallFailure(short, definite=False, retryable=False))
+                for item in sent.items
+            ]
+        return [
+            self._outcome_of_result(item, result) for item, result in zip(sent.items, response.results, strict=True)
+        ]
 
-    def on_end(self, failure: CallFailure | None) -> list[Settled[F]]:
+    def on_end(self, failure: CallFailure | None) -> list[OperationOutcome[F]]:
         """The stream has ended; `failure` is its status, None if that is OK. A status with details of ours says that what was
         not answered had no effect; without them nobody knows."""
         if failure is None:
             failure = CallFailure(
                 Unavailable(f"{self.endpoint} ended the pipeline before it answered everything"),
                 definite=False,
-                again=False,
+                retryable=False,
             )
         elif isinstance(failure.error, BatchTooLarge) and len(self._in_flight) > 1:
             # One message was refused, nobody says which; those before it may have been carried out.
             failure = replace(failure, definite=False)
         if self.broken is None:
             self.broken = failure.error
-        settled = [self._failed(item, failure) for sent in self._in_flight.values() for item in sent.items]
-        never_sent = CallFailure(Unavailable(f"not sent: {failure.error.message}"), definite=True, again=True)
-        settled += [self._failed(item, never_sent) for item in self._queue]
+        settled = [self._outcome_of_failure(item, failure) for sent in self._in_flight.values() for item in sent.items]
+        never_sent = CallFailure(Unavailable(f"not sent: {failure.error.message}"), definite=True, retryable=True)
+        settled += [self._outcome_of_failure(item, never_sent) for item in self._queue]
         self._in_flight.clear()
         self._queue.clear()
         return settled
 
-    def on_told(self, settled: list[Settled[F]]) -> None:
+    def on_delivered(self, settled: list[OperationOutcome[F]]) -> None:
         """The callers know: there is room for as many operations. Slow callbacks of futures therefore slow the pipeline down."""
-        self._open -= len(settled)
+        self._unfinished -= len(settled)
 
     def expires_in(self) -> float | None:
         """Seconds until the stream counts as broken, if no answer comes; None: nothing is awaited."""
@@ -180,27 +185,27 @@ class PipelineState(Generic[F]):
 
     def finished(self) -> bool:
         """Whether everything was answered, and no more will come."""
-        return (self.closing and not self._open) or self.broken is not None
+        return (self.closing and not self._unfinished) or self.broken is not None
 
-    def _answered(self, item: _Enqueued[F], result: kv_pb2.OperationResult) -> Settled[F]:
+    def _outcome_of_result(self, item: _Enqueued[F], result: kv_pb2.OperationResult) -> OperationOutcome[F]:
         name = result.WhichOneof("result")
         if name != item.operation.kind.field:
-            return self._failed(item, failure_of_detail(result.error))
+            return self._outcome_of_failure(item, failure_from_detail(result.error))
         self.failing = False
         try:
-            return Settled(item.future, item.operation.result_of(getattr(result, name)), None)
+            return OperationOutcome(item.future, item.operation.parse_result(getattr(result, name)), None)
         except (ConditionFailed, RaftCacheError) as error:
-            return Settled(item.future, None, self._marked(error))
+            return OperationOutcome(item.future, None, self._annotate(error))
 
-    def _failed(self, item: _Enqueued[F], failure: CallFailure) -> Settled[F]:
-        error, self.failing = failure.error, failure.again
+    def _outcome_of_failure(self, item: _Enqueued[F], failure: CallFailure) -> OperationOutcome[F]:
+        error, self.failing = failure.error, failure.retryable
         if item.operation.kind.writes and not failure.definite:
             error = AmbiguousResult(f"the write may have been applied: {error.message}", metadata=dict(error.metadata))
             error.shard = failure.error.shard
             error.__cause__ = failure.error
-        return Settled(item.future, None, self._marked(error))
+        return OperationOutcome(item.future, None, self._annotate(error))
 
-    def _marked(self, error: RaftCacheError) -> RaftCacheError:
+    def _annotate(self, error: RaftCacheError) -> RaftCacheError:
         error.node = self.endpoint
         error.attempts = 1
         return error

@@ -21,7 +21,7 @@ from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.sessions import WriteSessions
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
-from raftcache.client.model.options import Options
+from raftcache.client.model.options import ClientOptions
 from raftcache.client.transport.http2.reconnect import CONNECT_SECONDS
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import (
@@ -39,23 +39,23 @@ from raftcache.errors import (
     WrongShard,
 )
 
-PAUSE_SECONDS_MIN = 0.01
-PAUSE_SECONDS_MAX = 0.5
-PAUSE_DOUBLINGS_MAX = 6
+BACKOFF_SECONDS_MIN = 0.01
+BACKOFF_SECONDS_MAX = 0.5
+BACKOFF_DOUBLINGS_MAX = 6
 """10 ms doubled six times is past the maximum."""
 ATTEMPT_SECONDS_MAX = 2.0
 """Timeout of one attempt of a read: a node that is cut off must not use up the whole call. Longer than an election, which nodes wait
 out by themselves."""
-ADVICE_SECONDS_MAX = 1.0
+RETRY_AFTER_SECONDS_MAX = 1.0
 """If a node advises a longer pause than this, and the call has no time for it, the caller gets the node's refusal."""
 
 
-class Core:
+class ClientCore:
     """What all calls of one client in one process share."""
 
     __slots__ = ("breaker", "clock", "closed", "options", "random", "routes", "sessions")
 
-    def __init__(self, options: Options, sessions: WriteSessions | None, clock: Clock, random: Random) -> None:
+    def __init__(self, options: ClientOptions, sessions: WriteSessions | None, clock: Clock, random: Random) -> None:
         self.options = options
         self.sessions = sessions
         """None: writes are not stamped."""
@@ -67,14 +67,14 @@ class Core:
         self.closed = False
 
 
-class Verdict(Enum):
+class RetryDecision(Enum):
     """What a failure means for one operation."""
 
-    AGAIN = auto()
+    RETRY = auto()
     """Send it again."""
     REROUTE = auto()
     """... to the shard that owns the slot now, under that shard's session."""
-    REOPEN = auto()
+    REOPEN_SESSION = auto()
     """... under a new session."""
     REFUSED = auto()
     """It failed, and had no effect."""
@@ -82,31 +82,31 @@ class Verdict(Enum):
     """It failed, and may have had an effect."""
 
 
-def judge(failure: CallFailure, *, writes: bool, stamped: bool, unknown: bool) -> Verdict:
+def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: bool) -> RetryDecision:
     """What `failure` means for an operation of which an earlier attempt is `unknown`, or not."""
     reason = failure.error.reason
     if not writes:
         if reason == WrongShard.reason:
-            return Verdict.REROUTE
-        return Verdict.AGAIN if failure.again else Verdict.REFUSED
+            return RetryDecision.REROUTE
+        return RetryDecision.RETRY if failure.retryable else RetryDecision.REFUSED
     if not failure.definite:
-        return Verdict.AGAIN if stamped and failure.again else Verdict.AMBIGUOUS
+        return RetryDecision.RETRY if stamped and failure.retryable else RetryDecision.AMBIGUOUS
     if reason == WrongShard.reason:
         # The slot may have moved after the lost attempt was applied.
-        return Verdict.AMBIGUOUS if unknown else Verdict.REROUTE
+        return RetryDecision.AMBIGUOUS if unknown else RetryDecision.REROUTE
     if reason == SessionExpired.reason and stamped:
         # The session may have gone after the lost attempt was applied, and the answer with it.
-        return Verdict.AMBIGUOUS if unknown else Verdict.REOPEN
-    if failure.again:
-        return Verdict.AGAIN
+        return RetryDecision.AMBIGUOUS if unknown else RetryDecision.REOPEN_SESSION
+    if failure.retryable:
+        return RetryDecision.RETRY
     return (
-        Verdict.AMBIGUOUS
+        RetryDecision.AMBIGUOUS
         if unknown and reason not in (InvalidRequest.reason, LeaseExpired.reason, Fenced.reason, QuotaExceeded.reason)
-        else Verdict.REFUSED
+        else RetryDecision.REFUSED
     )
 
 
-class Course:
+class RetryState:
     """The state of one call."""
 
     __slots__ = (
@@ -114,50 +114,50 @@ class Course:
         "_causes",
         "_core",
         "_deadline_ns",
-        "_pauses",
+        "_retries",
         "_start_ns",
+        "attempt_timeout",
         "attempts",
         "endpoint",
-        "seconds",
         "shard",
         "timeout",
     )
 
-    def __init__(self, core: Core, timeout: float | None) -> None:
+    def __init__(self, core: ClientCore, timeout: float | None) -> None:
         if core.closed:
             raise ClientClosed("the client is closed")
         self._core = core
-        self.timeout = core.options.timeout_of(timeout)
+        self.timeout = core.options.resolve_timeout(timeout)
         self._start_ns = self._attempt_ns = core.clock.monotonic_ns()
         self._deadline_ns = self._start_ns + int(self.timeout * NS_PER_SECOND)
-        self._pauses = 0
+        self._retries = 0
         self._causes: dict[str, RaftCacheError] = {}
         """What each endpoint that failed said last."""
         self.attempts = 0
         """How often the operation itself was sent."""
         self.endpoint = ""
         """Asked last."""
-        self.seconds = 0.0
+        self.attempt_timeout = 0.0
         """The timeout of the last attempt."""
         self.shard = -1
         """The shard concerned, if known."""
         if self.timeout <= 0:
-            raise self.exceeded(None)
+            raise self.deadline_error(None)
 
     def remaining(self) -> float:
         """Seconds left; 0 or less: none."""
         return (self._deadline_ns - self._core.clock.monotonic_ns()) / NS_PER_SECOND
 
-    def seconds_of_attempt(self, *, writes: bool) -> float:
+    def start_attempt(self, *, writes: bool) -> float:
         """Begins an attempt, and returns its timeout. A write gets all the time that is left, a read only a part of it."""
         self._attempt_ns = now_ns = self._core.clock.monotonic_ns()
         seconds = (self._deadline_ns - now_ns) / NS_PER_SECOND
         if not writes and seconds > ATTEMPT_SECONDS_MAX:
             seconds = ATTEMPT_SECONDS_MAX
-        self.seconds = seconds = max(seconds, 0.0)
+        self.attempt_timeout = seconds = max(seconds, 0.0)
         return seconds
 
-    def note(self, failure: CallFailure) -> bool:
+    def record_failure(self, failure: CallFailure) -> bool:
         """Remembers where not to go. Returns whether another node can be asked at once."""
         routes, endpoint, reason = self._core.routes, self.endpoint, failure.error.reason
         self._causes[endpoint] = self._cause_of(failure)
@@ -171,62 +171,62 @@ class Course:
             shard = failure.error.shard if failure.error.shard is not None else self.shard
             return routes.on_not_leader(shard, endpoint, failure.error.metadata.get("leader_address", ""))
         if reason == WrongShard.reason:
-            routes.table_due = True
+            routes.needs_refresh = True
             return True
         return reason == SessionExpired.reason
 
-    def pause_after(self, failure: CallFailure, *, at_once: bool) -> float | None:
+    def backoff(self, failure: CallFailure, *, at_once: bool) -> float | None:
         """Returns the seconds to wait before the next attempt, or None if the deadline is too near or every endpoint
         has failed authentication.
 
         `at_once` says that the next attempt goes to another endpoint; the first such retry needs no pause.
         """
-        if self._unauthenticated_at().issuperset(self._core.options.endpoints):
+        if self._unauthenticated_endpoints().issuperset(self._core.options.endpoints):
             return None
-        pauses = self._pauses
-        self._pauses = pauses + 1
+        pauses = self._retries
+        self._retries = pauses + 1
         remaining = self.remaining()
         if at_once and pauses == 0:
             return 0.0 if remaining > 0 else None
-        ceiling = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(pauses, PAUSE_DOUBLINGS_MAX))
+        ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2 ** min(pauses, BACKOFF_DOUBLINGS_MAX))
         pause = failure.retry_after + self._core.random.uniform(0.0, ceiling)
         return pause if pause < remaining else None
 
-    def gives_up(self, failure: CallFailure, *, unknown: bool) -> RaftCacheError:
+    def final_error(self, failure: CallFailure, *, unknown: bool) -> RaftCacheError:
         """What the caller sees when there is no time for another attempt."""
         if unknown:
-            return self.ambiguous(failure.error)
-        if failure.definite and failure.retry_after > ADVICE_SECONDS_MAX:
+            return self.ambiguous_error(failure.error)
+        if failure.definite and failure.retry_after > RETRY_AFTER_SECONDS_MAX:
             # The node knows that this takes longer than the call: a full disk, for example.
-            return self.marked(failure.error)
-        if self._unauthenticated_at():
-            return self.marked(Unauthenticated(self._told(self._cause_of(failure))))
+            return self.annotate(failure.error)
+        if self._unauthenticated_endpoints():
+            return self.annotate(Unauthenticated(self._describe_causes(self._cause_of(failure))))
         if self._causes and all(cause.reason == IdentityMismatch.reason for cause in self._causes.values()):
             advice = (
                 "none of the endpoints leads to this client's cluster any more; for another cluster make another client"
             )
-            return self.marked(IdentityMismatch(f"{advice}: {self._told(failure.error)}"))
-        return self.exceeded(self._cause_of(failure))
+            return self.annotate(IdentityMismatch(f"{advice}: {self._describe_causes(failure.error)}"))
+        return self.deadline_error(self._cause_of(failure))
 
-    def exceeded(self, cause: RaftCacheError | None) -> RaftCacheError:
+    def deadline_error(self, cause: RaftCacheError | None) -> RaftCacheError:
         """The time is over, without effect."""
-        last = f": {self._told(cause)}" if cause is not None else ""
-        tries = f", in {self._tries()}" if self.attempts else ""
+        last = f": {self._describe_causes(cause)}" if cause is not None else ""
+        tries = f", in {self._describe_attempts()}" if self.attempts else ""
         error = DeadlineExceeded(f"no success within {self.timeout:g} s{tries}{last}")
         error.__cause__ = cause
-        return self.marked(error)
+        return self.annotate(error)
 
-    def ambiguous(self, cause: RaftCacheError) -> RaftCacheError:
+    def ambiguous_error(self, cause: RaftCacheError) -> RaftCacheError:
         """The write may have been applied."""
         error = AmbiguousResult(
-            f"the write may have been applied, or may yet be, after {self._tries()}: {self._told(cause)}",
+            f"the write may have been applied, or may yet be, after {self._describe_attempts()}: {self._describe_causes(cause)}",
             metadata=dict(cause.metadata),
         )
         error.shard = cause.shard
         error.__cause__ = cause
-        return self.marked(error)
+        return self.annotate(error)
 
-    def marked(self, error: RaftCacheError) -> RaftCacheError:
+    def annotate(self, error: RaftCacheError) -> RaftCacheError:
         """`error`, with the facts of this call."""
         if error.shard is None and self.shard >= 0:
             error.shard = self.shard
@@ -235,7 +235,7 @@ class Course:
         error.elapsed = (self._core.clock.monotonic_ns() - self._start_ns) / NS_PER_SECOND
         return error
 
-    def _unauthenticated_at(self) -> set[str]:
+    def _unauthenticated_endpoints(self) -> set[str]:
         """Returns the endpoints at which a certificate was refused, or an empty set if a node has ever served this
         client.
 
@@ -247,11 +247,11 @@ class Course:
 
     def _cause_of(self, failure: CallFailure) -> RaftCacheError:
         """An attempt that had too little time to connect says less than the one before it."""
-        if failure.timed_out and failure.definite and self.seconds < CONNECT_SECONDS / 2:
+        if failure.timed_out and failure.definite and self.attempt_timeout < CONNECT_SECONDS / 2:
             return self._causes.get(self.endpoint, failure.error)
         return failure.error
 
-    def _told(self, cause: RaftCacheError) -> str:
+    def _describe_causes(self, cause: RaftCacheError) -> str:
         """What went wrong, by endpoint."""
         causes = self._causes | {self.endpoint: cause}
         return "; ".join(
@@ -259,5 +259,5 @@ class Course:
             for endpoint, error in causes.items()
         )
 
-    def _tries(self) -> str:
+    def _describe_attempts(self) -> str:
         return "1 attempt" if self.attempts == 1 else f"{self.attempts} attempts"

@@ -8,7 +8,7 @@ Rules of this file:
 - once an endpoint has failed, those that have answered before are preferred: the address that a node announces may not be reachable
   from here, as behind NAT;
 - an endpoint that did not answer is left alone for `AVOID_SECONDS`, unless nothing else is left; then one call at a time tries it;
-- an endpoint counts as not answering when attempts have timed out on it for `UNANSWERED_SECONDS` with no success in between, be it
+- an endpoint counts as not answering when attempts have timed out on it for `UNRESPONSIVE_SECONDS` with no success in between, be it
   one long attempt or many short ones;
 - safe with threads without a lock: single reads and writes of dicts, and a table that is replaced as a whole.
 """
@@ -25,7 +25,7 @@ from raftcache.v1 import shard_map_pb2, types_pb2
 
 AVOID_SECONDS = 1.0
 """About as long as a process takes to restart."""
-UNANSWERED_SECONDS = 1.75
+UNRESPONSIVE_SECONDS = 1.75
 """How long attempts must time out on an endpoint before the client avoids it. A transport needs 1.5 s to detect a
 silent connection. A client that moved on earlier would try each of its dropped connections in turn, and never detect
 that."""
@@ -33,7 +33,7 @@ that."""
 NO_SHARD = -1
 
 
-class Table:
+class SlotTable:
     """One shard map, made for looking up."""
 
     __slots__ = ("epoch", "replicas", "shards", "slots")
@@ -56,7 +56,7 @@ class Table:
 class LeaderReport:
     """One endpoint's answer to the question which nodes lead."""
 
-    asked_ns: int
+    requested_ns: int
     response: shard_map_pb2.ShardMapResponse | None = None
     """The endpoint's shard map. While a request for it is in flight, this is the previous answer if that is recent, and
     otherwise None."""
@@ -65,7 +65,7 @@ class LeaderReport:
         """Returns whether the report was requested recently enough to be newer than every write that counts as slow by
         now.
         """
-        return now_ns - self.asked_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
+        return now_ns - self.requested_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
 
 
 class ClientRoutes:
@@ -74,8 +74,8 @@ class ClientRoutes:
     def __init__(self, seeds: tuple[str, ...], *, direct: bool, random: Random) -> None:
         self._direct = direct
         self._random = random
-        self.table: Table | None = None
-        self.table_due = True
+        self.table: SlotTable | None = None
+        self.needs_refresh = True
         """The table is missing, or known to be old: the next flow that needs it fetches it."""
         self.cluster = ""
         """Which one this is: learned at first contact, and held. Invariant: it never changes."""
@@ -84,17 +84,17 @@ class ClientRoutes:
         self._endpoints = seeds
         """The configured ones, then those of the table. The first is where requests without a shard go, until it fails; it
         is chosen at random, so that many clients spread."""
-        self.has_others = len(seeds) > 1
+        self.has_other_endpoints = len(seeds) > 1
         """Whether there is more than one endpoint."""
-        self._heard: set[str] = set()
+        self._responded: set[str] = set()
         """Endpoints that have answered this client before."""
         self._seeds = seeds
-        self._first = random.randrange(len(seeds))
+        self._default_index = random.randrange(len(seeds))
         self._failed_ns: dict[str, int] = {}
         """When an endpoint did not answer, if it has not since."""
-        self._unanswered_ns: dict[str, int] = {}
+        self._timing_out_since_ns: dict[str, int] = {}
         """When the first attempt began that timed out on an endpoint, if no attempt has succeeded there since."""
-        self.reports: dict[str, LeaderReport] = {}
+        self.leader_reports: dict[str, LeaderReport] = {}
         """What each endpoint said about leaders when a slow write last asked it."""
 
     def shard_of(self, slot: int) -> int:
@@ -120,43 +120,43 @@ class ClientRoutes:
         if self._direct and shard != NO_SHARD:
             if not stale:
                 leader = self.leaders.get(shard)
-                if leader is not None and self._answers(leader, now_ns):
+                if leader is not None and self._is_available(leader, now_ns):
                     return leader
             table = self.table
             replicas = table.replicas.get(shard, ()) if table is not None else ()
-            candidates = [address for address in replicas if self._answers(address, now_ns)]
+            candidates = [address for address in replicas if self._is_available(address, now_ns)]
             if failed:
-                candidates = [address for address in candidates if address in self._heard]
+                candidates = [address for address in candidates if address in self._responded]
             if candidates:
                 return self._random.choice(candidates)
         endpoints = self._endpoints
         count = len(endpoints)
-        first = self._first
+        first = self._default_index
         for offset in range(count):
             endpoint = endpoints[(first + offset) % count]
-            if not failed or self._answers(endpoint, now_ns):
+            if not failed or self._is_available(endpoint, now_ns):
                 # Stays there: connections that are in use already are better than others.
-                self._first = (first + offset) % count
+                self._default_index = (first + offset) % count
                 return endpoint
         return min(endpoints, key=lambda endpoint: failed.get(endpoint, 0))
 
-    def on_answer(self, endpoint: str) -> None:
+    def on_response(self, endpoint: str) -> None:
         """Records that `endpoint` has served a request."""
         if self._failed_ns:
             self._failed_ns.pop(endpoint, None)
-        if self._unanswered_ns:
-            self._unanswered_ns.pop(endpoint, None)
-        self._heard.add(endpoint)
+        if self._timing_out_since_ns:
+            self._timing_out_since_ns.pop(endpoint, None)
+        self._responded.add(endpoint)
 
-    def learn(self, header: types_pb2.ResponseHeader, endpoint: str, *, stale: bool) -> None:
+    def learn_leader(self, header: types_pb2.ResponseHeader, endpoint: str, *, stale: bool) -> None:
         """An answer came from `endpoint`, with this header."""
-        self.on_answer(endpoint)
+        self.on_response(endpoint)
         hint = header.leader_address
         if hint:
             self.leaders[header.shard] = hint
             table = self.table
             if table is not None and header.epoch > table.epoch:
-                self.table_due = True
+                self.needs_refresh = True
         elif not stale:
             # No hint and a linearizable answer: it leads.
             self.leaders[header.shard] = endpoint
@@ -168,21 +168,21 @@ class ClientRoutes:
             return self._direct
         if self.leaders.get(shard) == endpoint:
             self.leaders.pop(shard, None)
-        if self._endpoints[self._first % len(self._endpoints)] == endpoint:
-            self._first += 1
+        if self._endpoints[self._default_index % len(self._endpoints)] == endpoint:
+            self._default_index += 1
         return False
 
     def on_timeout(self, endpoint: str, *, began_ns: int, now_ns: int) -> bool:
         """Records that an attempt on `endpoint` has timed out. Returns whether another endpoint should be asked at once."""
-        since_ns = self._unanswered_ns.setdefault(endpoint, began_ns)
-        return now_ns - since_ns >= UNANSWERED_SECONDS * NS_PER_SECOND and self.on_unreachable(endpoint, now_ns)
+        since_ns = self._timing_out_since_ns.setdefault(endpoint, began_ns)
+        return now_ns - since_ns >= UNRESPONSIVE_SECONDS * NS_PER_SECOND and self.on_unreachable(endpoint, now_ns)
 
     def on_unreachable(self, endpoint: str, now_ns: int) -> bool:
         """`endpoint` did not answer. Returns whether there is another that may."""
         self._failed_ns[endpoint] = now_ns
-        return any(self._answers(other, now_ns) for other in self._endpoints)
+        return any(self._is_available(other, now_ns) for other in self._endpoints)
 
-    def adopt(self, response: shard_map_pb2.ShardMapResponse, endpoint: str) -> None:
+    def update_shard_map(self, response: shard_map_pb2.ShardMapResponse, endpoint: str) -> None:
         """The shard map that `endpoint` gave, unless the one at hand is newer. Raises: `IdentityMismatch` for another cluster's."""
         table = self.table
         cluster = str(response.cluster)
@@ -192,28 +192,28 @@ class ClientRoutes:
                 metadata={"cluster": cluster},
             )
         self.cluster = cluster
-        self._heard.add(endpoint)
+        self._responded.add(endpoint)
         self._failed_ns.pop(endpoint, None)
-        self.table_due = False
+        self.needs_refresh = False
         if table is not None and response.epoch < table.epoch:
             return
         for route in response.shards:
             if route.leader_address:
                 self.leaders[route.shard] = route.leader_address
         if table is None or response.epoch > table.epoch:
-            self.table = Table(response)
+            self.table = SlotTable(response)
         if self._direct:
             # In gateway mode the nodes' own addresses may lead nowhere from here.
             addresses = (node.client_address for node in response.nodes if node.client_address)
             self._endpoints = tuple(dict.fromkeys((*self._seeds, *addresses)))
-            self.has_others = len(self._endpoints) > 1
+            self.has_other_endpoints = len(self._endpoints) > 1
 
-    def _answers(self, endpoint: str, now_ns: int) -> bool:
+    def _is_available(self, endpoint: str, now_ns: int) -> bool:
         failed_ns = self._failed_ns.get(endpoint)
         return failed_ns is None or now_ns - failed_ns > AVOID_SECONDS * NS_PER_SECOND
 
 
-def shard_map_of(response: shard_map_pb2.ShardMapResponse) -> ShardMap:
+def parse_shard_map(response: shard_map_pb2.ShardMapResponse) -> ShardMap:
     """The routing table as callers see it."""
     addresses = {node.node: node.client_address for node in response.nodes}
     return ShardMap(

@@ -28,22 +28,22 @@ WINDOW = 1024
 class WriteSession:
     """One session. Invariant: all numbers below `first_unacked` were given back, and it was not."""
 
-    __slots__ = ("first_unacked", "id", "interrupted", "next", "out", "shard")
+    __slots__ = ("first_unacked", "id", "in_flight", "interrupted", "next_sequence", "shard")
 
     def __init__(self, shard: int, session_id: int) -> None:
         self.shard = shard
         self.id = session_id
-        self.next = 1
+        self.next_sequence = 1
         """The sequence number of the next ticket."""
         self.first_unacked = 1
-        self.out: set[int] = set()
+        self.in_flight: set[int] = set()
         """Numbers not given back."""
         self.interrupted = False
         """A caller was interrupted, so `first_unacked` may never advance again."""
 
-    def room(self) -> int:
+    def free_tickets(self) -> int:
         """How many more tickets there are right now."""
-        return self.first_unacked + WINDOW - self.next
+        return self.first_unacked + WINDOW - self.next_sequence
 
 
 class Ticket(NamedTuple):
@@ -53,7 +53,7 @@ class Ticket(NamedTuple):
     sequence: int
 
 
-class _Place:
+class _ShardSession:
     """A shard's session, or the lack of one."""
 
     __slots__ = ("opening", "session", "waiters")
@@ -77,95 +77,95 @@ class WriteSessions:
         self._new_waiter = new_waiter
         # Re-entrant: while this is held, the garbage collector may end an abandoned flow, which gives its ticket back.
         self._lock = RLock()
-        self._places: dict[int, _Place] = {}
+        self._by_shard: dict[int, _ShardSession] = {}
 
     def take(self, shard: int) -> Ticket | Waiter | None:
         """A ticket; or what to wait for before trying again; or None: the caller is to open a session, and to call
-        `opened` or `not_opened` whatever happens."""
+        `on_opened` or `on_open_failed` whatever happens."""
         with self._lock:
-            place = self._places.get(shard)
-            if place is None:
-                place = self._places[shard] = _Place()
-            session = place.session
-            if session is not None and session.next - session.first_unacked < WINDOW:
-                sequence = session.next
-                session.next = sequence + 1
-                session.out.add(sequence)
+            state = self._by_shard.get(shard)
+            if state is None:
+                state = self._by_shard[shard] = _ShardSession()
+            session = state.session
+            if session is not None and session.next_sequence - session.first_unacked < WINDOW:
+                sequence = session.next_sequence
+                session.next_sequence = sequence + 1
+                session.in_flight.add(sequence)
                 return Ticket(session, sequence)
             if session is not None and session.interrupted:
-                self.expired(session)
-            if place.session is None and not place.opening:
-                place.opening = True
+                self.on_expired(session)
+            if state.session is None and not state.opening:
+                state.opening = True
                 return None
             waiter = self._new_waiter()
-            place.waiters.append(waiter)
+            state.waiters.append(waiter)
             return waiter
 
-    def has_room(self, shard: int) -> bool:
+    def can_take(self, shard: int) -> bool:
         """Whether `take` would, at this moment, give a ticket or ask to open a session, and not to wait."""
         with self._lock:
-            place = self._places.get(shard)
-            if place is None or place.session is None:
-                return place is None or not place.opening
-            return place.session.room() > 0
+            state = self._by_shard.get(shard)
+            if state is None or state.session is None:
+                return state is None or not state.opening
+            return state.session.free_tickets() > 0
 
-    def give_back(self, ticket: Ticket) -> None:
+    def release(self, ticket: Ticket) -> None:
         """The write's fate is known, or nobody asks any more. Once for each ticket."""
         session, sequence = ticket
         with self._lock:
-            session.out.remove(sequence)
+            session.in_flight.remove(sequence)
             if sequence != session.first_unacked:
                 return
-            while sequence < session.next and sequence not in session.out:
+            while sequence < session.next_sequence and sequence not in session.in_flight:
                 sequence += 1
             session.first_unacked = sequence
-            place = self._places[session.shard]
-            if place.waiters and place.session is session:
-                place.wake(session.room())
+            state = self._by_shard[session.shard]
+            if state.waiters and state.session is session:
+                state.wake(session.free_tickets())
 
     def stop_waiting(self, shard: int, waiter: Waiter) -> None:
         """The waiter is not needed any more; if it was woken meanwhile, the next one is in its stead."""
         with self._lock:
-            place = self._places[shard]
-            if waiter in place.waiters:
-                place.waiters.remove(waiter)
+            state = self._by_shard[shard]
+            if waiter in state.waiters:
+                state.waiters.remove(waiter)
             else:
-                place.wake(1)
+                state.wake(1)
 
-    def opened(self, shard: int, session_id: int) -> None:
+    def on_opened(self, shard: int, session_id: int) -> None:
         """The caller of `take` has opened a session."""
         with self._lock:
-            place = self._places[shard]
-            place.session = WriteSession(shard, session_id)
-            place.opening = False
-            place.wake(WINDOW)
+            state = self._by_shard[shard]
+            state.session = WriteSession(shard, session_id)
+            state.opening = False
+            state.wake(WINDOW)
 
-    def not_opened(self, shard: int) -> None:
+    def on_open_failed(self, shard: int) -> None:
         """The caller of `take` could not, and somebody else may try."""
         with self._lock:
-            place = self._places[shard]
-            place.opening = False
-            place.wake(1)
+            state = self._by_shard[shard]
+            state.opening = False
+            state.wake(1)
 
-    def expired(self, session: WriteSession) -> None:
+    def on_expired(self, session: WriteSession) -> None:
         """The shard does not know the session (any more): the next write opens another."""
         with self._lock:
-            place = self._places[session.shard]
-            if place.session is session:
-                place.session = None
-                place.wake(len(place.waiters))
+            state = self._by_shard[session.shard]
+            if state.session is session:
+                state.session = None
+                state.wake(len(state.waiters))
 
     def on_interrupt(self) -> None:
         """A call has ended with an exception from outside, and may have lost a ticket or the task of opening a session."""
         with self._lock:
-            for place in list(self._places.values()):
-                if place.session is not None:
-                    place.session.interrupted = True
+            for state in list(self._by_shard.values()):
+                if state.session is not None:
+                    state.session.interrupted = True
                 # If another caller is opening a session, there will be two. The later one replaces the earlier one.
-                place.opening = False
-                place.wake(len(place.waiters))
+                state.opening = False
+                state.wake(len(state.waiters))
 
     def idle(self) -> list[WriteSession]:
         """The sessions that no write is using."""
         with self._lock:
-            return [place.session for place in self._places.values() if place.session and not place.session.out]
+            return [state.session for state in self._by_shard.values() if state.session and not state.session.in_flight]

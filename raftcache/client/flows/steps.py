@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 from raftcache.client.flows.trace_context import current_traceparent
-from raftcache.client.model.ops import Method
+from raftcache.client.model.ops import UnaryMethod
 
 T = TypeVar("T")
 
@@ -39,14 +39,14 @@ class ClientCall:
 
     endpoint: str
     """`host:port`."""
-    method: Method
+    method: UnaryMethod
     message: Any
     """The request, a protobuf message of the method's."""
-    seconds: float
+    timeout: float
     """How long to wait for the answer; goes with the request as its deadline."""
     cluster: str = ""
     """Which cluster is meant, so that another one refuses; empty while that is not known."""
-    hurried: bool = False
+    can_fail_over: bool = False
     """Somebody else may be asked: a connection is not waited for as long as there is time."""
     repeatable: bool = False
     """The request may be sent again, so the call is given up as soon as its connection is silent."""
@@ -57,7 +57,7 @@ class ClientCall:
 
 
 @dataclass(slots=True)
-class Together:
+class ParallelCalls:
     """Send several requests at once."""
 
     calls: list[ClientCall]
@@ -78,5 +78,5 @@ class WaitFor:
     seconds: float
 
 
-Step = ClientCall | Together | Pause | WaitFor
+Step = ClientCall | ParallelCalls | Pause | WaitFor
 Flow = Generator[Step, Any, T]

@@ -20,7 +20,7 @@ SECONDS_MAX: Final = 1e9
 """Thirty years. Threads cannot wait much longer (`threading.TIMEOUT_MAX`)."""
 
 
-def seconds(name: str, value: float) -> float:
+def check_seconds(name: str, value: float) -> float:
     """A number of seconds; 0 or less means that the time is over. Raises: `InvalidRequest`."""
     if isinstance(value, Real) and -SECONDS_MAX <= value <= SECONDS_MAX:
         return float(value)
@@ -29,7 +29,7 @@ def seconds(name: str, value: float) -> float:
     )
 
 
-def whole(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_MAX) -> int:
+def check_integer(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_MAX) -> int:
     """A whole number in `[lo, hi]`. Raises: `InvalidRequest`."""
     try:
         number = index(value)
@@ -40,7 +40,7 @@ def whole(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_MAX) -> 
     raise InvalidRequest(f"{name} is a whole number from {lo} to {hi}, and not {value!r}", metadata={"field": name})
 
 
-def items(name: str, values: Iterable[T], cls: type[T], example: str) -> list[T]:
+def check_list(name: str, values: Iterable[T], cls: type[T], example: str) -> list[T]:
     """A list of `cls`, as `example` makes them. Raises: `TypeError`."""
     wrong: list[object] = [values]
     if hasattr(values, "__iter__"):

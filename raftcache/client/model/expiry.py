@@ -12,14 +12,14 @@ Duration: TypeAlias = float | timedelta
 Ttl: TypeAlias = float | timedelta | datetime
 """A duration, or the time at which the key expires; `math.inf`: never."""
 
-SECONDS_MAX: Final = 100 * 365 * 86_400
+TTL_SECONDS_MAX: Final = 100 * 365 * 86_400
 """As on the server."""
 
 
-def milliseconds(name: str, duration: Duration) -> int:
+def to_milliseconds(name: str, duration: Duration) -> int:
     """A positive duration, rounded up. Raises: `InvalidRequest`."""
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if isinstance(seconds, Real) and not isinstance(seconds, bool) and 0 < seconds <= SECONDS_MAX:
+    if isinstance(seconds, Real) and not isinstance(seconds, bool) and 0 < seconds <= TTL_SECONDS_MAX:
         return max(1, math.ceil(round(float(seconds) * 1000, 3)))
     raise InvalidRequest(
         f"{name} is a timedelta or a number of seconds, more than 0 and at most 100 years, and not {duration!r}",
@@ -34,7 +34,7 @@ def fill_expiry(message: Any, ttl: Ttl | None, *, sliding: bool, keep_ttl: bool 
     if sliding:
         if ttl is None or isinstance(ttl, datetime):
             raise InvalidRequest("sliding needs a duration as its ttl", metadata={"field": "sliding"})
-        message.sliding_ttl_ms = milliseconds("ttl", ttl)
+        message.sliding_ttl_ms = to_milliseconds("ttl", ttl)
     elif keep_ttl:
         message.keep_ttl = True
     elif isinstance(ttl, datetime):
@@ -44,4 +44,4 @@ def fill_expiry(message: Any, ttl: Ttl | None, *, sliding: bool, keep_ttl: bool 
     elif ttl == math.inf:
         message.no_ttl = True
     elif ttl is not None:
-        message.ttl_ms = milliseconds("ttl", ttl)
+        message.ttl_ms = to_milliseconds("ttl", ttl)

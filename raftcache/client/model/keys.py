@@ -36,23 +36,23 @@ def encode_value(value: bytes) -> bytes:
     raise TypeError(f"a value is bytes, not {type(value).__name__}{advice}")
 
 
-def bounds_of(prefix: str | bytes | None, start: str | bytes | None, end: str | bytes | None) -> tuple[bytes, bytes]:
+def range_bounds(prefix: str | bytes | None, start: str | bytes | None, end: str | bytes | None) -> tuple[bytes, bytes]:
     """A scan's range `[lo, hi)`; an empty bound is open. Raises: `TypeError`."""
     if prefix is not None:
         if start is not None or end is not None:
             raise TypeError("give either prefix, or start and end")
-        lo = _bound(prefix)
-        return lo, after_prefix(lo)
-    return _bound(start), _bound(end)
+        lo = _encode_bound(prefix)
+        return lo, prefix_end(lo)
+    return _encode_bound(start), _encode_bound(end)
 
 
-def after_prefix(prefix: bytes) -> bytes:
+def prefix_end(prefix: bytes) -> bytes:
     """The first key that is greater than all keys with this prefix; empty if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
 
 
-def shortened(name: str) -> bytes:
+def shorten_name(name: str) -> bytes:
     """A name of any length as part of a key: a long one ends in its hash. Raises: as `encode_key`."""
     data = encode_key(name)
     if len(data) < NAME_BYTES_MAX:
@@ -65,8 +65,8 @@ def shortened(name: str) -> bytes:
 
 def tag_key(tag: str) -> bytes:
     """Where `cached` keeps the token of a tag."""
-    return b"cached-tag:" + shortened(tag)
+    return b"cached-tag:" + shorten_name(tag)
 
 
-def _bound(key: str | bytes | None) -> bytes:
+def _encode_bound(key: str | bytes | None) -> bytes:
     return b"" if key is None or not key else encode_key(key)

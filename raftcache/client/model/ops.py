@@ -18,9 +18,9 @@ from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar, overload
 
 from google.protobuf.message import Message
 
-from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX, items, whole
+from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX, check_integer, check_list
 from raftcache.client.model.errors import ConditionFailed
-from raftcache.client.model.expiry import Duration, Ttl, fill_expiry, milliseconds
+from raftcache.client.model.expiry import Duration, Ttl, fill_expiry, to_milliseconds
 from raftcache.client.model.keys import encode_key, encode_value
 from raftcache.client.model.results import (
     CasResult,
@@ -33,7 +33,7 @@ from raftcache.client.model.results import (
     Value,
 )
 from raftcache.client.model.when import Condition, fill_condition
-from raftcache.errors import InvalidRequest, error_of
+from raftcache.errors import InvalidRequest, error_from_reason
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 
@@ -62,7 +62,7 @@ AGE_UNKNOWN_MS = 0xFFFF_FFFF
 """See `ResponseHeader.age_ms`."""
 
 
-class Method(NamedTuple):
+class UnaryMethod(NamedTuple):
     """A method of the service with one request and one answer."""
 
     path: str
@@ -82,9 +82,9 @@ class OperationKind(NamedTuple):
 
     field: str
     """Its name in the messages `Operation` and `OperationResult`."""
-    method: Method
+    method: UnaryMethod
     writes: bool
-    read: Callable[[Any, bytes], Any]
+    parse_result: Callable[[Any, bytes], Any]
     """From the answer's message, and the key, to the result. Raises: `ConditionFailed`."""
 
 
@@ -102,9 +102,9 @@ class Operation(Generic[T_co]):
         self.size = size
         """Bytes of keys and values."""
 
-    def result_of(self, response: Any) -> T_co:
+    def parse_result(self, response: Any) -> T_co:
         """The result that an answer stands for. Raises: `ConditionFailed`."""
-        result: T_co = self.kind.read(response, self.keys[0])
+        result: T_co = self.kind.parse_result(response, self.keys[0])
         return result
 
     def __repr__(self) -> str:
@@ -123,18 +123,18 @@ def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry
     data = encode_key(key)
     message = kv_pb2.GetRequest(key=data)
     if max_age is not None:
-        message.max_age_ms = min(milliseconds("max_age", max_age), AGE_UNKNOWN_MS - 1)
+        message.max_age_ms = min(to_milliseconds("max_age", max_age), AGE_UNKNOWN_MS - 1)
     return Operation(GET, message, (data,), len(data))
 
 
-def _read_get(response: kv_pb2.GetResponse, _: bytes) -> Entry | None:
+def _parse_get(response: kv_pb2.GetResponse, _: bytes) -> Entry | None:
     if not response.HasField("entry"):
         return None
     age_ms = response.header.age_ms
-    return entry_of(response.entry, age_of(age_ms) if age_ms else 0.0)
+    return parse_entry(response.entry, age_seconds(age_ms) if age_ms else 0.0)
 
 
-GET = OperationKind("get", Method(f"{SERVICE}/Get", kv_pb2.GetResponse.FromString), False, _read_get)
+GET = OperationKind("get", UnaryMethod(f"{SERVICE}/Get", kv_pb2.GetResponse.FromString), False, _parse_get)
 
 
 # --- Put and delete -------------------------------------------------------------------------------------------------
@@ -169,23 +169,23 @@ def put(
     if return_previous:
         message.return_previous = True
     if if_absent or if_exists or if_version is not None or if_revision is not None:
-        _fill_own(message.conditions.add, if_absent, if_exists, if_version, if_revision)
+        _fill_key_conditions(message.conditions.add, if_absent, if_exists, if_version, if_revision)
     if lease is not None:
-        message.lease = whole("lease", lease, lo=1)
+        message.lease = check_integer("lease", lease, lo=1)
     if guard is not None:
         _fill_guard(message.guard, guard)
     return Operation(PUT, message, (data,), len(data) + len(content))
 
 
-def _read_put(response: kv_pb2.PutResponse, key: bytes) -> PutResult:
+def _parse_put(response: kv_pb2.PutResponse, key: bytes) -> PutResult:
     if not response.succeeded:
         raise _condition_failed(response, key)
     header = response.header
-    previous = entry_of(response.previous) if response.HasField("previous") else None
+    previous = parse_entry(response.previous) if response.HasField("previous") else None
     return PutResult(header.revision, header.shard, previous)
 
 
-PUT = OperationKind("put", Method(f"{SERVICE}/Put", kv_pb2.PutResponse.FromString), True, _read_put)
+PUT = OperationKind("put", UnaryMethod(f"{SERVICE}/Put", kv_pb2.PutResponse.FromString), True, _parse_put)
 
 
 def delete(
@@ -207,30 +207,32 @@ def delete(
     if return_previous:
         message.return_previous = True
     if if_absent or if_exists or if_version is not None or if_revision is not None:
-        _fill_own(message.conditions.add, if_absent, if_exists, if_version, if_revision)
+        _fill_key_conditions(message.conditions.add, if_absent, if_exists, if_version, if_revision)
     if guard is not None:
         _fill_guard(message.guard, guard)
     return Operation(DELETE, message, (data,), len(data))
 
 
-def _read_delete(response: kv_pb2.DeleteResponse, key: bytes) -> DeleteResult:
+def _parse_delete(response: kv_pb2.DeleteResponse, key: bytes) -> DeleteResult:
     if not response.succeeded:
         raise _condition_failed(response, key)
     header = response.header
-    previous = entry_of(response.previous) if response.HasField("previous") else None
+    previous = parse_entry(response.previous) if response.HasField("previous") else None
     return DeleteResult(response.deleted, header.revision, header.shard, previous)
 
 
-DELETE = OperationKind("delete", Method(f"{SERVICE}/Delete", kv_pb2.DeleteResponse.FromString), True, _read_delete)
+DELETE = OperationKind(
+    "delete", UnaryMethod(f"{SERVICE}/Delete", kv_pb2.DeleteResponse.FromString), True, _parse_delete
+)
 
 
 def _fill_guard(message: types_pb2.Guard, guard: Guard) -> None:
     if not isinstance(guard, Guard):
         raise TypeError(f"guard is `lock.guard` or `Guard(name, token)`, and not {guard!r}")
-    message.lock, message.token = encode_key(guard.lock), whole("token", guard.token, lo=1)
+    message.lock, message.token = encode_key(guard.lock), check_integer("token", guard.token, lo=1)
 
 
-def _fill_own(
+def _fill_key_conditions(
     add: Callable[[], types_pb2.Condition],
     if_absent: bool,
     if_exists: bool,
@@ -243,9 +245,9 @@ def _fill_own(
             raise InvalidRequest("if_absent and if_exists cannot both hold")
         add().exists = if_exists
     if if_version is not None:
-        add().version = whole("if_version", if_version, hi=UINT64_MAX)
+        add().version = check_integer("if_version", if_version, hi=UINT64_MAX)
     if if_revision is not None:
-        add().mod_revision = whole("if_revision", if_revision, hi=UINT64_MAX)
+        add().mod_revision = check_integer("if_revision", if_revision, hi=UINT64_MAX)
 
 
 def _condition_failed(
@@ -253,7 +255,7 @@ def _condition_failed(
     key: bytes,
     what: str = "a condition",
 ) -> ConditionFailed:
-    current = entry_of(response.current) if response.HasField("current") else None
+    current = parse_entry(response.current) if response.HasField("current") else None
     stored = f"it has version {current.version}, revision {current.revision}" if current else "it is absent"
     error = ConditionFailed(f"{what} on {key!r} does not hold: {stored}; nothing was changed", current=current)
     error.shard = response.header.shard
@@ -282,20 +284,20 @@ def cas(
         message.expected = encode_value(expected)
         size += len(message.expected)
     if lease is not None:
-        message.lease = whole("lease", lease, lo=1)
+        message.lease = check_integer("lease", lease, lo=1)
     return Operation(CAS, message, (data,), size)
 
 
-def _read_cas(response: kv_pb2.CompareAndSwapResponse, _: bytes) -> CasResult:
-    current = entry_of(response.current) if response.HasField("current") else None
+def _parse_cas(response: kv_pb2.CompareAndSwapResponse, _: bytes) -> CasResult:
+    current = parse_entry(response.current) if response.HasField("current") else None
     return CasResult(response.succeeded, current, response.header.revision, response.header.shard)
 
 
 CAS = OperationKind(
     "compare_and_swap",
-    Method(f"{SERVICE}/CompareAndSwap", kv_pb2.CompareAndSwapResponse.FromString),
+    UnaryMethod(f"{SERVICE}/CompareAndSwap", kv_pb2.CompareAndSwapResponse.FromString),
     True,
-    _read_cas,
+    _parse_cas,
 )
 
 
@@ -322,24 +324,26 @@ def incr(
     data = encode_key(key)
     message = kv_pb2.IncrementRequest(
         key=data,
-        delta=whole("delta", delta, INT64_MIN, INT64_MAX),
-        initial=whole("initial", initial, INT64_MIN, INT64_MAX),
+        delta=check_integer("delta", delta, INT64_MIN, INT64_MAX),
+        initial=check_integer("initial", initial, INT64_MIN, INT64_MAX),
     )
     if minimum is not None:
-        message.minimum = whole("minimum", minimum, INT64_MIN, INT64_MAX)
+        message.minimum = check_integer("minimum", minimum, INT64_MIN, INT64_MAX)
     if maximum is not None:
-        message.maximum = whole("maximum", maximum, INT64_MIN, INT64_MAX)
+        message.maximum = check_integer("maximum", maximum, INT64_MIN, INT64_MAX)
     fill_expiry(message, ttl, sliding=sliding)
     return Operation(INCR, message, (data,), len(data) + 16)
 
 
-def _read_incr(response: kv_pb2.IncrementResponse, key: bytes) -> int:
+def _parse_incr(response: kv_pb2.IncrementResponse, key: bytes) -> int:
     if response.out_of_bounds:
         raise _condition_failed(response, key, "the bound")
     return response.value
 
 
-INCR = OperationKind("increment", Method(f"{SERVICE}/Increment", kv_pb2.IncrementResponse.FromString), True, _read_incr)
+INCR = OperationKind(
+    "increment", UnaryMethod(f"{SERVICE}/Increment", kv_pb2.IncrementResponse.FromString), True, _parse_incr
+)
 
 
 # --- Append ---------------------------------------------------------------------------------------------------------
@@ -357,7 +361,10 @@ def append(key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: b
 
 
 APPEND = OperationKind(
-    "append", Method(f"{SERVICE}/Append", kv_pb2.AppendResponse.FromString), True, lambda response, _: response.length
+    "append",
+    UnaryMethod(f"{SERVICE}/Append", kv_pb2.AppendResponse.FromString),
+    True,
+    lambda response, _: response.length,
 )
 
 
@@ -378,7 +385,7 @@ def persist(key: str | bytes) -> Operation[bool]:
 
 
 TOUCH = PERSIST = OperationKind(
-    "touch", Method(f"{SERVICE}/Touch", kv_pb2.TouchResponse.FromString), True, lambda response, _: response.found
+    "touch", UnaryMethod(f"{SERVICE}/Touch", kv_pb2.TouchResponse.FromString), True, lambda response, _: response.found
 )
 
 
@@ -388,12 +395,12 @@ def ttl(key: str | bytes) -> Operation[float | None]:
     return Operation(TTL, kv_pb2.TimeToLiveRequest(key=data), (data,), len(data))
 
 
-def _read_ttl(response: kv_pb2.TimeToLiveResponse, _: bytes) -> float | None:
-    return entry_of(response.entry).ttl if response.HasField("entry") else None
+def _parse_ttl(response: kv_pb2.TimeToLiveResponse, _: bytes) -> float | None:
+    return parse_entry(response.entry).ttl if response.HasField("entry") else None
 
 
 TTL = OperationKind(
-    "time_to_live", Method(f"{SERVICE}/TimeToLive", kv_pb2.TimeToLiveResponse.FromString), False, _read_ttl
+    "time_to_live", UnaryMethod(f"{SERVICE}/TimeToLive", kv_pb2.TimeToLiveResponse.FromString), False, _parse_ttl
 )
 
 
@@ -404,29 +411,31 @@ def get_and_set(
     key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False, keep_ttl: bool = False
 ) -> Operation[Entry | None]:
     """Writes a key as `put` does, and returns what was there. Raises: `AmbiguousResult`."""
-    return _returning(GET_AND_SET, put(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl))
+    return _return_previous(GET_AND_SET, put(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl))
 
 
 def get_and_delete(key: str | bytes) -> Operation[Entry | None]:
     """Removes a key, and returns what was there: of many callers, one gets it. Raises: `AmbiguousResult`."""
-    return _returning(GET_AND_DELETE, delete(key))
+    return _return_previous(GET_AND_DELETE, delete(key))
 
 
 def get_and_touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[Entry | None]:
     """Gives a key another TTL, and returns its entry with the TTL that it had. Raises: `AmbiguousResult`."""
-    return _returning(GET_AND_TOUCH, touch(key, ttl, sliding=sliding))
+    return _return_previous(GET_AND_TOUCH, touch(key, ttl, sliding=sliding))
 
 
-def _returning(kind: OperationKind, write: Operation[Any]) -> Operation[Entry | None]:
+def _return_previous(kind: OperationKind, write: Operation[Any]) -> Operation[Entry | None]:
     write.kind, write.message.return_previous = kind, True
     return write
 
 
-def _read_previous(response: Any, _: bytes) -> Entry | None:
-    return entry_of(response.previous) if response.HasField("previous") else None
+def _parse_previous(response: Any, _: bytes) -> Entry | None:
+    return parse_entry(response.previous) if response.HasField("previous") else None
 
 
-GET_AND_SET, GET_AND_DELETE, GET_AND_TOUCH = (kind._replace(read=_read_previous) for kind in (PUT, DELETE, TOUCH))
+GET_AND_SET, GET_AND_DELETE, GET_AND_TOUCH = (
+    kind._replace(parse_result=_parse_previous) for kind in (PUT, DELETE, TOUCH)
+)
 
 
 # --- Transaction ----------------------------------------------------------------------------------------------------
@@ -463,12 +472,12 @@ def txn(
     keys: dict[bytes, None] = {}
     kinds: dict[str, list[OperationKind]] = {"then": [], "otherwise": []}
     size = 0
-    for condition in items("conditions", conditions, Condition, "raftcache.when, as in [when.exists(key)],"):
+    for condition in check_list("conditions", conditions, Condition, "raftcache.when, as in [when.exists(key)],"):
         fill_condition(message.conditions.add(), condition)
         keys[condition.key] = None
         size += len(condition.key) + (len(condition.operand) if isinstance(condition.operand, bytes) else 8)
     for name, branch, operations in (("then", message.then, then), ("otherwise", message.otherwise, otherwise)):
-        for operation in items(name, operations, Operation, "raftcache.ops, as in [ops.get(key)],"):
+        for operation in check_list(name, operations, Operation, "raftcache.ops, as in [ops.get(key)],"):
             if operation.kind.field == TXN.field:
                 raise InvalidRequest("a transaction stands inside a transaction")
             fill_operation(branch.add(), operation)
@@ -479,25 +488,28 @@ def txn(
         raise InvalidRequest("the transaction has neither conditions nor operations")
     if guard is not None:
         _fill_guard(message.guard, guard)
-    return Operation(TXN._replace(read=partial(_read_txn, kinds)), message, tuple(keys), size)
+    return Operation(TXN._replace(parse_result=partial(_parse_txn, kinds)), message, tuple(keys), size)
 
 
-def _read_txn(kinds: dict[str, list[OperationKind]], response: kv_pb2.TransactionResponse, _: bytes) -> TxnResult:
+def _parse_txn(kinds: dict[str, list[OperationKind]], response: kv_pb2.TransactionResponse, _: bytes) -> TxnResult:
     results: list[OperationValue] = []
     for kind, item in zip(kinds["then" if response.succeeded else "otherwise"], response.results, strict=False):
         name = item.WhichOneof("result")
         if name == "error" or name is None:
-            raise error_of(item.error.reason, item.error.message, dict(item.error.metadata))
+            raise error_from_reason(item.error.reason, item.error.message, dict(item.error.metadata))
         # Results inside a transaction have no headers: they share the transaction's.
         inner = getattr(item, name)
         inner.header.CopyFrom(response.header)
-        results.append(kind.read(inner, b""))
+        results.append(kind.parse_result(inner, b""))
     header = response.header
     return TxnResult(response.succeeded, tuple(results), header.revision, header.shard)
 
 
 TXN = OperationKind(
-    "transaction", Method(f"{SERVICE}/Transaction", kv_pb2.TransactionResponse.FromString), True, partial(_read_txn, {})
+    "transaction",
+    UnaryMethod(f"{SERVICE}/Transaction", kv_pb2.TransactionResponse.FromString),
+    True,
+    partial(_parse_txn, {}),
 )
 """Each transaction has a copy that knows its operations."""
 
@@ -512,7 +524,7 @@ def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
     return copy
 
 
-def entry_of(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
+def parse_entry(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
     """A key as the answer tells it."""
     left = message.ttl_ms / 1000 or math.inf
     return Entry(
@@ -527,20 +539,20 @@ def entry_of(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
     )
 
 
-def age_of(age_ms: int) -> float:
+def age_seconds(age_ms: int) -> float:
     """The age that a header tells, in seconds; infinite where the replica does not know it."""
     return math.inf if age_ms >= AGE_UNKNOWN_MS else age_ms / 1000
 
 
 # --- Other methods of the service -----------------------------------------------------------------------------------
 
-SCAN = Method(f"{SERVICE}/Scan", kv_pb2.ScanResponse.FromString)
-DELETE_RANGE = Method(f"{SERVICE}/DeleteRange", kv_pb2.DeleteRangeResponse.FromString)
-RANDOM_KEY = Method(f"{SERVICE}/RandomKey", kv_pb2.RandomKeyResponse.FromString)
-BATCH = Method(f"{SERVICE}/Batch", kv_pb2.BatchResponse.FromString)
-OPEN_SESSION = Method(f"{SERVICE}/OpenSession", kv_pb2.OpenSessionResponse.FromString)
-CLOSE_SESSION = Method(f"{SERVICE}/CloseSession", kv_pb2.CloseSessionResponse.FromString)
-SHARD_MAP = Method(f"{SERVICE}/ShardMap", shard_map_pb2.ShardMapResponse.FromString)
+SCAN = UnaryMethod(f"{SERVICE}/Scan", kv_pb2.ScanResponse.FromString)
+DELETE_RANGE = UnaryMethod(f"{SERVICE}/DeleteRange", kv_pb2.DeleteRangeResponse.FromString)
+RANDOM_KEY = UnaryMethod(f"{SERVICE}/RandomKey", kv_pb2.RandomKeyResponse.FromString)
+BATCH = UnaryMethod(f"{SERVICE}/Batch", kv_pb2.BatchResponse.FromString)
+OPEN_SESSION = UnaryMethod(f"{SERVICE}/OpenSession", kv_pb2.OpenSessionResponse.FromString)
+CLOSE_SESSION = UnaryMethod(f"{SERVICE}/CloseSession", kv_pb2.CloseSessionResponse.FromString)
+SHARD_MAP = UnaryMethod(f"{SERVICE}/ShardMap", shard_map_pb2.ShardMapResponse.FromString)
 PIPELINE = StreamMethod[kv_pb2.PipelineRequest, kv_pb2.PipelineResponse](
     f"{SERVICE}/Pipeline", kv_pb2.PipelineResponse.FromString
 )

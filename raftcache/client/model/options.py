@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, Self, get_args
 
-from raftcache.client.model.arguments import seconds
+from raftcache.client.model.arguments import check_seconds
 from raftcache.errors import ConfigError, InvalidRequest
 from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD, TRACEPARENT_FIELD
 
@@ -39,7 +39,7 @@ PING_TIMEOUT_SECONDS = 1.0
 
 SCHEME = "raftcache://"
 
-ANSWER_BYTES_MAX = (1 << 30) + (64 << 20)
+RESPONSE_BYTES_MAX = (1 << 30) + (64 << 20)
 """Of one answer. Answers are bounded by the limits of what was asked (`limits.batch_reply_bytes_max` is at most 1 GiB); a
 smaller bound here could only turn an applied write into an error. This one is for a server that is none of ours."""
 
@@ -64,7 +64,7 @@ class Tls:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
+class ClientOptions:
     """A client's settings, checked."""
 
     endpoints: tuple[str, ...]
@@ -92,7 +92,7 @@ class Options:
             raise ConfigError(f"routing is {' or '.join(get_args(Routing))}, not {self.routing!r}")
         check_consistency(self.consistency)
         try:
-            positive = seconds("timeout", self.timeout) > 0
+            positive = check_seconds("timeout", self.timeout) > 0
         except InvalidRequest as error:
             raise ConfigError(error.message) from None
         if not positive:
@@ -100,18 +100,18 @@ class Options:
         if not isinstance(self.tls, Tls | None):
             raise ConfigError(f"tls is raftcache.Tls(ca=..., cert=..., key=...), not {self.tls!r}")
 
-    def timeout_of(self, timeout: float | None) -> float:
+    def resolve_timeout(self, timeout: float | None) -> float:
         """The seconds of one call: its own, or else the client's. Raises: `InvalidRequest`."""
-        return self.timeout if timeout is None else seconds("timeout", timeout)
+        return self.timeout if timeout is None else check_seconds("timeout", timeout)
 
 
-def metadata_of(cluster: str, traceparent: str = "") -> tuple[tuple[str, str], ...]:
+def request_metadata(cluster: str, traceparent: str = "") -> tuple[tuple[str, str], ...]:
     """Returns the gRPC metadata of a request: the cluster id and the trace context unless they are empty, and the
     maximum response size.
     """
     meant = ((CLUSTER_FIELD.decode(), cluster),) if cluster else ()
     traced = ((TRACEPARENT_FIELD.decode(), traceparent),) if traceparent else ()
-    return (*meant, *traced, (REPLY_BYTES_FIELD.decode(), str(ANSWER_BYTES_MAX)))
+    return (*meant, *traced, (REPLY_BYTES_FIELD.decode(), str(RESPONSE_BYTES_MAX)))
 
 
 def check_consistency(consistency: str) -> None:
@@ -168,7 +168,7 @@ def _with_port(endpoint: str) -> str:
     return endpoint
 
 
-class Configured:
+class ConfiguredClient:
     """What both clients have in common before they do anything: how they are made, and how they show themselves."""
 
     def __init__(
@@ -194,7 +194,7 @@ class Configured:
 
         Raises: `ConfigError`.
         """
-        self._options = Options(
+        self._options = ClientOptions(
             endpoints=parse_endpoints(endpoints),
             namespace=namespace,
             routing=routing,
@@ -204,9 +204,9 @@ class Configured:
             tls=tls,
             transport=transport,
         )
-        self._begin()
+        self._init_state()
 
-    def _begin(self) -> None:
+    def _init_state(self) -> None:
         """The settings are valid: makes what a client has from the start."""
 
     @classmethod

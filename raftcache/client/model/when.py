@@ -9,7 +9,7 @@ An absent key has version 0 and revisions 0; a comparison of its value is false.
 
 from dataclasses import dataclass
 
-from raftcache.client.model.arguments import UINT64_MAX, whole
+from raftcache.client.model.arguments import UINT64_MAX, check_integer
 from raftcache.client.model.keys import encode_key, encode_value
 from raftcache.v1 import types_pb2
 
@@ -43,7 +43,7 @@ def fill_condition(message: types_pb2.Condition, condition: Condition) -> None:
     setattr(message, condition.target, condition.operand)
 
 
-class _Number:
+class _NumberOperand:
     """A number of a key, waiting to be compared."""
 
     __slots__ = ("_key", "_target")
@@ -55,19 +55,19 @@ class _Number:
         self._target = target
 
     def __eq__(self, number: int) -> Condition:  # type: ignore[override]
-        return Condition(self._key, self._target, "==", whole(self._target, number, hi=UINT64_MAX))
+        return Condition(self._key, self._target, "==", check_integer(self._target, number, hi=UINT64_MAX))
 
     def __ne__(self, number: int) -> Condition:  # type: ignore[override]
-        return Condition(self._key, self._target, "!=", whole(self._target, number, hi=UINT64_MAX))
+        return Condition(self._key, self._target, "!=", check_integer(self._target, number, hi=UINT64_MAX))
 
     def __gt__(self, number: int) -> Condition:
-        return Condition(self._key, self._target, ">", whole(self._target, number, hi=UINT64_MAX))
+        return Condition(self._key, self._target, ">", check_integer(self._target, number, hi=UINT64_MAX))
 
     def __lt__(self, number: int) -> Condition:
-        return Condition(self._key, self._target, "<", whole(self._target, number, hi=UINT64_MAX))
+        return Condition(self._key, self._target, "<", check_integer(self._target, number, hi=UINT64_MAX))
 
 
-class _Value:
+class _ValueOperand:
     """The value of a key, waiting to be compared."""
 
     __slots__ = ("_key",)
@@ -99,21 +99,21 @@ def absent(key: str | bytes) -> Condition:
     return Condition(encode_key(key), "exists", "==", False)
 
 
-def version(key: str | bytes) -> _Number:
+def version(key: str | bytes) -> _NumberOperand:
     """How often the key was written since it was created."""
-    return _Number(encode_key(key), "version")
+    return _NumberOperand(encode_key(key), "version")
 
 
-def revision(key: str | bytes) -> _Number:
+def revision(key: str | bytes) -> _NumberOperand:
     """The shard's revision at which the key was last written: `Entry.revision`."""
-    return _Number(encode_key(key), "mod_revision")
+    return _NumberOperand(encode_key(key), "mod_revision")
 
 
-def create_revision(key: str | bytes) -> _Number:
+def create_revision(key: str | bytes) -> _NumberOperand:
     """The shard's revision at which the key was created."""
-    return _Number(encode_key(key), "create_revision")
+    return _NumberOperand(encode_key(key), "create_revision")
 
 
-def value(key: str | bytes) -> _Value:
+def value(key: str | bytes) -> _ValueOperand:
     """The key's value, as bytes."""
-    return _Value(encode_key(key))
+    return _ValueOperand(encode_key(key))

@@ -1,6 +1,6 @@
 """The way to the nodes, whichever library speaks HTTP/2: `asyncio_channel` (this project's own) or `grpcio_transport`.
 
-Both carry bytes. What the bytes mean is in `ops`: a `Method` for single calls, a `StreamMethod` for streams, which are generic in
+Both carry bytes. What the bytes mean is in `ops`: a `UnaryMethod` for single calls, a `StreamMethod` for streams, which are generic in
 their messages:
 
     stream = MessageStream(channels.open_stream(endpoint, method.path, cluster), method)
@@ -20,11 +20,11 @@ from raftcache.client.model.ops import Request, Response, StreamMethod
 from raftcache.client.model.options import Tls
 from raftcache.client.transport.http2.exchange import PendingCall
 
-FAREWELL_SECONDS = 1.0
+GRACEFUL_CLOSE_SECONDS = 1.0
 """For connections to close in an orderly way."""
 
 
-class Channels(Protocol):
+class AsyncChannels(Protocol):
     """The connections of one client on one event loop."""
 
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
@@ -35,7 +35,7 @@ class Channels(Protocol):
         """Sends a call. It is settled in time, whatever happens, unless it is abandoned."""
         ...
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> ByteStream:
+    def open_stream(self, endpoint: str, path: str, cluster: str) -> AsyncByteStream:
         """Begins a stream, meant for a cluster."""
         ...
 
@@ -44,7 +44,7 @@ class Channels(Protocol):
         ...
 
 
-class ByteStream(Protocol):
+class AsyncByteStream(Protocol):
     """Messages both ways, for one task that writes and one that reads."""
 
     failure: CallFailure | None
@@ -67,10 +67,10 @@ class ByteStream(Protocol):
         ...
 
 
-class MessageStream(Generic[Request, Response]):
-    """A `ByteStream` of protobuf messages."""
+class AsyncMessageStream(Generic[Request, Response]):
+    """A `AsyncByteStream` of protobuf messages."""
 
-    def __init__(self, stream: ByteStream, method: StreamMethod[Request, Response]) -> None:
+    def __init__(self, stream: AsyncByteStream, method: StreamMethod[Request, Response]) -> None:
         self._stream = stream
         self._method = method
         self.end = stream.end

@@ -15,10 +15,10 @@ from typing import Any, Final, Self
 
 import grpc
 
-from raftcache.client.flows.failure import CallFailure, failure_of_status, never_sent
+from raftcache.client.flows.failure import CallFailure, failure_from_status, never_sent
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.options import PING_AFTER_SECONDS, PING_TIMEOUT_SECONDS, Tls
-from raftcache.client.transport.http2.tls import OfFiles, client_context
+from raftcache.client.transport.http2.tls import ReloadableTls, client_context
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.net.http2 import grpc_wire
 
@@ -51,13 +51,13 @@ OPTIONS: Final = (
 
 
 @dataclass(slots=True, eq=False)
-class _Entry:
+class _PooledChannel:
     """A grpcio channel in the pool, with its number of users and the time since which it has not answered."""
 
     channel: Any
     users: int = 0
     """The number of calls and streams that are using the channel."""
-    unanswered_ns: int | None = None
+    timing_out_since_ns: int | None = None
     """The start time of the first call that timed out since the last answer, or None if there was no such call."""
 
 
@@ -69,16 +69,16 @@ class ChannelPool:
 
     def __init__(self, tls: Tls | None) -> None:
         self._tls = tls
-        self._files: OfFiles[grpc.ChannelCredentials] | None = None
+        self._files: ReloadableTls[grpc.ChannelCredentials] | None = None
         self._clock = SystemClock()
         self._lock = threading.RLock()
-        self._entries: dict[tuple[str, Any], _Entry] = {}
+        self._entries: dict[tuple[str, Any], _PooledChannel] = {}
         """By endpoint and library: `grpc` or `grpc.aio`."""
-        self._retired: list[_Entry] = []
+        self._retired: list[_PooledChannel] = []
         """Replaced channels that are not closed yet."""
         self.closed = False
 
-    def use(self, endpoint: str, library: Any = grpc) -> ChannelUse:
+    def reserve(self, endpoint: str, library: Any = grpc) -> ChannelReservation:
         """Returns a context manager that reserves the channel to `endpoint` for one call or stream. The channel is
         created on first use.
 
@@ -89,9 +89,9 @@ class ChannelPool:
                 raise ClientClosed("the client is closed")
             entry = self._entries.get((endpoint, library))
             if entry is None:
-                entry = self._entries[endpoint, library] = _Entry(self._new_channel(endpoint, library))
+                entry = self._entries[endpoint, library] = _PooledChannel(self._new_channel(endpoint, library))
             entry.users += 1
-        return ChannelUse(self, entry, endpoint, self._clock.monotonic_ns())
+        return ChannelReservation(self, entry, endpoint, self._clock.monotonic_ns())
 
     def take_retired(self) -> list[Any]:
         """Removes and returns the replaced channels that no call uses any more. The caller must close them."""
@@ -109,7 +109,7 @@ class ChannelPool:
             entries, self._retired, self._entries = [*self._retired, *self._entries.values()], [], {}
         return [entry.channel for entry in entries]
 
-    def release(self, entry: _Entry, failure: CallFailure | None, began_ns: int) -> None:
+    def release(self, entry: _PooledChannel, failure: CallFailure | None, began_ns: int) -> None:
         """Ends a use of a channel that began at `began_ns`. `failure` is None if the call succeeded.
 
         If the failure shows that the channel is dead, this channel and all idle ones are replaced. If the endpoint is
@@ -118,21 +118,21 @@ class ChannelPool:
         with self._lock:
             entry.users -= 1
             if failure is None or not (failure.timed_out or failure.unreachable):
-                entry.unanswered_ns = None
-            elif failure.unreachable and self._files is not None and self._files.renew():
+                entry.timing_out_since_ns = None
+            elif failure.unreachable and self._files is not None and self._files.reload():
                 self._retire(list(self._entries))  # Channels keep their credentials for life.
             elif self._is_dead(entry, failure, began_ns):
                 # A firewall that dropped one connection has dropped the idle ones as well.
                 self._retire([key for key, each in self._entries.items() if each is entry or not each.users])
 
-    def _is_dead(self, entry: _Entry, failure: CallFailure, began_ns: int) -> bool:
+    def _is_dead(self, entry: _PooledChannel, failure: CallFailure, began_ns: int) -> bool:
         if entry not in self._entries.values():
             return False
         if not failure.timed_out:
             return not failure.definite
-        if entry.unanswered_ns is None:
-            entry.unanswered_ns = began_ns
-        return self._clock.monotonic_ns() - entry.unanswered_ns >= SILENCE_NS
+        if entry.timing_out_since_ns is None:
+            entry.timing_out_since_ns = began_ns
+        return self._clock.monotonic_ns() - entry.timing_out_since_ns >= SILENCE_NS
 
     def _retire(self, keys: list[tuple[str, Any]]) -> None:
         self._retired += [self._entries.pop(key) for key in keys]
@@ -141,18 +141,18 @@ class ChannelPool:
         if self._tls is None:
             return library.insecure_channel(endpoint, OPTIONS)
         if self._files is None:
-            self._files = OfFiles(self._tls, credentials_of)
-        return library.secure_channel(endpoint, self._files.made, OPTIONS)
+            self._files = ReloadableTls(self._tls, load_credentials)
+        return library.secure_channel(endpoint, self._files.current, OPTIONS)
 
 
-class ChannelUse:
+class ChannelReservation:
     """A context manager that reserves a grpcio channel for one call or stream, and reports the outcome to the pool on
     exit.
     """
 
     __slots__ = ("_began_ns", "_endpoint", "_entry", "_failure", "_pool", "channel")
 
-    def __init__(self, pool: ChannelPool, entry: _Entry, endpoint: str, began_ns: int) -> None:
+    def __init__(self, pool: ChannelPool, entry: _PooledChannel, endpoint: str, began_ns: int) -> None:
         self.channel = entry.channel
         self._pool = pool
         self._entry = entry
@@ -164,7 +164,7 @@ class ChannelUse:
         """Translates the status of a failed grpcio call into a `CallFailure`, keeps that for the pool, and returns
         it.
         """
-        self._failure = failure_of(self._endpoint, call)
+        self._failure = failure_from_call(self._endpoint, call)
         return self._failure
 
     def __enter__(self) -> Self:
@@ -174,17 +174,17 @@ class ChannelUse:
         self._pool.release(self._entry, self._failure, self._began_ns)
 
 
-def credentials_of(tls: Tls) -> grpc.ChannelCredentials:
+def load_credentials(tls: Tls) -> grpc.ChannelCredentials:
     """gRPC's credentials from the files. Raises: `ConfigError`."""
     client_context(tls)  # gRPC would go on with files that it cannot use, and fail at every connection
     ca, cert, key = (Path(path).expanduser().read_bytes() if path else None for path in (tls.ca, tls.cert, tls.key))
     return grpc.ssl_channel_credentials(root_certificates=ca, private_key=key, certificate_chain=cert)
 
 
-def failure_of(endpoint: str, call: Any) -> CallFailure:
+def failure_from_call(endpoint: str, call: Any) -> CallFailure:
     """What the status of a call means, which is also what it raises."""
     code, message, trailers = call.code(), call.details() or "", call.trailing_metadata()
     if code is grpc.StatusCode.UNAVAILABLE and message.startswith(NEVER_CONNECTED):
         return never_sent(endpoint, message)
     details = next((value for key, value in trailers or () if key == DETAILS_TRAILER), b"")
-    return failure_of_status(endpoint, code.value[0], message, details if isinstance(details, bytes) else b"")
+    return failure_from_status(endpoint, code.value[0], message, details if isinstance(details, bytes) else b"")

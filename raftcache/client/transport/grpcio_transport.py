@@ -18,14 +18,14 @@ from typing import Any, Final
 import grpc
 import grpc.aio
 
-from raftcache.client.flows.failure import CallFailure, closed, overdue
+from raftcache.client.flows.failure import CallFailure, attempt_timed_out, client_closed
 from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
 from raftcache.client.model.errors import ClientClosed
-from raftcache.client.model.options import Options, Tls, metadata_of
+from raftcache.client.model.options import ClientOptions, Tls, request_metadata
 from raftcache.client.sync_driver import RunFlow
 from raftcache.client.transport.async_transport import AsyncTransport
-from raftcache.client.transport.grpcio_pool import ChannelPool, ChannelUse
-from raftcache.client.transport.http2.exchange import Outcome, PendingCall, answer_of
+from raftcache.client.transport.grpcio_pool import ChannelPool, ChannelReservation
+from raftcache.client.transport.http2.exchange import CallOutcome, PendingCall, parse_response
 
 UNREAD_MESSAGES_MAX: Final = 64
 """Of one stream; then the node has to wait. As many as a pipeline may have unanswered."""
@@ -34,52 +34,52 @@ UNREAD_MESSAGES_MAX: Final = 64
 class GrpcioTransport:
     """The thread-safe `SyncTransport` that makes the calls of one `Client` through grpcio."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: ClientOptions) -> None:
         self._pool = ChannelPool(options.tls)
 
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
         if call.recheck is not None:
-            return self.together([call], run)[0]
+            return self.call_all([call], run)[0]
         self._close_retired()
         try:
-            with self._pool.use(call.endpoint) as use:
+            with self._pool.reserve(call.endpoint) as use:
                 method = use.channel.unary_unary(call.method.path)
-                request, metadata = call.message.SerializeToString(), metadata_of(call.cluster, call.traceparent)
+                request, metadata = call.message.SerializeToString(), request_metadata(call.cluster, call.traceparent)
                 try:
-                    return answer_of(call, method(request, timeout=call.seconds, metadata=metadata))
+                    return parse_response(call, method(request, timeout=call.timeout, metadata=metadata))
                 except grpc.RpcError as error:
                     return use.failed(error)
         except (ClientClosed, ValueError):  # The latter: the channel was closed meanwhile.
-            return closed(sent=False)
+            return client_closed(sent=False)
 
-    def together(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
+    def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
         self._close_retired()
         with ExitStack() as stack:
             started = [self._start(call, stack) for call in calls]
             return [
-                closed(sent=False) if one is None else answer_of(call, _outcome_of(call, *one, run))
+                client_closed(sent=False) if one is None else parse_response(call, _wait_for_outcome(call, *one, run))
                 for call, one in zip(calls, started, strict=True)
             ]
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> _SyncStream:
-        return _SyncStream(self._pool.use(endpoint), path, cluster)
+    def open_stream(self, endpoint: str, path: str, cluster: str) -> _SyncGrpcioStream:
+        return _SyncGrpcioStream(self._pool.reserve(endpoint), path, cluster)
 
     def close(self) -> None:
         for channel in self._pool.close():
             channel.close()
 
-    def _start(self, call: ClientCall, stack: ExitStack) -> tuple[ChannelUse, Any] | None:
+    def _start(self, call: ClientCall, stack: ExitStack) -> tuple[ChannelReservation, Any] | None:
         """Starts a call and returns its channel reservation and its future, or None if the client is closed.
 
         Closing `stack` cancels the future and releases the channel.
         """
         try:
-            use = stack.enter_context(self._pool.use(call.endpoint))
+            use = stack.enter_context(self._pool.reserve(call.endpoint))
             method = use.channel.unary_unary(call.method.path)
             future = method.future(
                 call.message.SerializeToString(),
-                timeout=call.seconds,
-                metadata=metadata_of(call.cluster, call.traceparent),
+                timeout=call.timeout,
+                metadata=request_metadata(call.cluster, call.traceparent),
             )
         except (ClientClosed, ValueError):
             return None
@@ -91,22 +91,22 @@ class GrpcioTransport:
             channel.close()
 
 
-def _outcome_of(call: ClientCall, use: ChannelUse, future: Any, run: RunFlow | None) -> Outcome:
+def _wait_for_outcome(call: ClientCall, use: ChannelReservation, future: Any, run: RunFlow | None) -> CallOutcome:
     """Waits for a call's future, and returns the response bytes or a `CallFailure`. While the call is slow, its
     `recheck` may cancel it.
     """
     seconds = RECHECK_AFTER_SECONDS
     while True:
         try:
-            answer: bytes = future.result(seconds)
+            response: bytes = future.result(seconds)
         except grpc.RpcError as error:
             return use.failed(error)
         except grpc.FutureTimeoutError:
             if call.recheck is not None and run is not None and not run(call.recheck(call)) and future.cancel():
-                return overdue(call.endpoint, sent=True)
+                return attempt_timed_out(call.endpoint, sent=True)
             seconds = RECHECK_EVERY_SECONDS
         else:
-            return answer
+            return response
 
 
 class GrpcioChannels:
@@ -115,39 +115,41 @@ class GrpcioChannels:
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.pool = ChannelPool(tls)
-        self._under_way: dict[PendingCall, tuple[ChannelUse, Any]] = {}
+        self._in_flight: dict[PendingCall, tuple[ChannelReservation, Any]] = {}
 
     def start(self, call: PendingCall) -> None:
         if self.pool.closed:
-            call.fail(closed(sent=False))
+            call.fail(client_closed(sent=False))
             return
-        use = self.pool.use(call.endpoint)
+        use = self.pool.reserve(call.endpoint)
         method = use.channel.unary_unary(call.path)
         call.connection = self  # type: ignore[assignment] # to be abandoned is all that a call needs here
-        future = method.future(call.request, timeout=call.seconds, metadata=metadata_of(call.cluster, call.traceparent))
-        self._under_way[call] = use, future
-        future.add_done_callback(lambda _: _tell(self._loop, self._on_done, call))
+        future = method.future(
+            call.request, timeout=call.timeout, metadata=request_metadata(call.cluster, call.traceparent)
+        )
+        self._in_flight[call] = use, future
+        future.add_done_callback(lambda _: _call_on_loop(self._loop, self._on_done, call))
 
     def abandon(self, call: PendingCall) -> None:
         """Nobody waits for the call any more."""
-        use, future = self._under_way.pop(call)
+        use, future = self._in_flight.pop(call)
         with use:
             future.cancel()
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> _AsyncStream:
-        return _AsyncStream(self.pool.use(endpoint), path, cluster)
+    def open_stream(self, endpoint: str, path: str, cluster: str) -> _AsyncGrpcioStream:
+        return _AsyncGrpcioStream(self.pool.reserve(endpoint), path, cluster)
 
     async def close(self) -> None:
         await _close_all(self.pool.close())
         # gRPC's threads would tell of these calls, perhaps after the loop has ended.
-        for call in list(self._under_way):
-            self._under_way.pop(call)
-            call.fail(closed(sent=True))
+        for call in list(self._in_flight):
+            self._in_flight.pop(call)
+            call.fail(client_closed(sent=True))
 
     def _on_done(self, call: PendingCall) -> None:
-        if call in self._under_way:
-            use, done = self._under_way.pop(call)
-            call.over = True
+        if call in self._in_flight:
+            use, done = self._in_flight.pop(call)
+            call.done = True
             with use:
                 call.settle(done.result() if done.code() is grpc.StatusCode.OK else use.failed(done))
 
@@ -165,18 +167,18 @@ class GrpcioAsyncTransport(AsyncTransport):
     channels_class = GrpcioChannels
 
     async def call(self, call: ClientCall) -> Any:
-        channels: Any = self._channels or await self.opened()
+        channels: Any = self._channels or await self._open_channels()
         pool: ChannelPool = channels.pool
         await _close_all(pool.take_retired())
         if pool.closed:
-            return closed(sent=False)
-        with pool.use(call.endpoint, grpc.aio) as use:
+            return client_closed(sent=False)
+        with pool.reserve(call.endpoint, grpc.aio) as use:
             method = use.channel.unary_unary(call.method.path)
             try:
                 data = await method(
                     call.message.SerializeToString(),
-                    timeout=call.seconds,
-                    metadata=metadata_of(call.cluster, call.traceparent),
+                    timeout=call.timeout,
+                    metadata=request_metadata(call.cluster, call.traceparent),
                 )
             except grpc.aio.AioRpcError as error:
                 return use.failed(error)
@@ -185,58 +187,60 @@ class GrpcioAsyncTransport(AsyncTransport):
                 task = asyncio.current_task()
                 if not pool.closed or (task is not None and task.cancelling()):
                     raise
-                return closed(sent=True)
-        return answer_of(call, data)
+                return client_closed(sent=True)
+        return parse_response(call, data)
 
 
-class _Stream:
+class _GrpcioStream:
     """A bidirectional grpcio stream. A thread of grpcio sends the queued messages, and a thread of this class does the
     blocking reads.
 
     Caveat: writing never waits for the node. The caller must bound what it queues, as a pipeline's window does.
     """
 
-    def __init__(self, use: ChannelUse, path: str, cluster: str, deliver: Callable[[bytes | None], None]) -> None:
+    def __init__(
+        self, use: ChannelReservation, path: str, cluster: str, deliver: Callable[[bytes | None], None]
+    ) -> None:
         """Opens the stream. The reading thread calls `deliver` with each message, and with None when the stream
         ends.
         """
         self.failure: CallFailure | None = None
         self._process_id = os.getpid()
         self._requests: SimpleQueue[bytes | None] = SimpleQueue()
-        self._room = Semaphore(UNREAD_MESSAGES_MAX)
-        self._over = False
+        self._read_credits = Semaphore(UNREAD_MESSAGES_MAX)
+        self._done = False
         try:
             method = use.channel.stream_stream(path)
-            self._call = method(iter(self._requests.get, None), metadata=metadata_of(cluster))
+            self._call = method(iter(self._requests.get, None), metadata=request_metadata(cluster))
         except ValueError:
             raise ClientClosed("the client is closed") from None
-        self._call.add_done_callback(lambda _: self._room.release(UNREAD_MESSAGES_MAX))
+        self._call.add_done_callback(lambda _: self._read_credits.release(UNREAD_MESSAGES_MAX))
         Thread(target=self._read_all, args=(use, deliver), name="raftcache-grpcio-reader", daemon=True).start()
 
     def end(self) -> None:
         self._requests.put(None)
 
     def cancel(self, why: str) -> None:
-        if not self._over and self._process_id == os.getpid():
+        if not self._done and self._process_id == os.getpid():
             self._call.cancel()
 
-    def _read_all(self, use: ChannelUse, deliver: Callable[[bytes | None], None]) -> None:
+    def _read_all(self, use: ChannelReservation, deliver: Callable[[bytes | None], None]) -> None:
         with use:
             try:
                 for message in self._call:
                     deliver(message)
-                    self._room.acquire()
+                    self._read_credits.acquire()
             except grpc.RpcError as error:
                 self.failure = use.failed(error)
         self.end()  # gRPC's thread waits for more
-        self._over = True
+        self._done = True
         deliver(None)
 
 
-class _SyncStream(_Stream):
+class _SyncGrpcioStream(_GrpcioStream):
     """A `SyncByteStream` over grpcio, for threads."""
 
-    def __init__(self, use: ChannelUse, path: str, cluster: str) -> None:
+    def __init__(self, use: ChannelReservation, path: str, cluster: str) -> None:
         self._responses: SimpleQueue[bytes | None] = SimpleQueue()
         super().__init__(use, path, cluster, self._responses.put)
 
@@ -244,7 +248,7 @@ class _SyncStream(_Stream):
         self._requests.put(message)
 
     def drain(self) -> bool:
-        return not self._over
+        return not self._done
 
     def read(self, seconds: float) -> bytes | None:
         try:
@@ -253,30 +257,32 @@ class _SyncStream(_Stream):
             raise TimeoutError from None
         if message is None:
             self._responses.put(None)  # for the next read
-        self._room.release()
+        self._read_credits.release()
         return message
 
 
-class _AsyncStream(_Stream):
-    """A `ByteStream` over grpcio, for asyncio."""
+class _AsyncGrpcioStream(_GrpcioStream):
+    """A `AsyncByteStream` over grpcio, for asyncio."""
 
-    def __init__(self, use: ChannelUse, path: str, cluster: str) -> None:
+    def __init__(self, use: ChannelReservation, path: str, cluster: str) -> None:
         self._responses: asyncio.Queue[bytes | None] = asyncio.Queue()
-        super().__init__(use, path, cluster, partial(_tell, asyncio.get_running_loop(), self._responses.put_nowait))
+        super().__init__(
+            use, path, cluster, partial(_call_on_loop, asyncio.get_running_loop(), self._responses.put_nowait)
+        )
 
     async def write(self, message: bytes) -> bool:
         self._requests.put(message)
-        return not self._over
+        return not self._done
 
     async def read(self) -> bytes | None:
         message = await self._responses.get()
         if message is None:
             self._responses.put_nowait(None)  # for the next read
-        self._room.release()
+        self._read_credits.release()
         return message
 
 
-def _tell(loop: asyncio.AbstractEventLoop, what: Callable[..., object], about: object) -> None:
+def _call_on_loop(loop: asyncio.AbstractEventLoop, what: Callable[..., object], about: object) -> None:
     """Calls `what` on the loop, from a thread of gRPC's; not at all if the loop is closed."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(what, about)

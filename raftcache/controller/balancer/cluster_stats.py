@@ -15,8 +15,8 @@ from statistics import median_low
 from typing import Final
 
 from raftcache.catalog.settings import ClusterSettings
-from raftcache.controller.balancer.cluster_view import Health
-from raftcache.controller.balancer.load_reports import Led, LoadReport
+from raftcache.controller.balancer.cluster_view import NodeHealth
+from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.ids import NodeId, ReplicaId, ShardId
 
 ROUNDS_TO_FAIL: Final = 3
@@ -34,13 +34,13 @@ SUSPECT_WAITS: Final = 10
 
 
 @dataclass(slots=True)
-class Watched:
+class NodeStats:
     """One node."""
 
     report: LoadReport | None = None
     """The latest."""
     silent_ms: int = 0
-    well_ms: int = 0
+    healthy_ms: int = 0
     """Since its last failure."""
     silent_rounds: int = 0
     lagging_rounds: int = 0
@@ -48,7 +48,7 @@ class Watched:
     failures: int = 0
     suspect_ms: int = 0
     """For how much longer the node is avoided because a replica failed on it."""
-    cut_rounds: dict[NodeId, int] = field(default_factory=dict)
+    unreachable_rounds: dict[NodeId, int] = field(default_factory=dict)
     """For each live node that this node cannot reach, the number of consecutive surveys in which that was so."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
@@ -57,20 +57,22 @@ class Watched:
             return set()
         return {replica for replica, stopped_ms in self.report.stopped_ms.items() if stopped_ms >= duration_ms}
 
-    def health(self, settings: ClusterSettings) -> Health:
+    def health(self, settings: ClusterSettings) -> NodeHealth:
         if self.silent_rounds >= ROUNDS_TO_FAIL:
-            return Health.DEAD if self.silent_ms >= settings.heal_after_ms else Health.SILENT
+            return NodeHealth.DEAD if self.silent_ms >= settings.heal_after_ms else NodeHealth.SILENT
         if self.lagging_rounds >= ROUNDS_TO_FAIL:
-            return Health.LAGGING
-        proven = self.well_ms >= settings.balance_after_ms << self.failures
-        return Health.STEADY if proven and not self.bad_rounds else Health.UNPROVEN
+            return NodeHealth.LAGGING
+        proven = self.healthy_ms >= settings.balance_after_ms << self.failures
+        return NodeHealth.STEADY if proven and not self.bad_rounds else NodeHealth.UNPROVEN
 
     def lost_percent(self, report: LoadReport) -> int:
         """Of its time since the last report."""
         last = self.report or report
         return 100 * max(0, report.lost_ms - last.lost_ms) // max(1, abs(report.at_ms - last.at_ms))
 
-    def take(self, report: LoadReport | None, passed_ms: int, settings: ClusterSettings, *, usual_percent: int) -> None:
+    def record_round(
+        self, report: LoadReport | None, passed_ms: int, settings: ClusterSettings, *, usual_percent: int
+    ) -> None:
         """The outcome of a round; None if the node did not answer. `usual_percent`: the time that the median node lost."""
         well = False
         if report is None:
@@ -86,18 +88,18 @@ class Watched:
         self.suspect_ms = SUSPECT_WAITS * settings.balance_after_ms if failed else max(0, self.suspect_ms - passed_ms)
         self.bad_rounds = 0 if well else self.bad_rounds + 1
         if well:
-            self.well_ms += passed_ms
-            if self.well_ms >= 2 * settings.balance_after_ms << DOUBLINGS_MAX:
+            self.healthy_ms += passed_ms
+            if self.healthy_ms >= 2 * settings.balance_after_ms << DOUBLINGS_MAX:
                 self.failures = 0
         elif self.bad_rounds == ROUNDS_TO_FAIL:
-            self.well_ms, self.failures = 0, min(self.failures + 1, DOUBLINGS_MAX)
+            self.healthy_ms, self.failures = 0, min(self.failures + 1, DOUBLINGS_MAX)
 
 
 @dataclass(slots=True)
-class Measured:
+class ShardStats:
     """One shard."""
 
-    led: Led
+    report: ShardLoad
     """The latest report of its newest leader."""
     at_ms: int
     """By that leader's clock."""
@@ -106,28 +108,28 @@ class Measured:
     """Requests per second: a running mean over `balance.after`."""
 
 
-class Survey:
+class ClusterStats:
     """See the module."""
 
     def __init__(self, away_ms: dict[NodeId, int] | None = None) -> None:
         """`away_ms`: for how long nodes have been out of reach before the first round."""
-        self.nodes = {node: Watched(silent_ms=silent_ms) for node, silent_ms in (away_ms or {}).items()}
-        self.shards: dict[ShardId, Measured] = {}
+        self.nodes = {node: NodeStats(silent_ms=silent_ms) for node, silent_ms in (away_ms or {}).items()}
+        self.shards: dict[ShardId, ShardStats] = {}
         self.round = 0
 
-    def take(self, reports: dict[NodeId, LoadReport | None], passed_ms: int, settings: ClusterSettings) -> None:
+    def record_round(self, reports: dict[NodeId, LoadReport | None], passed_ms: int, settings: ClusterSettings) -> None:
         """The outcome of a round, for all nodes of the cluster. `passed_ms`: since the last one."""
         self.round += 1
-        self.nodes = {node: self.nodes.get(node) or Watched() for node in reports}
+        self.nodes = {node: self.nodes.get(node) or NodeStats() for node in reports}
         lost = [self.nodes[node].lost_percent(report) for node, report in reports.items() if report is not None]
         usual_percent = median_low(lost or [0])
         for node, report in reports.items():
-            watched = self.nodes[node]
-            watched.take(report, passed_ms, settings, usual_percent=usual_percent)
+            stats = self.nodes[node]
+            stats.record_round(report, passed_ms, settings, usual_percent=usual_percent)
             unreachable = [] if report is None else [other for other in report.unreachable if reports.get(other)]
-            watched.cut_rounds = {other: watched.cut_rounds.get(other, 0) + 1 for other in unreachable}
+            stats.unreachable_rounds = {other: stats.unreachable_rounds.get(other, 0) + 1 for other in unreachable}
             if report is not None:
-                for led in report.led:
+                for led in report.led_shards:
                     self._measure(led, report.at_ms, settings.balance_after_ms)
 
     def broken_links(self) -> dict[NodeId, set[NodeId]]:
@@ -135,20 +137,20 @@ class Survey:
         direction has been down for `ROUNDS_TO_FAIL` surveys.
         """
         broken: dict[NodeId, set[NodeId]] = {}
-        for node, watched in self.nodes.items():
-            for other, rounds in watched.cut_rounds.items():
+        for node, stats in self.nodes.items():
+            for other, rounds in stats.unreachable_rounds.items():
                 if rounds >= ROUNDS_TO_FAIL:
                     broken.setdefault(node, set()).add(other)
                     broken.setdefault(other, set()).add(node)
         return broken
 
-    def _measure(self, led: Led, at_ms: int, mean_ms: int) -> None:
+    def _measure(self, led: ShardLoad, at_ms: int, mean_ms: int) -> None:
         known = self.shards.get(led.shard)
         if known is None:
-            self.shards[led.shard] = Measured(led, at_ms, self.round)
-        elif led.term >= known.led.term:
-            if led.term == known.led.term and at_ms > known.at_ms:
+            self.shards[led.shard] = ShardStats(led, at_ms, self.round)
+        elif led.term >= known.report.term:
+            if led.term == known.report.term and at_ms > known.at_ms:
                 passed_ms = at_ms - known.at_ms
-                load = 1_000 * (led.requests - known.led.requests) / passed_ms
+                load = 1_000 * (led.requests - known.report.requests) / passed_ms
                 known.load += (load - known.load) * passed_ms / (passed_ms + mean_ms)
-            known.led, known.at_ms, known.round = led, at_ms, self.round
+            known.report, known.at_ms, known.round = led, at_ms, self.round

@@ -3,12 +3,12 @@
 from dataclasses import dataclass, field
 from enum import Enum
 
-from raftcache.catalog.placement import Site
+from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.ids import NodeId, ShardId
 
 
-class Health(Enum):
+class NodeHealth(Enum):
     """How far a node can be relied on; see `cluster_stats`."""
 
     STEADY = "steady"
@@ -27,11 +27,11 @@ class NodeView:
     """One node."""
 
     name: str
-    site: Site
-    health: Health
-    room_bytes: int
+    locality: Locality
+    health: NodeHealth
+    spare_bytes: int
     """Free disk space beyond a reserve. Negative: replicas should leave."""
-    accepts: bool = True
+    accepts_replicas: bool = True
     """It may get replicas and leaderships: it is not drained, and takes writes."""
     leaving: bool = False
     """An operator has decided where its replicas go."""
@@ -40,12 +40,12 @@ class NodeView:
     them."""
 
     @property
-    def answers(self) -> bool:
-        return self.health is not Health.SILENT and self.health is not Health.DEAD
+    def responsive(self) -> bool:
+        return self.health is not NodeHealth.SILENT and self.health is not NodeHealth.DEAD
 
 
 @dataclass(slots=True, frozen=True)
-class Move:
+class MoveReplica:
     """A planned move of one replica between nodes. If source and target are the same node, the replica is rebuilt
     there.
     """
@@ -57,7 +57,7 @@ class Move:
 
 
 @dataclass(slots=True, frozen=True)
-class Lead:
+class PreferLeader:
     """Another voter becomes the preferred leader."""
 
     shard: ShardId
@@ -67,7 +67,7 @@ class Lead:
 
 
 @dataclass(slots=True, frozen=True)
-class Cancel:
+class CancelMove:
     """One of the planner's own moves is given up."""
 
     shard: ShardId
@@ -77,13 +77,13 @@ class Cancel:
 
 
 @dataclass(slots=True, frozen=True)
-class Hold:
+class CannotAct:
     """Something should be done and is not. The reason tells operators what would help."""
 
     reason: str
 
 
-Decision = Move | Lead | Cancel | Hold
+Decision = MoveReplica | PreferLeader | CancelMove | CannotAct
 
 
 @dataclass(slots=True)
@@ -93,14 +93,14 @@ class ShardView:
     shard: ShardId
     voters: tuple[NodeId, ...]
     """The preferred leader first."""
-    heard: tuple[NodeId, ...]
+    live_voters: tuple[NodeId, ...]
     """The voters that its leader hears, itself included. Empty without a leader."""
     state_bytes: int = 0
     load: int = 0
     """Requests per second."""
     busy: bool = False
     """It has a change, or one was cancelled a moment ago."""
-    moving: Move | None = None
+    moving: MoveReplica | None = None
     """That change, if it is the planner's."""
     pinned: bool = False
     """An operator has placed its replicas."""
@@ -111,11 +111,11 @@ class ShardView:
 
 
 @dataclass(slots=True, frozen=True)
-class Picture:
+class ClusterView:
     """The cluster at one moment."""
 
     settings: ClusterSettings
     nodes: dict[NodeId, NodeView]
     shards: list[ShardView]
-    operated: bool = False
+    operator_active: bool = False
     """An operator is changing the cluster, or was a moment ago."""

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from raftcache.ids import NodeId, ReplicaId, ShardId
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.leader_transfer import Leaderships
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.log_latency import STUCK_NS, LogDelay
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.raft_groups.space_guard import DiskRoom
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.log_latency import STUCK_NS, LogLatency
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MS
 
@@ -20,14 +20,14 @@ STOPPED_EVERY_TICKS = 10
 """How often the node looks for stopped replicas. That is a pass over all its replicas, once a second."""
 
 
-class Led(NamedTuple):
+class ShardLoad(NamedTuple):
     """A shard, as its leader sees it."""
 
     shard: ShardId
     term: int
     state_bytes: int
     requests: int
-    heard: list[NodeId]
+    live_voters: list[NodeId]
     """The nodes whose voters answer, the leader's first."""
 
 
@@ -39,12 +39,12 @@ class LoadReport:
     """By the node's monotonic clock."""
     lost_ms: int
     """Time by which its ticks were late though the process did not compute: it was throttled, swapped out or blocked."""
-    room_bytes: int
+    spare_bytes: int
     """Free disk space beyond twice `storage.disk_free_bytes_min`."""
-    welcome: bool
+    accepts_work: bool
     """It takes writes, its disk is not stuck, and it is not about to stop."""
     slow_disk: bool
-    led: list[Led]
+    led_shards: list[ShardLoad]
     free_bytes: int = 0
     """The bytes that the node can store before it refuses writes, or 0 if it refuses them now."""
     unreachable: list[NodeId] = field(default_factory=list)
@@ -56,14 +56,16 @@ class LoadReport:
 def read_report(document: dict[str, Any]) -> LoadReport:
     """Raises: `KeyError`, `TypeError`, `ValueError` for what is no report."""
     led = [
-        Led(ShardId(int(shard)), int(term), int(state_bytes), int(requests), [NodeId(int(node)) for node in heard])
+        ShardLoad(
+            ShardId(int(shard)), int(term), int(state_bytes), int(requests), [NodeId(int(node)) for node in heard]
+        )
         for shard, term, state_bytes, requests, heard in document["led"]
     ]
-    at_ms, lost_ms, room_bytes = int(document["at_ms"]), int(document["lost_ms"]), int(document["room_bytes"])
+    at_ms, lost_ms, space_bytes = int(document["at_ms"]), int(document["lost_ms"]), int(document["room_bytes"])
     return LoadReport(
         at_ms,
         lost_ms,
-        room_bytes,
+        space_bytes,
         bool(document["welcome"]),
         bool(document["slow_disk"]),
         led,
@@ -78,19 +80,19 @@ class LoadReporter:
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        places: Places,
-        lifecycle: Lifecycle,
-        leaderships: Leaderships,
-        delay: LogDelay,
-        room: DiskRoom,
+        env: Env,
+        registry: ReplicaRegistry,
+        lifecycle: ReplicaLifecycle,
+        leaderships: LeaderTransfers,
+        delay: LogLatency,
+        space: SpaceGuard,
     ) -> None:
-        self._surroundings = surroundings
-        self._places = places
+        self._env = env
+        self._registry = registry
         self._lifecycle = lifecycle
         self._leaderships = leaderships
         self._delay = delay
-        self._room = room
+        self._space = space
         self._idle_ns = self._lost_ns = 0
         self._stopped_ms: dict[ReplicaId, int] = {}
 
@@ -100,14 +102,14 @@ class LoadReporter:
 
         CPU time is left out, because a leader that keeps this event loop busy would do so on any other node too.
         """
-        surroundings = self._surroundings
-        idle_ns = surroundings.clock.monotonic_ns() - surroundings.cpu_ns()
+        env = self._env
+        idle_ns = env.clock.monotonic_ns() - env.cpu_ns()
         if self._idle_ns:
-            self._lost_ns += max(0, idle_ns - self._idle_ns - surroundings.settings.tick_ns)
+            self._lost_ns += max(0, idle_ns - self._idle_ns - env.settings.tick_ns)
         self._idle_ns = idle_ns
-        if self._places.ticks % STOPPED_EVERY_TICKS == 0:
-            passed_ms = STOPPED_EVERY_TICKS * surroundings.settings.tick_ns // MS
-            stopped = [replica.replica_id for replica in self._places.replicas.values() if replica.stopped]
+        if self._registry.ticks % STOPPED_EVERY_TICKS == 0:
+            passed_ms = STOPPED_EVERY_TICKS * env.settings.tick_ns // MS
+            stopped = [replica.replica_id for replica in self._registry.replicas.values() if replica.stopped]
             self._stopped_ms = {
                 replica: self._stopped_ms[replica] + passed_ms if replica in self._stopped_ms else 0
                 for replica in [*stopped, *self._lifecycle.absent]
@@ -116,24 +118,24 @@ class LoadReporter:
     def report(self, payload: bytes = b"") -> dict[str, Any]:
         """The answer to `KIND_LOAD`."""
         del payload
-        surroundings, places, network = self._surroundings, self._places, self._surroundings.network
-        others = [node for node in places.directory.nodes if node != places.node]
+        env, registry, network = self._env, self._registry, self._env.network
+        others = [node for node in registry.metadata.nodes if node != registry.node]
         return {
-            "at_ms": surroundings.clock.monotonic_ns() // MS,
+            "at_ms": env.clock.monotonic_ns() // MS,
             "lost_ms": self._lost_ns // MS,
-            "room_bytes": surroundings.disk_free() - 2 * surroundings.settings.disk_free_bytes_min,
-            "free_bytes": self._room.free_bytes(),
-            "welcome": self._leaderships.welcome and self._delay.now_ns() < STUCK_NS,
-            "slow_disk": self._delay.slow(),
-            "led": [self._led(replica) for replica in places.replicas.values() if replica.leads],
+            "room_bytes": env.disk_free() - 2 * env.settings.disk_free_bytes_min,
+            "free_bytes": self._space.free_bytes(),
+            "welcome": self._leaderships.accepts_leadership and self._delay.current_ns() < STUCK_NS,
+            "slow_disk": self._delay.is_slow(),
+            "led": [self._shard_load(replica) for replica in registry.replicas.values() if replica.is_leader],
             "unreachable": [node for node in others if not network.connected(node) or network.drops_connections(node)],
             "stopped_ms": list(self._stopped_ms.items()),
         }
 
-    def _led(self, replica: Replica) -> Led:
-        raft, heard = replica.raft, [self._places.node]
+    def _shard_load(self, replica: Replica) -> ShardLoad:
+        raft, heard = replica.raft, [self._registry.node]
         for peer in raft.configuration.voters:
-            node = self._places.node_of(peer)
-            if node is not None and raft.may_take_over(peer):
+            node = self._registry.node_of(peer)
+            if node is not None and raft.is_transfer_candidate(peer):
                 heard.append(node)
-        return Led(replica.shard, raft.term, replica.state_bytes, replica.requests_offered, heard)
+        return ShardLoad(replica.shard, raft.term, replica.state_bytes, replica.requests_received, heard)

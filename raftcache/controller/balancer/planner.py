@@ -8,7 +8,7 @@
 
 Rules of this file:
 - every step exchanges one voter for another, so a shard keeps its number of voters;
-- no step undoes a more urgent one, and each levelling step lowers the sum of squares on its `Scales`. So planning comes to an end;
+- no step undoes a more urgent one, and each levelling step lowers the sum of squares on its `LoadScore`. So planning comes to an end;
 - moves under way count as done: otherwise every round would send more replicas to the emptiest node;
 - a replica is lost only if its shard's leader misses it too. While many nodes are silent nothing moves: the network is the likelier
   cause, and the other nodes have enough to do;
@@ -20,10 +20,19 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from raftcache.catalog.changes.disk_space import COPIES
-from raftcache.catalog.placement import Crowding, choose_node, crowding, unlabelled
-from raftcache.controller.balancer.cluster_view import Cancel, Decision, Health, Hold, Lead, Move, Picture, ShardView
-from raftcache.controller.balancer.score import Scales
+from raftcache.catalog.changes.disk_space import STATE_COPIES
+from raftcache.catalog.placement import DomainOverlap, choose_node, domain_overlap, missing_label
+from raftcache.controller.balancer.cluster_view import (
+    CancelMove,
+    CannotAct,
+    ClusterView,
+    Decision,
+    MoveReplica,
+    NodeHealth,
+    PreferLeader,
+    ShardView,
+)
+from raftcache.controller.balancer.score import LoadScore
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.settings import MIB
 
@@ -31,7 +40,7 @@ HEALS_MAX: Final = 16
 """Moves under way beyond which healing waits. The queue of operations limits how many copy data at once."""
 MOVES_MAX: Final = 4
 """The same for all other moves: they can wait, and leave room for healing."""
-LEADS_MAX: Final = 8
+LEADER_CHANGES_MAX: Final = 8
 """In one plan. Each hand-over delays its shard's writes by two round trips."""
 SPARE_BYTES: Final = 256 * MIB
 """Room that a move leaves on its target unless it heals, so that the replica does not have to leave again soon."""
@@ -42,26 +51,26 @@ SMALL_LOAD: Final = 500
 SIZE_NOISE: Final = 0.1
 LOAD_NOISE: Final = 0.2
 
-Steps = Iterator[Decision | None]
+Decisions = Iterator[Decision | None]
 """None: a pause, after about one pass over the nodes. Whoever plans on an event loop may do something else here."""
 
 
-def plan(picture: Picture) -> Steps:
+def plan(cluster: ClusterView) -> Decisions:
     """See the module."""
-    draft, settings = _Draft(picture), picture.settings
-    yield from draft.cancel()
-    if outage := _wide_outage(picture):
-        yield Hold(outage)
+    planner, settings = _Planner(cluster), cluster.settings
+    yield from planner.cancel_failed_moves()
+    if outage := _wide_outage(cluster):
+        yield CannotAct(outage)
         return
-    yield from draft.heal()
+    yield from planner.heal()
     if settings.balance_leaders:
-        yield from draft.relieve_loops()
-    if settings.balance and not picture.operated:
-        yield from draft.relieve_disks()
-        yield from draft.spread()
-        yield from draft.level_replicas()
-    if settings.balance_leaders and not picture.operated and not draft.moves:
-        yield from draft.level_leaders()
+        yield from planner.relieve_lagging_nodes()
+    if settings.balance and not cluster.operator_active:
+        yield from planner.relieve_full_disks()
+        yield from planner.spread_over_domains()
+        yield from planner.balance_replicas()
+    if settings.balance_leaders and not cluster.operator_active and not planner.moves:
+        yield from planner.balance_leaders()
 
 
 def dead_node_reason(name: str) -> str:
@@ -71,13 +80,13 @@ def dead_node_reason(name: str) -> str:
     return f"node {name} is dead"
 
 
-def _wide_outage(picture: Picture) -> str:
+def _wide_outage(cluster: ClusterView) -> str:
     """Empty unless more than `heal.limit` of the nodes are silent. One host is never too many, and empty nodes are not missed."""
-    holders = {node for shard in picture.shards for node in shard.voters}
-    counted = [view for node, view in picture.nodes.items() if view.answers or node in holders]
-    silent = [view for view in counted if not view.answers]
-    limit = picture.settings.heal_limit_percent
-    if len({view.site.host or view.name for view in silent}) <= 1 or len(silent) * 100 <= limit * len(counted):
+    holders = {node for shard in cluster.shards for node in shard.voters}
+    counted = [view for node, view in cluster.nodes.items() if view.responsive or node in holders]
+    silent = [view for view in counted if not view.responsive]
+    limit = cluster.settings.heal_limit_percent
+    if len({view.locality.host or view.name for view in silent}) <= 1 or len(silent) * 100 <= limit * len(counted):
         return ""
     return (
         f"nothing is healed or balanced while more than {limit}% of the nodes are silent. If they are lost for good: "
@@ -85,71 +94,73 @@ def _wide_outage(picture: Picture) -> str:
     )
 
 
-class _Draft:
+class _Planner:
     """The cluster as it will be after the steps so far."""
 
-    def __init__(self, picture: Picture) -> None:
+    def __init__(self, cluster: ClusterView) -> None:
         self.moves = 0
         self._leads = 0
-        self._settings, self._nodes, self._shards = picture.settings, picture.nodes, picture.shards
-        self._sites = {node: view.site for node, view in picture.nodes.items()}
-        self._room = {node: view.room_bytes for node, view in picture.nodes.items()}
+        self._settings, self._nodes, self._shards = cluster.settings, cluster.nodes, cluster.shards
+        self._localities = {node: view.locality for node, view in cluster.nodes.items()}
+        self._spare_bytes = {node: view.spare_bytes for node, view in cluster.nodes.items()}
         """Less the replicas that come. Those that go give no room before their files are deleted."""
-        self._lacking = {node: -room for node, room in self._room.items()}
+        self._excess_bytes = {node: -spare for node, spare in self._spare_bytes.items()}
         """Bytes that have yet to be sent away."""
-        self._answering = {node for node, view in picture.nodes.items() if view.answers}
-        self._steady = {node for node, view in picture.nodes.items() if view.health is Health.STEADY}
-        self._takers = {
-            node for node in self._steady if picture.nodes[node].accepts and not picture.nodes[node].suspect
+        self._answering = {node for node, view in cluster.nodes.items() if view.responsive}
+        self._steady = {node for node, view in cluster.nodes.items() if view.health is NodeHealth.STEADY}
+        self._eligible_nodes = {
+            node for node in self._steady if cluster.nodes[node].accepts_replicas and not cluster.nodes[node].suspect
         }
-        self._taken = {shard.shard for shard in picture.shards if shard.busy}
+        self._busy_shards = {shard.shard for shard in cluster.shards if shard.busy}
         """Shards that get no further step."""
-        self._by_id = {shard.shard: shard for shard in picture.shards}
-        self._replicas = Scales(
-            {shard.shard: shard.state_bytes for shard in picture.shards}, small=SMALL_BYTES, noise=SIZE_NOISE
+        self._by_id = {shard.shard: shard for shard in cluster.shards}
+        self._replicas = LoadScore(
+            {shard.shard: shard.state_bytes for shard in cluster.shards}, small=SMALL_BYTES, noise=SIZE_NOISE
         )
-        self._leaders = Scales(
-            {shard.shard: shard.load for shard in picture.shards}, small=SMALL_LOAD, noise=LOAD_NOISE
+        self._leaders = LoadScore(
+            {shard.shard: shard.load for shard in cluster.shards}, small=SMALL_LOAD, noise=LOAD_NOISE
         )
-        for shard in picture.shards:
+        for shard in cluster.shards:
             for node in shard.voters:
                 self._replicas.add(shard.shard, node)
             if shard.voters and shard.shard != CATALOG_SHARD:
                 self._leaders.add(shard.shard, shard.voters[0])
             # A move in a shard without a leader may never end. It must not hold up the others.
-            if shard.moving is not None and shard.heard:
+            if shard.moving is not None and shard.live_voters:
                 self._move(shard, shard.moving.source, shard.moving.target, shard.moving.reason)
 
     # --- Failures -----------------------------------------------------------------------------------------------------
 
-    def cancel(self) -> Steps:
+    def cancel_failed_moves(self) -> Decisions:
         for shard in self._shards:
             # A replica that is rebuilt on its own node has nothing to go back to; see `job_steps`.
             if (move := shard.moving) is not None and move.source != move.target:
                 target = self._nodes[move.target]
-                if not target.answers or not target.accepts:
-                    reason = f"node {target.name} {'takes no replicas' if target.answers else 'does not answer'}"
-                    yield Cancel(move.shard, move.source, move.target, reason)
+                if not target.responsive or not target.accepts_replicas:
+                    reason = f"node {target.name} {'takes no replicas' if target.responsive else 'does not answer'}"
+                    yield CancelMove(move.shard, move.source, move.target, reason)
                 elif move.target in shard.blocked:
-                    yield Cancel(
+                    yield CancelMove(
                         move.shard, move.source, move.target, f"it waited in vain for {shard.blocked[move.target]}"
                     )
 
-    def heal(self) -> Steps:
-        dead = {node for node, view in self._nodes.items() if view.health is Health.DEAD}
+    def heal(self) -> Decisions:
+        dead = {node for node, view in self._nodes.items() if view.health is NodeHealth.DEAD}
         hurt = [
             shard for shard in self._shards if not shard.busy and (shard.stopped or not dead.isdisjoint(shard.voters))
         ]
-        willing = {node for node in self._answering if self._nodes[node].accepts}
+        willing = {node for node in self._answering if self._nodes[node].accepts_replicas}
         obstacles: dict[NodeId, str] = {}
         for shard in sorted(hurt, key=_urgency):
             failed = [node for node in shard.voters if node in dead or node in shard.stopped]
-            lost = next((node for node in failed if node not in shard.heard and not self._nodes[node].leaving), None)
+            lost = next(
+                (node for node in failed if node not in shard.live_voters and not self._nodes[node].leaving), None
+            )
             if lost is None or self.moves >= HEALS_MAX:
                 continue
             if not self._settings.heal:
                 obstacles[lost] = "healing is off: `raftcache cluster set heal on`"
-            elif 2 * len(shard.heard) <= len(shard.voters):
+            elif 2 * len(shard.live_voters) <= len(shard.voters):
                 obstacles[lost] = "their shards have no leader or no majority: bring their other nodes back"
             elif (target := self._healing_target(shard, lost, willing)) is None:
                 links = [waits_for for node, waits_for in sorted(shard.blocked.items()) if node not in shard.voters]
@@ -165,120 +176,140 @@ class _Draft:
                 yield self._move(shard, lost, target, f"the replica on node {self._name(lost)} has stopped")
         for node, obstacle in sorted(obstacles.items()):
             which = "replicas of the dead" if node in dead else "the stopped replicas of"
-            yield Hold(f"{which} node {self._name(node)} are not rebuilt, because {obstacle}")
+            yield CannotAct(f"{which} node {self._name(node)} are not rebuilt, because {obstacle}")
 
-    def relieve_loops(self) -> Steps:
+    def relieve_lagging_nodes(self) -> Decisions:
         for shard in self._shards:
-            if self._leads >= LEADS_MAX:
+            if self._leads >= LEADER_CHANGES_MAX:
                 return
-            if shard.shard not in self._taken and self._nodes[shard.voters[0]].health is Health.LAGGING:
-                if (heir := self._heir(shard)) is not None:
-                    yield self._lead(shard, heir, f"the event loop of node {self._name(shard.voters[0])} lags")
+            if shard.shard not in self._busy_shards and self._nodes[shard.voters[0]].health is NodeHealth.LAGGING:
+                if (next_leader := self._next_leader(shard)) is not None:
+                    yield self._prefer_leader(
+                        shard, next_leader, f"the event loop of node {self._name(shard.voters[0])} lags"
+                    )
 
-    def relieve_disks(self) -> Steps:
-        for node in sorted(node for node, lacking in self._lacking.items() if lacking > 0):
-            for number in self._replicas.on(node):
-                if self._lacking[node] <= 0 or not self._may_move(number):
+    def relieve_full_disks(self) -> Decisions:
+        for node in sorted(node for node, lacking in self._excess_bytes.items() if lacking > 0):
+            for number in self._replicas.shards_on(node):
+                if self._excess_bytes[node] <= 0 or not self._may_move(number):
                     continue
                 shard = self._by_id[number]
-                target = self._target(shard, node, self._takers)
-                if target is not None and self._crowding(shard, node, target) <= self._crowding(shard, node, node):
+                target = self._choose_target(shard, node, self._eligible_nodes)
+                if target is not None and self._overlap(shard, node, target) <= self._overlap(shard, node, node):
                     yield self._move(shard, node, target, f"the disk of node {self._name(node)} is nearly full")
                 yield None
 
     # --- Balance ------------------------------------------------------------------------------------------------------
 
-    def spread(self) -> Steps:
-        staying = [node for node, view in self._nodes.items() if view.health is not Health.DEAD and not view.leaving]
-        missing, _ = unlabelled({node: self._sites[node] for node in staying})
-        # A move must improve one of the first `known` fields of `Crowding`: those before the missing label.
+    def spread_over_domains(self) -> Decisions:
+        staying = [
+            node for node, view in self._nodes.items() if view.health is not NodeHealth.DEAD and not view.leaving
+        ]
+        missing, _ = missing_label({node: self._localities[node] for node in staying})
+        # A move must improve one of the first `known` fields of `DomainOverlap`: those before the missing label.
         known = {"zone": 1, "rack": 2, "": 3}[missing]
-        zones = len({self._sites[node].zone for node in staying}) if known > 1 else 1
-        racks = len({(self._sites[node].zone, self._sites[node].rack) for node in staying}) if known > 2 else 1
+        zones = len({self._localities[node].zone for node in staying}) if known > 1 else 1
+        racks = (
+            len({(self._localities[node].zone, self._localities[node].rack) for node in staying}) if known > 2 else 1
+        )
         for shard in self._shards:
             yield None
             if not self._may_move(shard.shard) or self._well_spread(shard, zones=zones, racks=racks):
                 continue
-            crowded = [(self._crowding(shard, node, node), self._replicas.of(node), node) for node in shard.voters]
+            crowded = [(self._overlap(shard, node, node), self._replicas.score(node), node) for node in shard.voters]
             for here, _, source in sorted(crowded, reverse=True):
-                target = self._target(shard, source, self._takers)
-                if target is not None and (there := self._crowding(shard, source, target))[:known] < here[:known]:
+                target = self._choose_target(shard, source, self._eligible_nodes)
+                if target is not None and (there := self._overlap(shard, source, target))[:known] < here[:known]:
                     domain = "host" if here.host else "zone" if there.zone < here.zone else "rack"
                     reason = f"node {self._name(source)} shares its {domain} with another replica"
                     yield self._move(shard, source, target, reason)
                     break
                 yield None
 
-    def level_replicas(self) -> Steps:
-        scales = self._replicas
-        sources, takers = scales.ascending(self._answering), scales.ascending(self._takers)
+    def balance_replicas(self) -> Decisions:
+        scores = self._replicas
+        sources, takers = scores.ascending(self._answering), scores.ascending(self._eligible_nodes)
         while sources and takers and self.moves < MOVES_MAX:
             source = sources.pop()
-            for number in scales.on(source):
+            for number in scores.shards_on(source):
                 # The catalog is small, and a new leader of it would have to watch all nodes anew.
-                if number == CATALOG_SHARD or not scales.gains(number, source, takers[0]) or not self._may_move(number):
+                if (
+                    number == CATALOG_SHARD
+                    or not scores.move_improves(number, source, takers[0])
+                    or not self._may_move(number)
+                ):
                     continue
                 shard = self._by_id[number]
-                if (target := self._lighter(shard, source, takers)) is not None:
-                    yield self._move(shard, source, target, f"{self._holds(source)}, {self._holds(target)}")
-                    sources, takers = scales.ascending({*sources, source}), scales.ascending(self._takers)
+                if (target := self._lighter_node(shard, source, takers)) is not None:
+                    yield self._move(
+                        shard, source, target, f"{self._describe_replicas(source)}, {self._describe_replicas(target)}"
+                    )
+                    sources, takers = scores.ascending({*sources, source}), scores.ascending(self._eligible_nodes)
                     break
                 yield None
             yield None
 
-    def level_leaders(self) -> Steps:
-        scales = self._leaders
-        sources = scales.ascending(self._takers)
-        while sources and self._leads < LEADS_MAX:
+    def balance_leaders(self) -> Decisions:
+        scores = self._leaders
+        sources = scores.ascending(self._eligible_nodes)
+        while sources and self._leads < LEADER_CHANGES_MAX:
             source = sources.pop()
-            for number in scales.on(source):
+            for number in scores.shards_on(source):
                 shard = self._by_id[number]
-                heir = self._heir(shard)
-                if heir is not None and scales.gains(number, source, heir) and self._sound(shard):
-                    yield self._lead(shard, heir, f"{self._serves(source)}, {self._serves(heir)}")
-                    sources = scales.ascending({*sources, source})
+                next_leader = self._next_leader(shard)
+                if (
+                    next_leader is not None
+                    and scores.move_improves(number, source, next_leader)
+                    and self._is_healthy_and_idle(shard)
+                ):
+                    yield self._prefer_leader(
+                        shard,
+                        next_leader,
+                        f"{self._describe_leaderships(source)}, {self._describe_leaderships(next_leader)}",
+                    )
+                    sources = scores.ascending({*sources, source})
                     break
             yield None
 
     # --- Choices ------------------------------------------------------------------------------------------------------
 
-    def _sound(self, shard: ShardView) -> bool:
-        whole = len(shard.heard) == len(shard.voters) and self._answering.issuperset(shard.voters)
-        return whole and shard.shard not in self._taken
+    def _is_healthy_and_idle(self, shard: ShardView) -> bool:
+        whole = len(shard.live_voters) == len(shard.voters) and self._answering.issuperset(shard.voters)
+        return whole and shard.shard not in self._busy_shards
 
     def _may_move(self, number: ShardId) -> bool:
         shard = self._by_id[number]
-        return self.moves < MOVES_MAX and not shard.pinned and self._sound(shard)
+        return self.moves < MOVES_MAX and not shard.pinned and self._is_healthy_and_idle(shard)
 
     def _well_spread(self, shard: ShardView, *, zones: int, racks: int) -> bool:
         """Whether no search is needed, in a cluster with so many zones and racks."""
-        sites = [self._sites[node] for node in shard.voters]
-        hosts = [site.host for site in sites if site.host]
+        localities = [self._localities[node] for node in shard.voters]
+        hosts = [locality.host for locality in localities if locality.host]
         return (
             len(set(hosts)) == len(hosts)
-            and _even([(site.zone, "") for site in sites], zones)
-            and _even([(site.zone, site.rack) for site in sites], racks)
+            and _is_evenly_spread([(locality.zone, "") for locality in localities], zones)
+            and _is_evenly_spread([(locality.zone, locality.rack) for locality in localities], racks)
         )
 
-    def _crowding(self, shard: ShardView, source: NodeId, at: NodeId) -> Crowding:
+    def _overlap(self, shard: ShardView, source: NodeId, at: NodeId) -> DomainOverlap:
         """Of the replica on `source`, if it were `at` this node."""
-        return crowding(self._sites[at], [self._sites[node] for node in shard.voters if node != source])
+        return domain_overlap(self._localities[at], [self._localities[node] for node in shard.voters if node != source])
 
     def _fits(self, shard: ShardView, node: NodeId, spare_bytes: int) -> bool:
         return (
             node not in shard.voters
             and node not in shard.blocked
-            and self._room[node] >= COPIES * shard.state_bytes + spare_bytes
+            and self._spare_bytes[node] >= STATE_COPIES * shard.state_bytes + spare_bytes
         )
 
-    def _target(
+    def _choose_target(
         self, shard: ShardView, source: NodeId, among: set[NodeId], *, spare_bytes: int = SPARE_BYTES
     ) -> NodeId | None:
         """The best place for the replica on `source`: by failure domains, then steady nodes first, then the lightest."""
         fitting = {node for node in among if self._fits(shard, node, spare_bytes)}
         ranked = self._replicas.ascending(fitting & self._steady) + self._replicas.ascending(fitting - self._steady)
         beside = [node for node in shard.voters if node != source]
-        return choose_node(self._sites, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
+        return choose_node(self._localities, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
 
     def _healing_target(self, shard: ShardView, lost: NodeId, willing: set[NodeId]) -> NodeId | None:
         """Chooses the node among `willing` that should get the shard's replica from the node `lost`, or returns None if
@@ -288,72 +319,72 @@ class _Draft:
         replica failed recently.
         """
         trusted = {node for node in willing if not self._nodes[node].suspect}
-        target = self._target(shard, lost, trusted, spare_bytes=0)
+        target = self._choose_target(shard, lost, trusted, spare_bytes=0)
         if target is None and lost in willing and lost not in shard.blocked:
             return lost
-        return target if target is not None else self._target(shard, lost, willing - trusted, spare_bytes=0)
+        return target if target is not None else self._choose_target(shard, lost, willing - trusted, spare_bytes=0)
 
-    def _lighter(self, shard: ShardView, source: NodeId, ascending: list[NodeId]) -> NodeId | None:
+    def _lighter_node(self, shard: ShardView, source: NodeId, ascending: list[NodeId]) -> NodeId | None:
         """The lightest node that is worth a move from `source`, and no worse a place."""
-        here = self._crowding(shard, source, source)
+        here = self._overlap(shard, source, source)
         # Nodes of a small zone are heavier for good, so this search fails in every round. It must fail fast.
-        closed = [] if any(here) else [self._sites[node].zone for node in shard.voters if node != source]
+        closed = [] if any(here) else [self._localities[node].zone for node in shard.voters if node != source]
         for node in ascending:
-            if self._sites[node].zone in closed:
+            if self._localities[node].zone in closed:
                 continue
-            if not self._replicas.gains(shard.shard, source, node):
+            if not self._replicas.move_improves(shard.shard, source, node):
                 break
-            there = self._crowding(shard, source, node)
+            there = self._overlap(shard, source, node)
             if there <= here and not there.host and self._fits(shard, node, SPARE_BYTES):
                 return node
         return None
 
-    def _heir(self, shard: ShardView) -> NodeId | None:
+    def _next_leader(self, shard: ShardView) -> NodeId | None:
         """The voter that would best take the leadership."""
-        able = {node for node in shard.voters[1:] if node in self._takers and node in shard.heard}
+        able = {node for node in shard.voters[1:] if node in self._eligible_nodes and node in shard.live_voters}
         return self._leaders.ascending(able)[0] if able else None
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
-    def _move(self, shard: ShardView, source: NodeId, target: NodeId, reason: str) -> Move:
+    def _move(self, shard: ShardView, source: NodeId, target: NodeId, reason: str) -> MoveReplica:
         self.moves += 1
-        self._taken.add(shard.shard)
+        self._busy_shards.add(shard.shard)
         self._replicas.move(shard.shard, source, target)
         for node in self._sharing_disk(source):
-            self._lacking[node] -= COPIES * shard.state_bytes
+            self._excess_bytes[node] -= STATE_COPIES * shard.state_bytes
         for node in self._sharing_disk(target):
-            self._room[node] -= COPIES * shard.state_bytes
-        return Move(shard.shard, source, target, reason)
+            self._spare_bytes[node] -= STATE_COPIES * shard.state_bytes
+        return MoveReplica(shard.shard, source, target, reason)
 
-    def _lead(self, shard: ShardView, target: NodeId, reason: str) -> Lead:
+    def _prefer_leader(self, shard: ShardView, target: NodeId, reason: str) -> PreferLeader:
         self._leads += 1
-        self._taken.add(shard.shard)
+        self._busy_shards.add(shard.shard)
         if shard.shard != CATALOG_SHARD:
             self._leaders.move(shard.shard, shard.voters[0], target)
-        return Lead(shard.shard, shard.voters[0], target, reason)
+        return PreferLeader(shard.shard, shard.voters[0], target, reason)
 
     def _sharing_disk(self, node: NodeId) -> list[NodeId]:
-        host = self._sites[node].host
-        return [other for other, site in self._sites.items() if site.host == host] if host else [node]
+        host = self._localities[node].host
+        return [other for other, locality in self._localities.items() if locality.host == host] if host else [node]
 
     def _name(self, node: NodeId) -> str:
         return self._nodes[node].name
 
-    def _holds(self, node: NodeId) -> str:
+    def _describe_replicas(self, node: NodeId) -> str:
         count, state_bytes = self._replicas.totals(node)
         return f"node {self._name(node)} has {count} replicas with {state_bytes // MIB} MiB"
 
-    def _serves(self, node: NodeId) -> str:
+    def _describe_leaderships(self, node: NodeId) -> str:
         count, load = self._leaders.totals(node)
         return f"node {self._name(node)} leads {count} shards with {load} requests/s"
 
 
 def _urgency(shard: ShardView) -> tuple[bool, int, ShardId]:
     """Nothing heals without the catalog. Then come the shards that are nearest to losing their majority."""
-    return shard.shard != CATALOG_SHARD, 2 * len(shard.heard) - len(shard.voters), shard.shard
+    return shard.shard != CATALOG_SHARD, 2 * len(shard.live_voters) - len(shard.voters), shard.shard
 
 
-def _even(used: list[tuple[str, str]], domains: int) -> bool:
+def _is_evenly_spread(used: list[tuple[str, str]], domains: int) -> bool:
     """Whether replicas in the `used` domains are spread evenly over all that there are."""
     if domains == 1 or len(set(used)) == len(used):
         return True

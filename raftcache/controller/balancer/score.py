@@ -14,7 +14,7 @@ MARGIN: Final = 1.25
 """Two nodes differ by this many times a shard's weight before it moves. At 1 the move would only exchange their roles."""
 
 
-class Scales:
+class LoadScore:
     """See the module."""
 
     def __init__(self, measures: dict[ShardId, int], *, small: int, noise: float) -> None:
@@ -34,7 +34,7 @@ class Scales:
         self._sums[source] -= self._measures[shard]
         self.add(shard, target)
 
-    def of(self, node: NodeId) -> float:
+    def score(self, node: NodeId) -> float:
         """The weight of the node's shards."""
         return len(self._shards[node]) + self._sums[node] / self._unit
 
@@ -42,15 +42,15 @@ class Scales:
         """The number of the node's shards, and the sum of their measures."""
         return len(self._shards[node]), self._sums[node]
 
-    def on(self, node: NodeId) -> list[ShardId]:
+    def shards_on(self, node: NodeId) -> list[ShardId]:
         """The node's shards, the heaviest first."""
         return [shard for _, shard in sorted([(-self._measures[shard], shard) for shard in self._shards[node]])]
 
     def ascending(self, nodes: set[NodeId]) -> list[NodeId]:
         """The lightest first."""
-        return [node for _, node in sorted([(self.of(node), node) for node in nodes])]
+        return [node for _, node in sorted([(self.score(node), node) for node in nodes])]
 
-    def gains(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
+    def move_improves(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
         """Whether moving the shard levels the two nodes by more than noise could undo."""
         weight = 1 + self._measures[shard] / self._unit
-        return self.of(source) - self.of(target) > MARGIN * weight + self._noise * self._sums[source] / self._unit
+        return self.score(source) - self.score(target) > MARGIN * weight + self._noise * self._sums[source] / self._unit

@@ -11,29 +11,29 @@ from raftcache.gateway.grpc.kv.service import PIPELINE, KvService
 from raftcache.gateway.grpc.kv.watch import WATCH, WatchService
 from raftcache.gateway.grpc.server.handlers import Handlers
 from raftcache.gateway.grpc.server.health import SERVICE as HEALTH
-from raftcache.gateway.grpc.server.health import Health
-from raftcache.gateway.grpc.server.reflection import Reflection
-from raftcache.gateway.grpc.server.status import refusal_of
+from raftcache.gateway.grpc.server.health import HealthService
+from raftcache.gateway.grpc.server.reflection import ReflectionService
+from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.node.admin.model import Administration
-from raftcache.shard.watch.hub import Watches
+from raftcache.shard.watch.hub import WatchHub
 
 SERVICES: Final = (convert.SERVICE, service.SERVICE)
 
 
-def handlers_of(
-    gateway: Gateway, administration: Administration, health: Health, watches: Callable[[], Watches]
+def build_handlers(
+    gateway: Gateway, administration: Administration, health: HealthService, watches: Callable[[], WatchHub]
 ) -> Handlers:
     """The key-value and the admin service, health and reflection."""
     kv = KvService(gateway)
     return Handlers(
-        refusal=refusal_of,
-        too_large=gateway.too_large,
+        error_status=error_status_of,
+        too_large=gateway.too_large_error,
         unary=dict.fromkeys(kv.unary_methods, kv),
-        awaited=AdminService(administration, gateway).methods() | health.awaited(),
+        awaited=AdminService(administration, gateway).methods() | health.awaited_methods(),
         streams={
             PIPELINE: kv,
             WATCH: WatchService(gateway, watches),
-            **health.streams(),
-            **Reflection((*SERVICES, HEALTH)).streams(),
+            **health.stream_methods(),
+            **ReflectionService((*SERVICES, HEALTH)).stream_methods(),
         },
     )

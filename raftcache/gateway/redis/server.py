@@ -9,29 +9,29 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.listener import ClientPort, Clients
+from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.commands import cluster, databases, keys, pubsub, scan, server, strings, transactions
 from raftcache.gateway.redis.commands.databases import Databases
-from raftcache.gateway.redis.commands.info import Info
-from raftcache.gateway.redis.commands.scripts import Scripts
+from raftcache.gateway.redis.commands.info import InfoCommand
+from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.connection import RedisConnection
-from raftcache.gateway.redis.dispatch.client import Client
-from raftcache.gateway.redis.dispatch.dispatcher import Courier
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.execution import leader_call
-from raftcache.gateway.redis.execution.command_table import Command, Table
-from raftcache.gateway.redis.execution.executor import Executor
+from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
+from raftcache.gateway.redis.execution.executor import LeaderExecutor
 from raftcache.gateway.redis.execution.pacing import Pacer
-from raftcache.gateway.redis.lua.interpreter import Interpreter
-from raftcache.gateway.redis.state.notifications import Keyspace
-from raftcache.gateway.redis.state.stats import Stats
-from raftcache.gateway.redis.state.subscriptions import Channels
-from raftcache.gateway.redis.state.topology import Topology
-from raftcache.node.namespaces import NamespaceCatalog
+from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
+from raftcache.gateway.redis.state.notifications import KeyspaceNotifier
+from raftcache.gateway.redis.state.stats import RedisStats
+from raftcache.gateway.redis.state.subscriptions import PubSub
+from raftcache.gateway.redis.state.topology import RedisTopology
+from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.node.relay import Relay
 from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
 
-class Loop(Protocol):
+class CallbackLoop(Protocol):
     """What the front needs of an event loop."""
 
     def call_soon(self, callback: Callable[[], None], /) -> object: ...
@@ -53,35 +53,35 @@ class RedisSettings:
     """The time budget that each part of the front has in a turn of the event loop. It is not in the configuration."""
 
 
-class RedisFront:
+class RedisServer:
     """See the module. One per node."""
 
     def __init__(
         self,
         gateway: Gateway,
         relay: Relay,
-        catalog: NamespaceCatalog,
-        clients: Clients,
+        catalog: NamespaceUpdater,
+        clients: ClientLimiter,
         settings: RedisSettings,
-        loop: Loop,
+        loop: CallbackLoop,
     ) -> None:
         self.gateway: Gateway = gateway
         self.relay = relay
         self.databases: Databases = Databases(catalog, settings.database_bytes_max)
-        self.clients = clients
+        self.limiter = clients
         self.settings = settings
         self.loop = loop
         self.started_ns = gateway.clock.monotonic_ns()
-        self.connected: dict[int, Client] = {}
-        self.stats: Stats = Stats()
-        self.arrived = 0
+        self.connected: dict[int, RedisClient] = {}
+        self.stats: RedisStats = RedisStats()
+        self.connections_total = 0
         """Connections since the start."""
         self.budget: TimeBudget = TimeBudget(gateway.clock, settings.turn_ns)
         """The time that all connections together may use in one event loop iteration."""
         self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, clients.on_bug, settings.turn_ns)
         self._scheduled = False
-        self._touched: list[RedisConnection] = []
-        self._interpreter = Interpreter(
+        self._ready: list[RedisConnection] = []
+        self._interpreter = LuaInterpreter(
             gateway.clock,
             self.schedule,
             clients.on_bug,
@@ -90,43 +90,43 @@ class RedisFront:
             message_bytes_max=gateway.settings.batch_reply_bytes_max,
             turn_ns=settings.turn_ns,
         )
-        self.commands: list[Command] = [
+        self.commands: list[RedisCommand] = [
             *strings.COMMANDS,
             *keys.COMMANDS,
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,
-            *Scripts(gateway, relay, self._interpreter).commands(),
+            *ScriptCommands(gateway, relay, self._interpreter).commands(),
             *server.COMMANDS,
-            Info().command(),
+            InfoCommand().command(),
             *pubsub.COMMANDS,
             *cluster.DISABLED,
         ]
-        self.table: Table = Table(self.commands)
-        self._cluster_table: Table = Table(self.commands + cluster.COMMANDS)
-        self.topology: Topology = Topology(self)
-        self.channels: Channels = Channels(self)
-        self.keyspace: Keyspace = Keyspace(self)
-        self.courier: Courier = Courier(self, gateway, settings.deadline_ms)
-        self._executor = Executor(gateway, relay, self.table, self.schedule, clients.on_bug, settings.turn_ns)
-        relay.handlers[leader_call.TOPIC] = self._executor.on_job
+        self.table: CommandTable = CommandTable(self.commands)
+        self._cluster_table: CommandTable = CommandTable(self.commands + cluster.COMMANDS)
+        self.topology: RedisTopology = RedisTopology(self)
+        self.pubsub: PubSub = PubSub(self)
+        self.notifier: KeyspaceNotifier = KeyspaceNotifier(self)
+        self.dispatcher: Dispatcher = Dispatcher(self, gateway, settings.deadline_ms)
+        self._executor = LeaderExecutor(gateway, relay, self.table, self.schedule, clients.on_bug, settings.turn_ns)
+        relay.handlers[leader_call.TOPIC] = self._executor.on_call
 
-    def connect(self, port: ClientPort) -> RedisConnection:
+    def connect(self, port: ClientListener) -> RedisConnection:
         """The connection of a client that comes to the standalone port."""
-        self.arrived += 1
-        return RedisConnection(self, port, self.arrived)
+        self.connections_total += 1
+        return RedisConnection(self, port, self.connections_total)
 
-    def connect_cluster(self, port: ClientPort) -> RedisConnection:
-        """The same for the cluster port, after `Topology.advertise`."""
+    def connect_cluster(self, port: ClientListener) -> RedisConnection:
+        """The same for the cluster port, after `RedisTopology.advertise`."""
         connection = self.connect(port)
         client = connection.client
         client.mode, client.table, client.strict = "cluster", self._cluster_table, True
-        client.gates.append(cluster.redirect)
+        client.filters.append(cluster.redirect)
         return connection
 
-    def touch(self, connection: RedisConnection) -> None:
+    def mark_ready(self, connection: RedisConnection) -> None:
         """The connection has something to do."""
-        self._touched.append(connection)
+        self._ready.append(connection)
         self.schedule()
 
     def schedule(self) -> None:
@@ -137,20 +137,20 @@ class RedisFront:
 
     def _on_turn(self) -> None:
         now_ns = self.gateway.clock.monotonic_ns()
-        touched, self._touched = self._touched, []
+        touched, self._ready = self._ready, []
         self.budget.restart()
         for place, connection in enumerate(touched):
             if place and self.budget.spent():
-                self._touched = touched[place:] + self._touched
+                self._ready = touched[place:] + self._ready
                 break
             try:
                 connection.turn(now_ns)
             except Exception as error:  # noqa: BLE001 - the supervisor of connections: a bug ends only its own
-                self.clients.on_bug(error)
+                self.limiter.on_bug(error)
                 connection.abort()
         self._scheduled = False
-        if self._touched:
+        if self._ready:
             self.schedule()
-        self.courier.turn()
+        self.dispatcher.turn()
         self._executor.turn()
         self._interpreter.turn()

@@ -8,7 +8,7 @@ It sends the preface and opens no more streams than the server allows. Streams t
 complete, even if a part of the request was not sent (§8.1).
 
 Successful answers look alike: the same head, one DATA frame, the same trailers. After one was read frame by frame, the next ones are
-compared with it as a whole (`_Pattern`), and read frame by frame only where they differ.
+compared with it as a whole (`_ResponsePattern`), and read frame by frame only where they differ.
 
 What a server may send is bounded as what a client may: header lists, frames, windows, and by allowances what is no response.
 Section numbers are those of RFC 9113.
@@ -18,15 +18,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.net.http2 import frames
-from raftcache.net.http2.connection import Connection, Http2Limits, take_length, take_trailers
+from raftcache.net.http2.connection import Http2Connection, Http2Limits, accept_trailers, expect_content_length
 from raftcache.net.http2.errors import NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, ConnectionViolation, StreamViolation
 from raftcache.net.http2.frames import FRAME_HEADER, FRAME_HEADER_BYTES, WINDOW_MAX
-from raftcache.net.http2.headers import flaw_of_response
+from raftcache.net.http2.headers import validate_response
 from raftcache.net.http2.hpack import HeaderList
 from raftcache.net.http2.stream import (
+    GoawayReceived,
     HeadersReceived,
-    PeerLeaving,
-    Stream,
+    Http2Stream,
     StreamRefused,
     StreamReset,
     TrailersReceived,
@@ -37,10 +37,10 @@ STREAM_ID_MAX: Final = WINDOW_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class _Pattern:
+class _ResponsePattern:
     """How answers look on the wire; valid while the decoder's table does not change."""
 
-    changes: int
+    table_version: int
     """The decoder's."""
     before: bytes
     """The head's frame up to its stream id ..."""
@@ -53,7 +53,7 @@ class _Pattern:
     trailers: HeaderList
 
 
-class ClientConnection(Connection):
+class Http2ClientConnection(Http2Connection):
     """The client's end."""
 
     _enable_push_max = 0
@@ -67,16 +67,16 @@ class ClientConnection(Connection):
             frames.MAX_HEADER_LIST_SIZE: limits.header_list_bytes_max,
         }
         super().__init__(limits, now_ns, [frames.PREFACE, frames.settings(settings)])
-        self._pattern: _Pattern | None = None
+        self._pattern: _ResponsePattern | None = None
         self._blocks = (b"", b"")
         """The last two header blocks that were read."""
-        self.leaving = False
+        self.draining = False
         """No new streams: the server has said goodbye, or ids have come to their end."""
 
     @property
-    def room(self) -> int:
+    def streams_available(self) -> int:
         """How many streams may be opened now."""
-        if self.leaving or self._ended:
+        if self.draining or self._ended:
             return 0
         return self.peer_streams_max - len(self.streams)
 
@@ -85,23 +85,27 @@ class ClientConnection(Connection):
         """The stream that was opened last; 0: none was."""
         return self._last_stream_id
 
-    def open(self) -> Stream:
+    def open(self) -> Http2Stream:
         """A new stream; its request is to be sent at once, because ids only grow on the wire."""
-        assert self.room > 0, f"{len(self.streams)} streams are open, leaving: {self.leaving}"
+        assert self.streams_available > 0, f"{len(self.streams)} streams are open, leaving: {self.draining}"
         self._last_stream_id = stream_id = self._last_stream_id + 2 if self._last_stream_id else 1
-        stream = self.streams[stream_id] = Stream(
+        stream = self.streams[stream_id] = Http2Stream(
             stream_id, self.sender.initial_window, self._limits.stream_window, False
         )
-        self.leaving = stream_id == STREAM_ID_MAX
+        self.draining = stream_id == STREAM_ID_MAX
         return stream
 
     def _on_frames(self, data: bytes, position: int) -> int:
         pattern = self._pattern
-        if pattern is not None and self._only is None and pattern.changes == self._decoder.changes:
-            position = self._on_alike(data, position, pattern)
+        if (
+            pattern is not None
+            and self._required_frame is None
+            and pattern.table_version == self._decoder.table_version
+        ):
+            position = self._on_matching_responses(data, position, pattern)
         return super()._on_frames(data, position)
 
-    def _on_alike(self, data: bytes, position: int, pattern: _Pattern) -> int:
+    def _on_matching_responses(self, data: bytes, position: int, pattern: _ResponsePattern) -> int:
         """Takes the whole answers at `position` that are like the pattern; where the first other thing begins."""
         before, block, before_last, block_last = pattern.before, pattern.block, pattern.before_last, pattern.block_last
         head_bytes, last_bytes = FRAME_HEADER_BYTES + len(block), FRAME_HEADER_BYTES + len(block_last)
@@ -124,12 +128,12 @@ class ClientConnection(Connection):
                 or not data.startswith(before_last, third)
                 or not data.startswith(block_last, third + FRAME_HEADER_BYTES)
                 or not data[position + 5 : position + 9] == data[second + 5 : first] == data[third + 5 : third + 9]
-                or stream.headed
+                or stream.headers_received
                 or not stream.local_ended
                 or not 0 < length <= min(frames.FRAME_BYTES_DEFAULT, stream.receive_window, self._window)
             ):
                 break
-            stream.headed = stream.remote_ended = True
+            stream.headers_received = stream.remote_ended = True
             self._window -= length
             del streams[stream_id]
             events.append(HeadersReceived(stream, pattern.head, data[first:third], True, pattern.trailers))
@@ -140,18 +144,20 @@ class ClientConnection(Connection):
         self._blocks = (self._blocks[1], block)
         super()._on_header_block(stream_id, block, ended)
 
-    def _learn(self, head: HeaderList, trailers: HeaderList) -> None:
+    def _learn_pattern(self, head: HeaderList, trailers: HeaderList) -> None:
         """An answer came in one piece: others may be like it."""
         block, block_last = self._blocks
         if head.content_length is not None:
             return  # its DATA is to be counted
         # Both blocks must still mean what they meant: one that changes the table is remembered by nobody.
-        if self._decoder.knows(block) is head and self._decoder.knows(block_last) is trailers:
+        if self._decoder.cached(block) is head and self._decoder.cached(block_last) is trailers:
             before = frames.headers(0, block, end_stream=False, frame_bytes_max=frames.FRAME_BYTES_DEFAULT)[:5]
             last = frames.headers(0, block_last, end_stream=True, frame_bytes_max=frames.FRAME_BYTES_DEFAULT)[:5]
-            self._pattern = _Pattern(self._decoder.changes, before, block, last, block_last, head, trailers)
+            self._pattern = _ResponsePattern(
+                self._decoder.table_version, before, block, last, block_last, head, trailers
+            )
 
-    def _last_of_peer(self) -> int:
+    def _last_peer_stream_id(self) -> int:
         return 0
 
     def _on_header_list(self, stream_id: int, headers: HeaderList, ended: bool) -> None:
@@ -165,58 +171,58 @@ class ClientConnection(Connection):
             return
         if headers.too_large:
             raise StreamViolation(stream_id, PROTOCOL_ERROR, "a header list that is too large")
-        if stream.headed:
+        if stream.headers_received:
             self._on_trailers(stream, headers, ended)
             return
-        if headers.flaw is None:
-            headers.flaw = flaw_of_response(headers)
-        if headers.flaw:
-            raise StreamViolation(stream_id, PROTOCOL_ERROR, headers.flaw)
+        if headers.error is None:
+            headers.error = validate_response(headers)
+        if headers.error:
+            raise StreamViolation(stream_id, PROTOCOL_ERROR, headers.error)
         if headers.fields[0][1][:1] == b"1":  # §8.1: any number of these may come before the response
             if ended:
                 raise StreamViolation(stream_id, PROTOCOL_ERROR, "an interim response that ends the stream")
             self._control.spend(self._now_ns, self.sender.finished)
             return
-        take_length(stream, headers, ended)
-        stream.headed = True
+        expect_content_length(stream, headers, ended)
+        stream.headers_received = True
         self._events.append(HeadersReceived(stream, headers, b"", ended))
         if ended:
             stream.remote_ended = True
             self._on_remote_ended(stream)
 
-    def _on_trailers(self, stream: Stream, headers: HeaderList, ended: bool) -> None:
-        take_trailers(stream, headers, ended)
+    def _on_trailers(self, stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
+        accept_trailers(stream, headers, ended)
         events = self._events
         if events and type(head := events[-1]) is HeadersReceived and head.stream is stream:
             head.trailers, head.ended = headers, True
-            if self._pattern is None or self._pattern.changes != self._decoder.changes:
-                self._learn(head.headers, headers)
+            if self._pattern is None or self._pattern.table_version != self._decoder.table_version:
+                self._learn_pattern(head.headers, headers)
         else:
             events.append(TrailersReceived(stream, headers))
         self._on_remote_ended(stream)
 
-    def _on_remote_ended(self, stream: Stream) -> None:
+    def _on_remote_ended(self, stream: Http2Stream) -> None:
         """The answer is complete, and so is the call: who answers early does not want the rest."""
         del self.streams[stream.id]
         if not stream.local_ended:
             self.sender.discard(stream)
             self._write_reset(stream.id, NO_ERROR)
 
-    def _on_local_ended(self, stream: Stream) -> None:
+    def _on_local_ended(self, stream: Http2Stream) -> None:
         """The stream stays open for its answer."""
 
-    def _on_reset(self, stream: Stream, code: int) -> None:
-        if code == REFUSED_STREAM and not stream.headed:
+    def _on_reset(self, stream: Http2Stream, code: int) -> None:
+        if code == REFUSED_STREAM and not stream.headers_received:
             self._events.append(StreamRefused(stream))
         else:
             self._events.append(StreamReset(stream, code))
 
-    def _on_goodbye(self, last_stream_id: int, code: int, reason: bytes) -> None:
+    def _on_peer_goaway(self, last_stream_id: int, code: int, reason: bytes) -> None:
         """§6.8: what is above the last id was not looked at, and may be asked again elsewhere; the rest is still answered."""
-        self.leaving = True
+        self.draining = True
         for stream in [stream for stream_id, stream in self.streams.items() if stream_id > last_stream_id]:
             del self.streams[stream.id]
             self.sender.discard(stream)
             # One that was answered in part contradicts itself: better not to believe it.
-            self._events.append(StreamReset(stream, code) if stream.headed else StreamRefused(stream))
-        self._events.append(PeerLeaving(code, reason))
+            self._events.append(StreamReset(stream, code) if stream.headers_received else StreamRefused(stream))
+        self._events.append(GoawayReceived(code, reason))

@@ -6,10 +6,10 @@
 Rules of this file:
 - no sockets, no clock, no tasks: time is handed in. What a peer may do wrong is a `ConnectionViolation` or a
   `StreamViolation` here, and for the layer above an event; what the layer above does wrong is an assertion;
-- it knows nothing of gRPC. `HeadersReceived`, `DataReceived`... carry the `Stream`, on which the layer above keeps its own;
+- it knows nothing of gRPC. `HeadersReceived`, `DataReceived`... carry the `Http2Stream`, on which the layer above keeps its own;
 - everything is bounded: streams, header blocks, frames, and, by `flood_limits`, what is not work;
 - the peer's DATA is given back to the connection's window when it arrives: memory is bounded by the streams' windows, which
-  only `allow` opens. So one stream whose reader is slow holds up no other.
+  only `open_window` opens. So one stream whose reader is slow holds up no other.
 
 Both roles share all of this. What they differ in, who opens streams, what a header list must look like, when a stream is over
 and what saying goodbye means, stands in `server` and `client`.
@@ -36,21 +36,21 @@ from raftcache.net.http2.errors import (
     StreamViolation,
 )
 from raftcache.net.http2.frames import FRAME_HEADER, FRAME_HEADER_BYTES, WINDOW_DEFAULT, WINDOW_MAX
-from raftcache.net.http2.headers import flaw_of_trailers
-from raftcache.net.http2.hpack import Decoder, HeaderList
-from raftcache.net.http2.sender import Sender
+from raftcache.net.http2.headers import validate_trailers
+from raftcache.net.http2.hpack import HeaderList, HpackDecoder
+from raftcache.net.http2.sender import Http2Sender
 from raftcache.net.http2.stream import (
     ConnectionEnded,
     DataReceived,
-    Event,
     HeadersReceived,
+    Http2Event,
+    Http2Stream,
     PingAcknowledged,
-    Stream,
     StreamReset,
 )
 
 _FRAME_MAX: Final = frames.FRAME_BYTES_DEFAULT + FRAME_HEADER_BYTES
-STREAMS_UNTIL_TOLD: Final = 100
+PEER_STREAMS_DEFAULT: Final = 100
 """The least that a peer should accept at once (§6.5.2)."""
 CONTINUATIONS_MAX: Final = 16
 """Frames of one header block, be they as small as they like."""
@@ -63,37 +63,37 @@ class Http2Limits:
     streams_max: int = 1_000
     """SETTINGS_MAX_CONCURRENT_STREAMS."""
     stream_window: int = 64 << 10
-    """SETTINGS_INITIAL_WINDOW_SIZE: what a stream may send before anybody looked at it. `allow` raises it for a large message."""
+    """SETTINGS_INITIAL_WINDOW_SIZE: what a stream may send before anybody looked at it. `open_window` raises it for a large message."""
     connection_window: int = 8 << 20
     """Given back as data arrives. 8 MiB are what a gigabit link holds in 60 ms."""
     header_list_bytes_max: int = 16 << 10
     """SETTINGS_MAX_HEADER_LIST_SIZE (gRPC's default: 16 KiB), and a block's encoded size."""
 
 
-class Connection:
+class Http2Connection:
     """One end, as far as both are alike."""
 
-    _hello = b""
+    _peer_preface = b""
     """What the peer must send before its first frame."""
     _enable_push_max = 1
     """What SETTINGS_ENABLE_PUSH may be (§6.5.2)."""
     _recently_reset_max = 200
     """Streams that we reset and whose peer may not know yet. Frames on older ones cost the peer an allowance."""
 
-    def __init__(self, limits: Http2Limits, now_ns: int, hello: list[bytes]) -> None:
-        """`hello`: what this end sends first, its SETTINGS included."""
+    def __init__(self, limits: Http2Limits, now_ns: int, preface: list[bytes]) -> None:
+        """`preface`: what this end sends first, its SETTINGS included."""
         self._limits = limits
         self._now_ns = now_ns
-        self.sender = Sender(self._on_local_ended)
-        self.streams: dict[int, Stream] = {}
+        self.sender = Http2Sender(self._on_local_ended)
+        self.streams: dict[int, Http2Stream] = {}
         """The open ones, by id."""
-        self._decoder = Decoder(limits.header_list_bytes_max)
-        self._rest = b""
+        self._decoder = HpackDecoder(limits.header_list_bytes_max)
+        self._partial_frame = b""
         """The incomplete frame at the end of what was received: less than one frame."""
-        self._events: list[Event] = []
+        self._events: list[Http2Event] = []
         """Of the `receive` that is under way."""
-        self._hello_due = len(self._hello) > 0
-        self._only: int | None = frames.SETTINGS
+        self._preface_due = len(self._peer_preface) > 0
+        self._required_frame: int | None = frames.SETTINGS
         """The one kind of frame that may come now: SETTINGS at first (§3.4), CONTINUATION inside of a header block (§6.10)."""
         self._ended = False
         self._block: _HeaderBlock | None = None
@@ -103,7 +103,7 @@ class Connection:
         self._window = WINDOW_DEFAULT
         """Bytes of DATA that the peer may send on the connection."""
         self._window_full = max(limits.connection_window, WINDOW_DEFAULT)
-        self.peer_streams_max = STREAMS_UNTIL_TOLD
+        self.peer_streams_max = PEER_STREAMS_DEFAULT
         """The peer's SETTINGS_MAX_CONCURRENT_STREAMS."""
         self._recently_reset: dict[int, None] = {}
         """Ids, oldest first."""
@@ -124,47 +124,47 @@ class Connection:
             self._on_continuation,
         )
         """By the frame's kind."""
-        self.sender.out += hello
+        self.sender.out += preface
         self._refill_window()
 
     @property
-    def settled(self) -> bool:
+    def settings_received(self) -> bool:
         """Whether the peer's first SETTINGS have arrived."""
-        return self._only != frames.SETTINGS
+        return self._required_frame != frames.SETTINGS
 
     # --- What the layer above does ------------------------------------------------------------------------------------
 
-    def receive(self, data: bytes, now_ns: int) -> list[Event]:
+    def receive(self, data: bytes, now_ns: int) -> list[Http2Event]:
         """Takes what has arrived. Raises nothing for what the peer did wrong.
 
         A stream may begin and be over in one piece: at its first events it is in `streams` no more, and nothing may be sent on it.
         """
-        events: list[Event] = []
+        events: list[Http2Event] = []
         if self._ended:
             return events
         self._events, self._now_ns = events, now_ns
-        if self._rest:
-            data = self._rest + data
+        if self._partial_frame:
+            data = self._partial_frame + data
         position = 0
         try:
-            if self._hello_due:
-                position = self._on_hello(data)
+            if self._preface_due:
+                position = self._on_preface(data)
             position = self._on_frames(data, position)
             if self._window < self._window_full // 2:
                 self._refill_window()
         except ConnectionViolation as violation:
             self._end(violation.code, violation.reason)
             position = len(data)
-        self._rest = data[position:]
+        self._partial_frame = data[position:]
         return events
 
-    def reset(self, stream: Stream, code: int) -> None:
+    def reset(self, stream: Http2Stream, code: int) -> None:
         """Ends a stream at once."""
         if self.streams.pop(stream.id, None) is not None:
             self.sender.discard(stream)
             self._write_reset(stream.id, code)
 
-    def allow(self, stream: Stream, wanted: int, *, at_once: bool = False) -> None:
+    def open_window(self, stream: Http2Stream, wanted: int, *, at_once: bool = False) -> None:
         """Lets the peer have `wanted` more bytes of DATA under way on the stream.
 
         Told in steps of at least half of that, by who says it with all DATA that comes; `at_once` by who says it only once.
@@ -179,7 +179,7 @@ class Connection:
         """Asks the peer for a sign of life, which comes as `PingAcknowledged`."""
         self.sender.out.append(frames.frame(frames.PING, 0, 0, data))
 
-    def end(self, code: int, reason: str) -> list[Event]:
+    def end(self, code: int, reason: str) -> list[Http2Event]:
         """Ends the connection: a GOAWAY, and nothing is read any more. For limits of the layer above."""
         self._events = []
         if not self._ended:
@@ -188,18 +188,18 @@ class Connection:
 
     # --- Frames -------------------------------------------------------------------------------------------------------
 
-    def _on_hello(self, data: bytes) -> int:
-        hello = self._hello
-        if not data.startswith(hello[: len(data)]):
+    def _on_preface(self, data: bytes) -> int:
+        preface = self._peer_preface
+        if not data.startswith(preface[: len(data)]):
             raise ConnectionViolation(PROTOCOL_ERROR, "this port speaks HTTP/2 and gRPC; that was something else")
-        if len(data) < len(hello):
+        if len(data) < len(preface):
             return 0
-        self._hello_due = False
-        return len(hello)
+        self._preface_due = False
+        return len(preface)
 
     def _on_frames(self, data: bytes, position: int) -> int:
         """Goes through all whole frames from `position`; where the incomplete one begins."""
-        if self._hello_due:
+        if self._preface_due:
             return position
         end, unpack, handlers = len(data), FRAME_HEADER.unpack_from, self._handlers
         while end - position >= FRAME_HEADER_BYTES:
@@ -211,8 +211,10 @@ class Connection:
                 break
             payload = data[position + FRAME_HEADER_BYTES : stop]
             position = stop
-            if self._only is not None and kind != self._only:
-                raise ConnectionViolation(PROTOCOL_ERROR, f"a frame of kind {kind} where one of {self._only} is due")
+            if self._required_frame is not None and kind != self._required_frame:
+                raise ConnectionViolation(
+                    PROTOCOL_ERROR, f"a frame of kind {kind} where one of {self._required_frame} is due"
+                )
             try:
                 if kind < len(handlers):
                     handlers[kind](flags, stream_id & WINDOW_MAX, payload)
@@ -233,7 +235,7 @@ class Connection:
             return
         if stream.remote_ended:
             raise StreamViolation(stream_id, STREAM_CLOSED, "DATA after END_STREAM")
-        if not stream.headed:
+        if not stream.headers_received:
             raise StreamViolation(stream_id, PROTOCOL_ERROR, "DATA before HEADERS")
         stream.receive_window -= length
         if stream.receive_window < 0:
@@ -247,7 +249,7 @@ class Connection:
                 stream.receive_window += padding
                 self.sender.out.append(frames.window_update(stream_id, padding))
         if stream.length_left is not None:
-            count_down(stream, len(payload), ended)
+            check_content_length(stream, len(payload), ended)
         if ended:
             stream.remote_ended = True
         elif not payload:
@@ -273,7 +275,7 @@ class Connection:
             self._on_header_block(stream_id, payload, ended)
         else:
             self._block = _HeaderBlock(stream_id, ended, payload)
-            self._only = frames.CONTINUATION
+            self._required_frame = frames.CONTINUATION
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         block = self._block
@@ -285,7 +287,7 @@ class Connection:
             # It cannot be skipped: without it the compression state is lost.
             raise ConnectionViolation(ENHANCE_YOUR_CALM, "a header block is too large")
         if flags & frames.END_HEADERS:
-            self._block = self._only = None
+            self._block = self._required_frame = None
             self._on_header_block(stream_id, block.data, block.ended)
 
     def _on_header_block(self, stream_id: int, block: bytes, ended: bool) -> None:
@@ -325,8 +327,8 @@ class Connection:
         self._settings.spend(self._now_ns, self.sender.finished)
         if flags & frames.ACK:
             return
-        if self._only == frames.SETTINGS:
-            self._only = None
+        if self._required_frame == frames.SETTINGS:
+            self._required_frame = None
             self.peer_streams_max = WINDOW_MAX  # unless it says otherwise now
         initial_window = self.sender.initial_window
         for setting, value in frames.settings_of(payload):
@@ -372,7 +374,7 @@ class Connection:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "GOAWAY has at least eight bytes")
         self._control.spend(self._now_ns, self.sender.finished)
         last_stream_id, code = frames.goaway_of(payload)
-        self._on_goodbye(last_stream_id, code, payload[8:])
+        self._on_peer_goaway(last_stream_id, code, payload[8:])
 
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
@@ -401,7 +403,7 @@ class Connection:
         """§5.1: never opened. 0 is no stream, and even ids are a server's own, which does not push and opens none."""
         return stream_id > self._last_stream_id or not stream_id & 1
 
-    def _last_of_peer(self) -> int:
+    def _last_peer_stream_id(self) -> int:
         """What GOAWAY says: the highest stream that the peer has opened, and that we did not ignore."""
         raise NotImplementedError
 
@@ -413,19 +415,19 @@ class Connection:
         """A whole header block has come."""
         raise NotImplementedError
 
-    def _on_remote_ended(self, stream: Stream) -> None:
+    def _on_remote_ended(self, stream: Http2Stream) -> None:
         """The peer has ended its half."""
         raise NotImplementedError
 
-    def _on_local_ended(self, stream: Stream) -> None:
+    def _on_local_ended(self, stream: Http2Stream) -> None:
         """We have ended ours."""
         raise NotImplementedError
 
-    def _on_reset(self, stream: Stream, code: int) -> None:
+    def _on_reset(self, stream: Http2Stream, code: int) -> None:
         """The peer has reset a stream, which is open no more."""
         raise NotImplementedError
 
-    def _on_goodbye(self, last_stream_id: int, code: int, reason: bytes) -> None:
+    def _on_peer_goaway(self, last_stream_id: int, code: int, reason: bytes) -> None:
         """GOAWAY."""
         raise NotImplementedError
 
@@ -459,14 +461,14 @@ class Connection:
             self._events.append(StreamReset(stream, code))
         self.streams.clear()
         self._events.append(ConnectionEnded(code, reason))
-        self.sender.out.append(frames.goaway(self._last_of_peer(), code, reason.encode()))
+        self.sender.out.append(frames.goaway(self._last_peer_stream_id(), code, reason.encode()))
 
     def _refill_window(self) -> None:
         self.sender.out.append(frames.window_update(0, self._window_full - self._window))
         self._window = self._window_full
 
 
-def count_down(stream: Stream, received: int, ended: bool) -> None:
+def check_content_length(stream: Http2Stream, received: int, ended: bool) -> None:
     """§8.1.1: what has another length than its `content-length` is malformed. Raises: `StreamViolation`."""
     assert stream.length_left is not None, f"stream {stream.id} has no content-length"
     stream.length_left -= received
@@ -474,20 +476,20 @@ def count_down(stream: Stream, received: int, ended: bool) -> None:
         raise StreamViolation(stream.id, PROTOCOL_ERROR, "DATA is not as long as content-length says")
 
 
-def take_length(stream: Stream, headers: HeaderList, ended: bool) -> None:
+def expect_content_length(stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
     """Notes what a head's `content-length` promises, if it has one. Raises: `StreamViolation`."""
     if headers.content_length is not None:
         stream.length_left = headers.content_length
-        count_down(stream, 0, ended)
+        check_content_length(stream, 0, ended)
 
 
-def take_trailers(stream: Stream, headers: HeaderList, ended: bool) -> None:
+def accept_trailers(stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
     """§8.1: trailers end what the peer sends, and nothing else follows a head. Raises: `StreamViolation`."""
-    flaw = "a second header block that does not end the stream" if not ended else flaw_of_trailers(headers.fields)
-    if flaw:
-        raise StreamViolation(stream.id, PROTOCOL_ERROR, flaw)
+    problem = "a second header block that does not end the stream" if not ended else validate_trailers(headers.fields)
+    if problem:
+        raise StreamViolation(stream.id, PROTOCOL_ERROR, problem)
     if stream.length_left is not None:
-        count_down(stream, 0, ended)
+        check_content_length(stream, 0, ended)
     stream.remote_ended = True
 
 

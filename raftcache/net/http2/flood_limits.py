@@ -22,7 +22,7 @@ from raftcache.net.http2.errors import ENHANCE_YOUR_CALM, ConnectionViolation
 
 
 @dataclass(frozen=True, slots=True)
-class Allowance:
+class FloodLimit:
     """How much of one kind is allowed."""
 
     what: str
@@ -33,33 +33,33 @@ class Allowance:
     """Earned by each call that is answered."""
 
 
-RESETS: Final = Allowance("cancelled or faulty streams", burst=2_000, per_second=100, per_finished=1)
+RESETS: Final = FloodLimit("cancelled or faulty streams", burst=2_000, per_second=100, per_finished=1)
 """A client that goes away cancels all it has, at most `streams_max`, and some clients give up on every other call."""
-CONTROL: Final = Allowance("PING, PRIORITY, empty and unknown frames", burst=1_000, per_second=50, per_finished=2)
+CONTROL: Final = FloodLimit("PING, PRIORITY, empty and unknown frames", burst=1_000, per_second=50, per_finished=2)
 """grpc-core and grpc-go ping with every other burst of data, to measure the bandwidth."""
-SETTINGS: Final = Allowance("SETTINGS", burst=100, per_second=1, per_finished=0)
+SETTINGS: Final = FloodLimit("SETTINGS", burst=100, per_second=1, per_finished=0)
 """Sent once at the beginning, and by some clients again as their window grows. Each may move all streams' windows."""
-WINDOWS: Final = Allowance("WINDOW_UPDATE", burst=10_000, per_second=1_000, per_finished=8)
+WINDOWS: Final = FloodLimit("WINDOW_UPDATE", burst=10_000, per_second=1_000, per_finished=8)
 """The most eager clients (Node's) send two for each frame that they get: each 16 KiB of a large message earn as a call does."""
 
 
 class TokenBucket:
     """What is left of one allowance."""
 
-    __slots__ = ("_allowance", "_finished", "_left", "_since_ns")
+    __slots__ = ("_finished", "_left", "_limit", "_since_ns")
 
-    def __init__(self, allowance: Allowance, now_ns: int) -> None:
-        self._allowance = allowance
-        self._left = float(allowance.burst)
+    def __init__(self, limit: FloodLimit, now_ns: int) -> None:
+        self._limit = limit
+        self._left = float(limit.burst)
         self._since_ns = now_ns
         self._finished = 0
 
     def spend(self, now_ns: int, finished: int) -> None:
         """Takes one; `finished` is the connection's count of answered calls. Raises: `ConnectionViolation` if none is left."""
-        allowance = self._allowance
-        earned = (now_ns - self._since_ns) * allowance.per_second / NS_PER_SECOND
-        earned += float((finished - self._finished) * allowance.per_finished)
+        limit = self._limit
+        earned = (now_ns - self._since_ns) * limit.per_second / NS_PER_SECOND
+        earned += float((finished - self._finished) * limit.per_finished)
         self._finished, self._since_ns = finished, now_ns
-        self._left = min(self._left + earned, float(allowance.burst)) - 1.0
+        self._left = min(self._left + earned, float(limit.burst)) - 1.0
         if self._left < 0:
-            raise ConnectionViolation(ENHANCE_YOUR_CALM, f"too many {allowance.what}")
+            raise ConnectionViolation(ENHANCE_YOUR_CALM, f"too many {limit.what}")

@@ -16,8 +16,8 @@ from raftcache.net.http2.grpc_wire import (
     UNAVAILABLE,
     UNIMPLEMENTED,
     UNKNOWN,
-    Refusal,
-    decoded_binary,
+    ErrorStatus,
+    decode_binary_header,
     is_grpc,
 )
 from raftcache.net.http2.hpack import Fields, HeaderList
@@ -28,7 +28,7 @@ _COARSE_MS: Final = 10
 _TIMEOUT_MS_MAX: Final = 99_999_999
 """Eight digits: 27 hours."""
 
-_OF_HTTP: Final = {
+_CODE_BY_HTTP_STATUS: Final = {
     b"400": INTERNAL,
     b"401": UNAUTHENTICATED,
     b"403": PERMISSION_DENIED,
@@ -43,7 +43,7 @@ _OF_HTTP: Final = {
 _escapes: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
 
 
-def request_head(
+def build_request_headers(
     path: str, timeout_ms: int | None, *, authority: str, scheme: str, agent: str, metadata: Fields = ()
 ) -> Fields:
     """A request's header list."""
@@ -73,15 +73,15 @@ def timeout_ms(seconds: float) -> int:
 
 
 @dataclass(slots=True, eq=False)
-class ReplyHead:
+class ResponseHead:
     """What a reply's head says. Made once for equal ones."""
 
-    refusal: Refusal | None
+    error_status: ErrorStatus | None
     """Why there will be no message in it."""
     gzip: bool
 
 
-def reply_head(headers: HeaderList) -> ReplyHead:
+def parse_response_head(headers: HeaderList) -> ResponseHead:
     """Reads a header list that HTTP/2 has found valid. Of a reply that has nothing else, see `status_of` as well."""
     status = headers.fields[0][1]
     content_type = encoding = b""
@@ -90,18 +90,20 @@ def reply_head(headers: HeaderList) -> ReplyHead:
             content_type = value
         elif name == b"grpc-encoding":
             encoding = value
-    refusal = None
+    error_status = None
     if status != b"200":
-        refusal = Refusal(_OF_HTTP.get(status, UNKNOWN), f"the answer is HTTP status {status.decode()}, and not gRPC")
+        error_status = ErrorStatus(
+            _CODE_BY_HTTP_STATUS.get(status, UNKNOWN), f"the answer is HTTP status {status.decode()}, and not gRPC"
+        )
     elif not is_grpc(content_type):
-        refusal = Refusal(UNKNOWN, f"the answer is {content_type.decode('ascii', 'replace')!r}, and not gRPC")
+        error_status = ErrorStatus(UNKNOWN, f"the answer is {content_type.decode('ascii', 'replace')!r}, and not gRPC")
     elif encoding not in (b"", b"identity", b"gzip"):
         named = encoding.decode("ascii", "replace")
-        refusal = Refusal(INTERNAL, f"the answer is compressed by {named!r}, which was not asked for")
-    return ReplyHead(refusal, encoding == b"gzip")
+        error_status = ErrorStatus(INTERNAL, f"the answer is compressed by {named!r}, which was not asked for")
+    return ResponseHead(error_status, encoding == b"gzip")
 
 
-def status_of(fields: Fields, head: ReplyHead) -> Refusal | None:
+def status_of(fields: Fields, head: ResponseHead) -> ErrorStatus | None:
     """How a call ended, by its trailers, or by the head of a reply that has nothing else; None: well."""
     status, message, details = b"", b"", b""
     for name, value in fields:
@@ -112,13 +114,13 @@ def status_of(fields: Fields, head: ReplyHead) -> Refusal | None:
         elif name == DETAILS_TRAILER:
             details = value
     if status == b"0" or not status:
-        missing = None if status else Refusal(UNKNOWN, "the answer ends without a gRPC status")
-        return head.refusal or missing
+        missing = None if status else ErrorStatus(UNKNOWN, "the answer ends without a gRPC status")
+        return head.error_status or missing
     if not status.isdigit() or len(status) > 2 or int(status) >= len(STATUS_NAMES):
-        return Refusal(UNKNOWN, f"the answer's gRPC status is {status!r}")
-    return Refusal(int(status), percent_decoded(message), decoded_binary(details) or b"")
+        return ErrorStatus(UNKNOWN, f"the answer's gRPC status is {status!r}")
+    return ErrorStatus(int(status), percent_decode(message), decode_binary_header(details) or b"")
 
 
-def percent_decoded(message: bytes) -> str:
+def percent_decode(message: bytes) -> str:
     """The value of `grpc-message`. What is no escape stands for itself."""
     return _escapes.sub(lambda found: bytes((int(found[1], 16),)), message).decode("utf-8", "replace")

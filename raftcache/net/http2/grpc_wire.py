@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.net.http2.hpack import Fields, HeaderList
-from raftcache.net.http2.sender import ResponseShape
+from raftcache.net.http2.sender import ResponseTemplate
 
 OK: Final = 0
 CANCELLED: Final = 1
@@ -85,7 +85,7 @@ RESPONSE_HEAD: Final[Fields] = (
     (b"grpc-accept-encoding", ACCEPTED_ENCODINGS),
 )
 OK_TRAILERS: Final[Fields] = ((b"grpc-status", b"0"),)
-OK_RESPONSE: Final = ResponseShape(RESPONSE_HEAD, OK_TRAILERS)
+OK_RESPONSE: Final = ResponseTemplate(RESPONSE_HEAD, OK_TRAILERS)
 
 _RESERVED: Final = (b":", b"grpc-")
 _TRANSPORT: Final = frozenset({b"content-type", b"te"})
@@ -93,7 +93,7 @@ _TRANSPORT: Final = frozenset({b"content-type", b"te"})
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class ErrorStatus:
     """How a call fails: a gRPC status."""
 
     code: int
@@ -105,11 +105,11 @@ class Refusal:
 
 
 class WireError(Exception):
-    """A call that cannot be understood; `refusal` is its status."""
+    """A call that cannot be understood; `error_status` is its status."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
-        self.refusal = Refusal(code, message)
+        self.error_status = ErrorStatus(code, message)
 
 
 class MessageTooLarge(WireError):
@@ -131,13 +131,13 @@ class RequestHead:
     fields: Fields
     http_status: bytes = b"200"
     """Another one: this is no gRPC request, and the caller gets this and no more."""
-    error: Refusal | None = None
+    error: ErrorStatus | None = None
     """The call cannot be taken."""
     cluster: str = ""
     """Which cluster the caller means; empty where it does not say."""
 
 
-def request_head(headers: HeaderList) -> RequestHead:
+def parse_request_head(headers: HeaderList) -> RequestHead:
     """Reads a header list that HTTP/2 has found valid."""
     path = content_type = timeout = b""
     method = cluster = b""
@@ -163,21 +163,21 @@ def request_head(headers: HeaderList) -> RequestHead:
         cluster=cluster.decode("ascii", "replace"),
     )
     if headers.too_large:
-        head.error = Refusal(RESOURCE_EXHAUSTED, "the request's metadata is too large")
+        head.error = ErrorStatus(RESOURCE_EXHAUSTED, "the request's metadata is too large")
     elif not is_grpc(content_type):
         head.http_status = b"415"
     elif method != b"POST":
         head.http_status = b"405"
     elif encoding not in (b"identity", b"gzip"):
         named = encoding.decode("ascii", "replace")
-        head.error = Refusal(
+        head.error = ErrorStatus(
             UNIMPLEMENTED, f"messages compressed by {named!r} are not understood; identity and gzip are"
         )
     elif timeout:
         try:
-            head.timeout_ns = timeout_ns(timeout)
+            head.timeout_ns = parse_timeout_ns(timeout)
         except WireError as error:
-            head.error = error.refusal
+            head.error = error.error_status
     return head
 
 
@@ -187,7 +187,7 @@ def is_grpc(content_type: bytes) -> bool:
     return content_type == b"application/grpc" or content_type.startswith((b"application/grpc+", b"application/grpc;"))
 
 
-def timeout_ns(text: bytes) -> int:
+def parse_timeout_ns(text: bytes) -> int:
     """The value of `grpc-timeout`. Raises: `WireError`."""
     digits, unit_ns = text[:-1], _TIMEOUT_UNITS_NS.get(text[-1:])
     if unit_ns is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
@@ -205,13 +205,13 @@ def metadata_of(fields: Fields) -> dict[str, str | bytes]:
         if not key.endswith("-bin"):
             metadata[key] = value.decode("latin-1")
             continue
-        data = decoded_binary(value)
+        data = decode_binary_header(value)
         if data is not None:
             metadata[key] = data
     return metadata
 
 
-def decoded_binary(value: bytes) -> bytes | None:
+def decode_binary_header(value: bytes) -> bytes | None:
     """The value of a field whose name ends in `-bin`; None if it is no base64."""
     # Several values may be joined by commas, and padding may be missing.
     last = value.rpartition(b",")[2].strip()
@@ -221,15 +221,15 @@ def decoded_binary(value: bytes) -> bytes | None:
         return None
 
 
-def trailers_of(refusal: Refusal) -> Fields:
+def trailers_of(error_status: ErrorStatus) -> Fields:
     """How a call fails."""
-    trailers = [(b"grpc-status", b"%d" % refusal.code), (b"grpc-message", percent_encoded(refusal.message))]
-    if refusal.details:
-        trailers.append((DETAILS_TRAILER, b64encode(refusal.details).rstrip(b"=")))
+    trailers = [(b"grpc-status", b"%d" % error_status.code), (b"grpc-message", percent_encode(error_status.message))]
+    if error_status.details:
+        trailers.append((DETAILS_TRAILER, b64encode(error_status.details).rstrip(b"=")))
     return tuple(trailers)
 
 
-def percent_encoded(message: str) -> bytes:
+def percent_encode(message: str) -> bytes:
     """As `grpc-message` wants it: UTF-8, and all but printable ASCII, and the percent sign, as %XX.
 
     So is a space at either end, which gRPC would leave as it is: RFC 9113 §8.2.1 forbids it there.
@@ -251,7 +251,7 @@ def prefix_of(message: bytes) -> bytes:
     return _PREFIX.pack(0, len(message))
 
 
-def framed(message: bytes) -> bytes:
+def frame_message(message: bytes) -> bytes:
     """A message with its prefix, not compressed."""
     return _PREFIX.pack(0, len(message)) + message
 

@@ -24,12 +24,12 @@ _CONNECTION_SPECIFIC: Final = frozenset(
 """§8.2.2."""
 _REQUEST_PSEUDO: Final = frozenset({b":method", b":scheme", b":path", b":authority"})
 
-_good: set[Field] = set()
-_GOOD_FIELDS_MAX: Final = 1_024
-_GOOD_FIELD_BYTES_MAX: Final = 256
+_valid_fields: set[Field] = set()
+_VALID_FIELDS_MAX: Final = 1_024
+_VALID_FIELD_BYTES_MAX: Final = 256
 
 
-def flaw_of_request(headers: HeaderList) -> str:
+def validate_request(headers: HeaderList) -> str:
     """Of a request's header list, whose `content_length` it sets."""
     fields = headers.fields
     pseudo: dict[bytes, bytes] = {}
@@ -40,7 +40,7 @@ def flaw_of_request(headers: HeaderList) -> str:
             break
         if name not in _REQUEST_PSEUDO or name in pseudo:
             return f"pseudo-header {name!r} is unknown or repeated"
-        if field not in _good:
+        if field not in _valid_fields:
             if _bad_value(value):
                 return f"the value of {name!r} has characters that are not allowed"
             _remember(field)
@@ -48,26 +48,26 @@ def flaw_of_request(headers: HeaderList) -> str:
         count += 1
     if b":method" not in pseudo or b":scheme" not in pseudo or not pseudo.get(b":path"):
         return "a request needs :method, :scheme and :path"
-    return _flaw_of_regular(fields[count:], headers)
+    return _validate_regular_fields(fields[count:], headers)
 
 
-def flaw_of_response(headers: HeaderList) -> str:
+def validate_response(headers: HeaderList) -> str:
     """Of a response's header list, whose `content_length` it sets: its first field is the only pseudo-header."""
     fields = headers.fields
     if not fields or fields[0][0] != b":status" or not _is_status(fields[0][1]):
         return "a response begins with a :status of three digits"
-    return _flaw_of_regular(fields[1:], headers)
+    return _validate_regular_fields(fields[1:], headers)
 
 
-def flaw_of_trailers(fields: Fields) -> str:
+def validate_trailers(fields: Fields) -> str:
     """Of trailers, a request's or a response's: no pseudo-headers (§8.1)."""
-    return _flaw_of_regular(fields, None)
+    return _validate_regular_fields(fields, None)
 
 
-def _flaw_of_regular(fields: Fields, head: HeaderList | None) -> str:
+def _validate_regular_fields(fields: Fields, head: HeaderList | None) -> str:
     for field in fields:
         # A good pseudo-header is good only in its place.
-        if field in _good and field[0][:1] != b":":
+        if field in _valid_fields and field[0][:1] != b":":
             continue
         name, value = field
         # A colon is no token character, so this finds a pseudo-header behind a regular one, too (§8.3).
@@ -88,7 +88,7 @@ def _flaw_of_regular(fields: Fields, head: HeaderList | None) -> str:
 
 
 def _remember(field: Field) -> None:
-    if len(field[0]) + len(field[1]) <= _GOOD_FIELD_BYTES_MAX:
-        if len(_good) >= _GOOD_FIELDS_MAX:
-            _good.clear()
-        _good.add(field)
+    if len(field[0]) + len(field[1]) <= _VALID_FIELD_BYTES_MAX:
+        if len(_valid_fields) >= _VALID_FIELDS_MAX:
+            _valid_fields.clear()
+        _valid_fields.add(field)

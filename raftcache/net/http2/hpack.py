@@ -45,17 +45,17 @@ _NOT_INDEXED: Final = frozenset(
 class HeaderList:
     """A decoded header block. One object may stand for many equal blocks; see the module."""
 
-    __slots__ = ("content_length", "fields", "flaw", "meaning", "too_large")
+    __slots__ = ("content_length", "error", "fields", "parsed", "too_large")
 
     def __init__(self, fields: Fields, too_large: bool) -> None:
         self.fields = fields
         self.too_large = too_large
         """The list exceeded the limit; `fields` is what fitted."""
-        self.flaw: str | None = None
+        self.error: str | None = None
         """Why it is no valid head, None while nobody looked and "" if it is one. Kept by the HTTP/2 layer."""
         self.content_length: int | None = None
-        """How much DATA a head says that comes; set with `flaw`."""
-        self.meaning: Any = None
+        """How much DATA a head says that comes; set with `error`."""
+        self.parsed: Any = None
         """What the layer above HTTP/2 made of it; not looked at here."""
 
 
@@ -91,7 +91,7 @@ class DynamicTable:
         del self.entries[:gone]
 
 
-class Decoder:
+class HpackDecoder:
     """Decodes the header blocks of one direction of a connection."""
 
     def __init__(self, fields_bytes_max: int, table_bytes_max: int = TABLE_BYTES_DEFAULT) -> None:
@@ -100,7 +100,7 @@ class Decoder:
         """What we allow the peer, by our settings."""
         self._table = DynamicTable()
         self._cache: dict[bytes, HeaderList] = {}
-        self.changes = 0
+        self.table_version = 0
         """Grows when the table changes: blocks that were decoded before may mean something else now."""
 
     def decode(self, block: bytes) -> HeaderList:
@@ -108,14 +108,14 @@ class Decoder:
         cached = self._cache.get(block)
         return self._decode(block) if cached is None else cached
 
-    def knows(self, block: bytes) -> HeaderList | None:
+    def cached(self, block: bytes) -> HeaderList | None:
         """What a block means as long as the table does not change; None if that is not known, or the block changes it."""
         return self._cache.get(block)
 
     def _decode(self, block: bytes) -> HeaderList:
         table, end = self._table, len(block)
         fields: list[Field] = []
-        room = self._fields_bytes_max
+        free_bytes = self._fields_bytes_max
         position, changed = 0, False
         while position < end:
             first = block[position]
@@ -124,38 +124,38 @@ class Decoder:
                     field = STATIC_TABLE[first - 0x81]
                     position += 1
                 else:
-                    index, position = _integer(block, position, 7)
+                    index, position = _decode_integer(block, position, 7)
                     field = self._entry(index)
             elif first & 0xE0 == 0x20:  # §6.3: the table's size; §4.2: only where a block begins
-                if room < self._fields_bytes_max:
+                if free_bytes < self._fields_bytes_max:
                     raise HpackError("a table size update inside of a header block")
-                size, position = _integer(block, position, 5)
+                size, position = _decode_integer(block, position, 5)
                 if size > self._table_bytes_max:
                     raise HpackError(f"a table of {size} bytes; {self._table_bytes_max} are allowed")
                 table.resize(size)
                 changed = True
                 continue
             else:  # §6.2: literal, to be added to the table (01), or not (0000), or never by anybody (0001)
-                index, position = _integer(block, position, 6 if first & 0x40 else 4)
+                index, position = _decode_integer(block, position, 6 if first & 0x40 else 4)
                 if index:
                     name = self._entry(index)[0]
                 else:
-                    name, position = _string(block, position)
-                value, position = _string(block, position)
+                    name, position = _decode_string(block, position)
+                value, position = _decode_string(block, position)
                 field = (name, value)
                 if first & 0x40:
                     table.add(field)
                     changed = True
             # RFC 9113 §6.5.2: the size of a list counts 32 bytes for each field. Past the limit the block is decoded to its
             # end, because the table must stay in step, but nothing more is kept: what a small block unfolds to is bounded.
-            room -= len(field[0]) + len(field[1]) + ENTRY_OVERHEAD_BYTES
-            if room >= 0:
+            free_bytes -= len(field[0]) + len(field[1]) + ENTRY_OVERHEAD_BYTES
+            if free_bytes >= 0:
                 fields.append(field)
-        headers = HeaderList(tuple(fields), room < 0)
+        headers = HeaderList(tuple(fields), free_bytes < 0)
         if changed:
             # Indexes mean something else from now on.
             self._cache.clear()
-            self.changes += 1
+            self.table_version += 1
         elif end <= _CACHED_BLOCK_BYTES_MAX:
             if len(self._cache) >= _CACHED_BLOCKS_MAX:
                 self._cache.clear()
@@ -171,14 +171,14 @@ class Decoder:
         raise HpackError(f"index {index} of a table with {_STATIC_COUNT + len(entries)} entries")
 
 
-class Encoder:
+class HpackEncoder:
     """Encodes the header lists of one direction of a connection."""
 
     def __init__(self) -> None:
         self._table = DynamicTable()
         self._resized_to: list[int] = []
         """Sizes to announce at the start of the next block: the smallest since the last one, and the present one (§4.2)."""
-        self.changes = 0
+        self.table_version = 0
         """Grows when the table changes: blocks that were encoded before may mean something else now."""
 
     def resize(self, table_bytes_max: int) -> None:
@@ -188,15 +188,15 @@ class Encoder:
             return
         self._resized_to = [min([size, *self._resized_to]), size]
         self._table.resize(size)
-        self.changes += 1
+        self.table_version += 1
 
     def encode(self, fields: Fields) -> bytes:
         """One header block. Fields that repeat go into the table, secrets never."""
         parts: list[bytes] = []
         if self._resized_to:
-            parts += [_encoded_integer(size, 5, 0x20) for size in dict.fromkeys(self._resized_to)]
+            parts += [_encode_integer(size, 5, 0x20) for size in dict.fromkeys(self._resized_to)]
             self._resized_to = []
-            self.changes += 1  # this block must not be sent a second time
+            self.table_version += 1  # this block must not be sent a second time
         for field in fields:
             self._encode_field(field, parts)
         return b"".join(parts)
@@ -207,24 +207,24 @@ class Encoder:
         if not index and field in self._table.entries:
             index = _STATIC_COUNT + len(self._table.entries) - self._table.entries.index(field)
         if index:
-            parts.append(_encoded_integer(index, 7, 0x80))
+            parts.append(_encode_integer(index, 7, 0x80))
             return
         size = len(name) + len(value) + ENTRY_OVERHEAD_BYTES
         name_index = STATIC_NAME_INDEX.get(name, 0)
         if name in NEVER_INDEXED:
-            parts.append(_encoded_integer(name_index, 4, 0x10))
+            parts.append(_encode_integer(name_index, 4, 0x10))
         elif name in _NOT_INDEXED or size > self._table.bytes_max // 4:
-            parts.append(_encoded_integer(name_index, 4, 0x00))
+            parts.append(_encode_integer(name_index, 4, 0x00))
         else:
-            parts.append(_encoded_integer(name_index, 6, 0x40))
+            parts.append(_encode_integer(name_index, 6, 0x40))
             self._table.add(field)
-            self.changes += 1
+            self.table_version += 1
         if not name_index:
-            parts.append(_encoded_string(name))
-        parts.append(_encoded_string(value))
+            parts.append(_encode_string(name))
+        parts.append(_encode_string(value))
 
 
-def _integer(block: bytes, position: int, prefix_bits: int) -> tuple[int, int]:
+def _decode_integer(block: bytes, position: int, prefix_bits: int) -> tuple[int, int]:
     """An integer (§5.1) and where it ends. Raises: `HpackError`."""
     full = (1 << prefix_bits) - 1
     try:
@@ -243,12 +243,12 @@ def _integer(block: bytes, position: int, prefix_bits: int) -> tuple[int, int]:
     raise HpackError("an integer is too long")
 
 
-def _string(block: bytes, position: int) -> tuple[bytes, int]:
+def _decode_string(block: bytes, position: int) -> tuple[bytes, int]:
     """A string (§5.2) and where it ends. Raises: `HpackError`."""
     if position >= len(block):
         raise HpackError("a header block ends where a string should begin")
     is_huffman = block[position] & 0x80
-    length, position = _integer(block, position, 7)
+    length, position = _decode_integer(block, position, 7)
     end = position + length
     if end > len(block):
         raise HpackError(f"a string of {length} bytes in a block that has {len(block) - position} left")
@@ -256,7 +256,7 @@ def _string(block: bytes, position: int) -> tuple[bytes, int]:
     return (huffman.decode(data) if is_huffman else data), end
 
 
-def _encoded_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
+def _encode_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
     full = (1 << prefix_bits) - 1
     if value < full:
         return bytes((pattern | value,))
@@ -269,8 +269,8 @@ def _encoded_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
     return bytes(out)
 
 
-def _encoded_string(data: bytes) -> bytes:
+def _encode_string(data: bytes) -> bytes:
     short = huffman.encode(data)
     if len(short) < len(data):
-        return _encoded_integer(len(short), 7, 0x80) + short
-    return _encoded_integer(len(data), 7, 0x00) + data
+        return _encode_integer(len(short), 7, 0x80) + short
+    return _encode_integer(len(data), 7, 0x00) + data

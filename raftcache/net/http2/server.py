@@ -5,7 +5,7 @@ Section numbers are those of RFC 9113.
 """
 
 from raftcache.net.http2 import frames
-from raftcache.net.http2.connection import Connection, Http2Limits, take_length, take_trailers
+from raftcache.net.http2.connection import Http2Connection, Http2Limits, accept_trailers, expect_content_length
 from raftcache.net.http2.errors import (
     NO_ERROR,
     PROTOCOL_ERROR,
@@ -15,15 +15,15 @@ from raftcache.net.http2.errors import (
     StreamViolation,
 )
 from raftcache.net.http2.frames import WINDOW_MAX
-from raftcache.net.http2.headers import flaw_of_request
+from raftcache.net.http2.headers import validate_request
 from raftcache.net.http2.hpack import HeaderList
-from raftcache.net.http2.stream import DataReceived, HeadersReceived, Stream, StreamReset
+from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream, StreamReset
 
 
-class ServerConnection(Connection):
+class Http2ServerConnection(Http2Connection):
     """The server's end."""
 
-    _hello = frames.PREFACE
+    _peer_preface = frames.PREFACE
 
     def __init__(self, limits: Http2Limits, now_ns: int) -> None:
         settings = {
@@ -35,16 +35,16 @@ class ServerConnection(Connection):
         self._accepted_max = WINDOW_MAX
         """Streams above this are ignored: we said goodbye."""
 
-    def announce_end(self) -> None:
+    def send_first_goaway(self) -> None:
         """Asks the peer to open no more streams. Those that it has opened meanwhile are accepted (§6.8)."""
         self.sender.out.append(frames.goaway(WINDOW_MAX, NO_ERROR))
 
-    def accept_no_more(self) -> None:
+    def send_final_goaway(self) -> None:
         """Streams that come from now on are ignored, and the peer knows that they had no effect."""
         self._accepted_max = self._last_stream_id
         self.sender.out.append(frames.goaway(self._last_stream_id, NO_ERROR))
 
-    def _last_of_peer(self) -> int:
+    def _last_peer_stream_id(self) -> int:
         # §6.8: never more than was said before. What came after that the client may have sent to somebody else.
         return min(self._last_stream_id, self._accepted_max)
 
@@ -61,15 +61,15 @@ class ServerConnection(Connection):
         if stream_id > self._accepted_max:
             self._control.spend(self._now_ns, self.sender.finished)
             return
-        if headers.flaw is None:
-            headers.flaw = flaw_of_request(headers)
-        if headers.flaw and not headers.too_large:
-            raise StreamViolation(stream_id, PROTOCOL_ERROR, headers.flaw)
+        if headers.error is None:
+            headers.error = validate_request(headers)
+        if headers.error and not headers.too_large:
+            raise StreamViolation(stream_id, PROTOCOL_ERROR, headers.error)
         if len(self.streams) >= self._limits.streams_max:
             raise StreamViolation(stream_id, REFUSED_STREAM, "too many streams")
-        stream = Stream(stream_id, self.sender.initial_window, self._limits.stream_window, ended)
-        stream.headed = True
-        take_length(stream, headers, ended)
+        stream = Http2Stream(stream_id, self.sender.initial_window, self._limits.stream_window, ended)
+        stream.headers_received = True
+        expect_content_length(stream, headers, ended)
         self.streams[stream_id] = stream
         self._events.append(HeadersReceived(stream, headers, b"", ended))
 
@@ -84,19 +84,19 @@ class ServerConnection(Connection):
             raise ConnectionViolation(STREAM_CLOSED, f"HEADERS on stream {stream_id}, which is closed")
         if stream.remote_ended:
             raise StreamViolation(stream.id, STREAM_CLOSED, "HEADERS after END_STREAM")
-        take_trailers(stream, headers, ended)
+        accept_trailers(stream, headers, ended)
         self._events.append(DataReceived(stream, b"", ended=True))
 
-    def _on_remote_ended(self, stream: Stream) -> None:
+    def _on_remote_ended(self, stream: Http2Stream) -> None:
         """The stream stays open for our answer."""
 
-    def _on_local_ended(self, stream: Stream) -> None:
+    def _on_local_ended(self, stream: Http2Stream) -> None:
         """The answer is complete. If the request is not, the client is told to send no more (§8.1)."""
         if self.streams.pop(stream.id, None) is not None and not stream.remote_ended:
             self._write_reset(stream.id, NO_ERROR)
 
-    def _on_reset(self, stream: Stream, code: int) -> None:
+    def _on_reset(self, stream: Http2Stream, code: int) -> None:
         self._events.append(StreamReset(stream, code))
 
-    def _on_goodbye(self, last_stream_id: int, code: int, reason: bytes) -> None:
+    def _on_peer_goaway(self, last_stream_id: int, code: int, reason: bytes) -> None:
         """The client opens no more streams, and hangs up when those that it has are answered."""

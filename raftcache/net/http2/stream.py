@@ -7,13 +7,13 @@ from typing import Any
 from raftcache.net.http2.hpack import Fields, HeaderList
 
 
-class Stream:
+class Http2Stream:
     """The state of one stream. It is in its connection's `streams` until both sides have ended it, or one has reset it."""
 
     __slots__ = (
         "call",
         "chunks_taken",
-        "headed",
+        "headers_received",
         "id",
         "length_left",
         "local_ended",
@@ -32,7 +32,7 @@ class Stream:
         self.receive_window = receive_window
         """Bytes of DATA that the peer may send."""
         self.remote_ended = remote_ended
-        self.headed = False
+        self.headers_received = False
         """The peer has sent its head: a request's, of course, or that of its response."""
         self.length_left: int | None = None
         """Bytes of DATA that the head's `content-length` still promises; None: it has none, as gRPC's have not."""
@@ -53,7 +53,7 @@ class Stream:
 class HeadersReceived:
     """A request or response has begun, and often that is all of it: DATA that follow at once come with the head."""
 
-    stream: Stream
+    stream: Http2Stream
     headers: HeaderList
     data: bytes
     ended: bool
@@ -66,7 +66,7 @@ class HeadersReceived:
 class DataReceived:
     """DATA; with `ended`, and no bytes, also what trailers look like from above: gRPC requests have none to speak of."""
 
-    stream: Stream
+    stream: Http2Stream
     data: bytes
     ended: bool
 
@@ -75,7 +75,7 @@ class DataReceived:
 class TrailersReceived:
     """A response that did not come whole is complete now."""
 
-    stream: Stream
+    stream: Http2Stream
     trailers: HeaderList
 
 
@@ -83,7 +83,7 @@ class TrailersReceived:
 class StreamReset:
     """The stream is over: the peer reset it, or broke the protocol on it."""
 
-    stream: Stream
+    stream: Http2Stream
     code: int
 
 
@@ -91,11 +91,11 @@ class StreamReset:
 class StreamRefused:
     """The stream is over, and the server has not looked at it (RFC 9113 §8.7): what it asked for had no effect."""
 
-    stream: Stream
+    stream: Http2Stream
 
 
 @dataclass(slots=True)
-class PeerLeaving:
+class GoawayReceived:
     """The server takes no new streams on this connection."""
 
     code: int
@@ -117,13 +117,13 @@ class ConnectionEnded:
     reason: str
 
 
-Event = (
+Http2Event = (
     HeadersReceived
     | DataReceived
     | TrailersReceived
     | StreamReset
     | StreamRefused
     | PingAcknowledged
-    | PeerLeaving
+    | GoawayReceived
     | ConnectionEnded
 )

@@ -11,16 +11,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from raftcache.catalog.changes.job_submit import with_op
+from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR
-from raftcache.catalog.metadata import NAME_IT, Directory, first_directory
-from raftcache.catalog.node_identity import Identified
-from raftcache.catalog.restore import AWAITED
+from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, initial_metadata
+from raftcache.catalog.node_identity import NodeIdentity
+from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.feature_level import NEWEST
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
-from raftcache.node.admin.peer_client import POLL_SECONDS, Questions, outcome_of
-from raftcache.node.node import Host
+from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
+from raftcache.node.node import Node
 from raftcache.shard.raft_groups.bootstrap import session_limits
 from raftcache.shard.rpc.answers import INIT_UNDER_WAY, unwrap
 from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_INIT
@@ -36,19 +36,19 @@ GROWTH_MAX = 8
 """Cores that run no node yet count up to so many for each node: more shards would slow down the nodes that do run."""
 
 
-def pick_shards(members: Sequence[Identified]) -> int:
+def pick_shards(members: Sequence[NodeIdentity]) -> int:
     """A power of two that gives each node two shards to lead, and one to each core that may get a node later."""
     cores = sum({member.entry.host_key: member.cores for member in members}.values())
     wanted = max(SHARDS_MIN, 2 * len(members), min(cores, GROWTH_MAX * len(members)))
     return min(1 << (wanted - 1).bit_length(), SHARDS_MAX)
 
 
-class NewCluster:
+class ClusterBootstrap:
     """See the module."""
 
-    def __init__(self, host: Host, questions: Questions) -> None:
-        self._host = host
-        self._questions = questions
+    def __init__(self, host: Node, peers: PeerClient) -> None:
+        self._node = host
+        self._peers = peers
 
     async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
         """Creates a cluster of the nodes at `peer_addresses`, which must include this node, and returns its id.
@@ -62,14 +62,14 @@ class NewCluster:
         Raises: `PreconditionFailed` if a node belongs to another cluster; `InvalidRequest` for invalid arguments;
         `Unavailable` or `OutcomeUnknown` if the call should be repeated.
         """
-        host = self._host
-        if host.making is not None:
+        host = self._node
+        if host.initializing_cluster is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
         members = await self._first_members(peer_addresses)
         plan = await self._plan_for(members, shards, for_restore=for_restore)
-        if host.making is not None:
+        if host.initializing_cluster is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
-        host.making = plan.cluster
+        host.initializing_cluster = plan.cluster
         own_steps = host.init_steps(plan)
         try:
             payload = plan.encode()
@@ -104,17 +104,17 @@ class NewCluster:
                 own_steps.throw(Unavailable("the init was given up"))
             raise
         else:
-            unwrap(await outcome_of(partial(host.finish_init, own_steps)))
+            unwrap(await wait_for_callback(partial(host.finish_init, own_steps)))
         finally:
-            host.making = None
+            host.initializing_cluster = None
         return plan.cluster
 
     async def _make_member(self, address: str, payload: bytes, give_up_ns: int) -> None:
         """Has the node carry the plan out. Where an earlier call is still at work, waits for its end and asks again."""
-        clock = self._host.clock
+        clock = self._node.clock
         while True:
             try:
-                await self._questions.ask_address(address, KIND_INIT, payload, give_up_ns - clock.monotonic_ns())
+                await self._peers.ask_address(address, KIND_INIT, payload, give_up_ns - clock.monotonic_ns())
             except Unavailable as refusal:
                 if refusal.metadata != INIT_UNDER_WAY or clock.monotonic_ns() >= give_up_ns:
                     raise
@@ -122,32 +122,34 @@ class NewCluster:
             else:
                 return
 
-    async def _first_members(self, peer_addresses: list[str]) -> dict[NodeId, Identified]:
+    async def _first_members(self, peer_addresses: list[str]) -> dict[NodeId, NodeIdentity]:
         """The nodes at the addresses, this node, and their siblings. Raises: `InvalidRequest` where two addresses lead to one node."""
-        members: dict[NodeId, Identified] = {}
+        members: dict[NodeId, NodeIdentity] = {}
         for address in peer_addresses:
-            found = await self._questions.identify(address)
+            found = await self._peers.identify(address)
             twin = members.get(found.entry.node)
             if twin is not None:
                 raise InvalidRequest(
                     f"{twin.address} and {address} lead to the same node {found.entry.node}: name each node once"
                 )
             members[found.entry.node] = found
-        own = self._host.entry
+        own = self._node.entry
         members.setdefault(
-            own.node, Identified(own.peer_address, own, self._host.cluster, NEWEST, cores=self._host.surroundings.cores)
+            own.node, NodeIdentity(own.peer_address, own, self._node.cluster, NEWEST, cores=self._node.env.cores)
         )
-        for address in [*self._host.siblings, *(each for member in members.values() for each in member.siblings)]:
-            found = await self._questions.identify(address)
+        for address in [*self._node.siblings, *(each for member in members.values() for each in member.siblings)]:
+            found = await self._peers.identify(address)
             members.setdefault(found.entry.node, found)
         return members
 
-    async def _plan_for(self, members: dict[NodeId, Identified], shards: int, *, for_restore: bool) -> Directory:
+    async def _plan_for(
+        self, members: dict[NodeId, NodeIdentity], shards: int, *, for_restore: bool
+    ) -> ClusterMetadata:
         """The plan that these nodes have begun to carry out, or else a new one, durable here.
 
         Raises: `PreconditionFailed` where a node belongs to another cluster than the one that is made of exactly these nodes.
         """
-        host = self._host
+        host = self._node
         made = {member.cluster: member for member in members.values() if member.cluster is not None}
         if len(made) > 1:
             where = ", ".join(f"{member.address} to {cluster}" for cluster, member in sorted(made.items()))
@@ -176,19 +178,19 @@ class NewCluster:
         for member in members.values():
             if (twin := names.setdefault(member.entry.name, member.address)) != member.address:
                 raise InvalidRequest(
-                    f"the nodes at {twin} and {member.address} are both named {member.entry.name}: {NAME_IT}"
+                    f"the nodes at {twin} and {member.address} are both named {member.entry.name}: {RENAME_ADVICE}"
                 )
         entries = [member.entry for member in members.values()]
         level = min(member.feature_level for member in members.values())
-        cluster = ClusterId(host.surroundings.random.getrandbits(62) + 1)
+        cluster = ClusterId(host.env.random.getrandbits(62) + 1)
         shards = shards or pick_shards(list(members.values()))
-        plan = first_directory(cluster, entries, shards, session_limits(host.surroundings.limits), feature_level=level)
+        plan = initial_metadata(cluster, entries, shards, session_limits(host.env.limits), feature_level=level)
         if for_restore:
-            plan = with_op(plan, AWAITED, OPERATOR, host.clock.wall_ms())
+            plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, host.clock.wall_ms())
         host.save_plan(plan)
         return plan
 
-    async def _plan_of(self, member: Identified) -> Directory | None:
-        answer = await self._questions.ask_address(member.entry.peer_address, KIND_IDENTIFY, b'{"plan":true}')
-        plan: str = answer.get("plan", "")
-        return Directory.decode(plan.encode(), 1) if plan else None
+    async def _plan_of(self, member: NodeIdentity) -> ClusterMetadata | None:
+        response = await self._peers.ask_address(member.entry.peer_address, KIND_IDENTIFY, b'{"plan":true}')
+        plan: str = response.get("plan", "")
+        return ClusterMetadata.decode(plan.encode(), 1) if plan else None

@@ -3,7 +3,7 @@
 Rules of this file:
 - the node that gets the call asks the other nodes; the caller needs one endpoint;
 - a change is checked twice: here against the cluster's present state, and again by a pure function where it is written
-  (`job_submit.with_op` inside the catalog's compare-and-swap);
+  (`job_submit.submit_job` inside the catalog's compare-and-swap);
 - every call is idempotent: repeated after a lost answer, it reports what it finds.
 """
 
@@ -12,22 +12,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from raftcache.catalog.changes.disk_space import Space, check_capacity
-from raftcache.catalog.changes.job_steps import Facts, Steps
-from raftcache.catalog.changes.job_submit import find_op, with_op, with_replicas
-from raftcache.catalog.changes.membership import Tolerance, tolerance_of
-from raftcache.catalog.jobs import OPERATOR, Origin, Replicas
+from raftcache.catalog.changes.disk_space import SpaceUsage, check_disk_space
+from raftcache.catalog.changes.job_steps import JobStepper, NodeConditions
+from raftcache.catalog.changes.job_submit import begin_replica_change, find_job, submit_job
+from raftcache.catalog.changes.membership import FailureTolerance, tolerance_of
+from raftcache.catalog.jobs import OPERATOR, JobOrigin, ReplicaChangeSpec
 from raftcache.catalog.metadata import (
-    Directory,
-    DirectoryShard,
+    ClusterMetadata,
+    ShardMetadata,
     with_feature_level,
     with_setting,
     without_node,
 )
-from raftcache.catalog.node_identity import Identified
+from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.settings import value_as_text
-from raftcache.catalog.shard_change import Change, ReplicaChange
-from raftcache.controller.node_replacement import replacements_by, with_successors
+from raftcache.catalog.shard_change import ReplicaChange, ShardChange
+from raftcache.controller.node_replacement import replace_host, replacements_by
 from raftcache.errors import (
     InvalidRequest,
     OutcomeUnknown,
@@ -37,19 +37,19 @@ from raftcache.errors import (
 )
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ReplicaId, ShardId, Slot
-from raftcache.node.admin.backup import BackupAdministrator
-from raftcache.node.admin.bootstrap import INIT_TIMEOUT_NS, NewCluster
-from raftcache.node.admin.diagnostics import Diagnostician
+from raftcache.node.admin.backup import BackupAdmin
+from raftcache.node.admin.bootstrap import INIT_TIMEOUT_NS, ClusterBootstrap
+from raftcache.node.admin.diagnostics import DiagnosticsAdmin
 from raftcache.node.admin.health import uneven_timeouts
-from raftcache.node.admin.jobs import OpAdministrator, answer_for, space_of
+from raftcache.node.admin.jobs import JobAdmin, space_of, submit_result
 from raftcache.node.admin.join import describe_join, with_joined
-from raftcache.node.admin.model import ClusterInfo, Filed, Joined, ShardInfo
-from raftcache.node.admin.namespaces import NamespaceAdministrator
-from raftcache.node.admin.peer_client import POLL_SECONDS, Questions, outcome_of
-from raftcache.node.node import Host
-from raftcache.node.status import fill_in_steps, level_refusals
+from raftcache.node.admin.model import ClusterInfo, JoinResult, ShardInfo, SubmitResult
+from raftcache.node.admin.namespaces import NamespaceAdmin
+from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
+from raftcache.node.node import Node
+from raftcache.node.status import feature_level_blockers, fill_in_steps
 from raftcache.raft.messages import Configuration
-from raftcache.shard.reconcile.replicated_document import pack
+from raftcache.shard.reconcile.replicated_document import pack_document
 from raftcache.shard.rpc.kinds import (
     KIND_JOIN,
     KIND_REQUIRE_LEVEL,
@@ -63,22 +63,22 @@ TRANSFER_TIMEOUT_NS = 3_000 * MS
 """A hand-over takes two round trips, and is given up by its leader after an election timeout."""
 
 
-class Administrator:
+class ClusterAdmin:
     """Serves the admin calls that concern the cluster and its nodes on this node. It implements
     `node.admin.model.Administration`.
     """
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
-        self._questions = Questions(host)
-        self.diagnosis = Diagnostician(host)
-        self.namespaces = NamespaceAdministrator(host)
-        self.ops = OpAdministrator(host, self.cluster)
-        self.backups = BackupAdministrator(host)
+    def __init__(self, host: Node) -> None:
+        self._node = host
+        self._peers = PeerClient(host)
+        self.diagnostics = DiagnosticsAdmin(host)
+        self.namespaces = NamespaceAdmin(host)
+        self.jobs = JobAdmin(host, self.cluster)
+        self.backups = BackupAdmin(host)
 
     async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
-        """See `NewCluster.init`."""
-        return await NewCluster(self._host, self._questions).init(peer_addresses, shards, for_restore=for_restore)
+        """See `ClusterBootstrap.init`."""
+        return await ClusterBootstrap(self._node, self._peers).init(peer_addresses, shards, for_restore=for_restore)
 
     # --- Looking ------------------------------------------------------------------------------------------------------
 
@@ -87,32 +87,32 @@ class Administrator:
 
         `patient`: nodes that refuse connections are waited for as well; they may be starting.
         """
-        question = self._questions.ask_patiently if patient else self._questions.ask
-        directory = self._host.running().directory
-        answers: dict[NodeId, dict[str, Any]] = {}
+        request = self._peers.ask_with_retry if patient else self._peers.ask
+        metadata = self._node.require_engine().metadata
+        responses: dict[NodeId, dict[str, Any]] = {}
 
         async def ask(node: NodeId) -> None:
             try:
-                answers[node] = await question(node, KIND_STATUS, {})
+                responses[node] = await request(node, KIND_STATUS, {})
             except RaftCacheError:
                 return
 
         async with asyncio.TaskGroup() as group:
-            for node in directory.nodes:
+            for node in metadata.nodes:
                 group.create_task(ask(node), name=f"status of {node}")
-        info = ClusterInfo(directory.cluster, directory.epoch)
-        for _ in fill_in_steps(info, directory, answers):
+        info = ClusterInfo(metadata.cluster, metadata.epoch)
+        for _ in fill_in_steps(info, metadata, responses):
             await asyncio.sleep(0)
         return info
 
     def locate(self, key: bytes) -> tuple[Slot, ShardId]:
         """The key's slot and the shard that owns it, by this node's directory."""
         slot = slot_of(key)
-        return slot, self._host.running().owner(slot)
+        return slot, self._node.require_engine().owner(slot)
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
-    async def node_join(self, peer_address: str) -> Joined:
+    async def node_join(self, peer_address: str) -> JoinResult:
         """Adds the node at `peer_address` to the cluster without replicas, or updates its addresses if it is a member
         already.
 
@@ -121,13 +121,13 @@ class Administrator:
         Raises: `PreconditionFailed` if a node belongs to another cluster, or has the name of a member at another
         address.
         """
-        self._host.running()
+        self._node.require_engine()
         nodes = await self._identify_host(peer_address)
-        before = await self._update(lambda directory: directory)
-        realm, now_ms = self._host.surroundings.realm, self._host.clock.wall_ms()
+        before = await self._update(lambda metadata: metadata)
+        realm, now_ms = self._node.env.realm, self._node.clock.wall_ms()
         after = await self._update(partial(with_joined, nodes=nodes, realm=realm, now_ms=now_ms))
         await self._invite(nodes, after)
-        return Joined(
+        return JoinResult(
             nodes[0].entry.node, "\n".join(describe_join(found, before=before, after=after) for found in nodes)
         )
 
@@ -135,11 +135,11 @@ class Administrator:
         self,
         nodes: list[NodeId],
         peer_address: str,
-        origin: Origin = OPERATOR,
+        origin: JobOrigin = OPERATOR,
         *,
         dry_run: bool = False,
         force: bool = False,
-    ) -> list[Filed]:
+    ) -> list[SubmitResult]:
         """Starts moving all replicas of `nodes` to the fresh node at `peer_address`, or to the nodes of that host. The
         old nodes are removed afterwards.
 
@@ -149,63 +149,63 @@ class Administrator:
         Raises: `InvalidRequest` if `nodes` is empty; `PreconditionFailed` if the fresh node holds replicas or lacks
         room, or, without `force`, if one of `nodes` is up and holds replicas.
         """
-        before = await self._update(lambda directory: directory)
+        before = await self._update(lambda metadata: metadata)
         fresh = await self._identify_host(peer_address)
-        filing = partial(with_successors, old=nodes, new=fresh, origin=origin, now_ms=self._host.clock.wall_ms())
-        planned = filing(before)
+        submit = partial(replace_host, old=nodes, new=fresh, origin=origin, now_ms=self._node.clock.wall_ms())
+        planned = submit(before)
         if planned.next_change > before.next_change:
             info = await self.cluster()
             known = space_of(info)
             free_bytes = {found.entry.node: found.free_bytes for found in fresh} | known.free_bytes
-            check_capacity(before=before, after=planned, space=Space(free_bytes, known.state_bytes))
+            check_disk_space(before=before, after=planned, space=SpaceUsage(free_bytes, known.state_bytes))
             if not force:
-                _check_lost(
-                    info, [goal.node for op, goal in replacements_by(planned, fresh) if op.id >= before.next_change]
+                _check_nodes_are_lost(
+                    info, [spec.node for job, spec in replacements_by(planned, fresh) if job.id >= before.next_change]
                 )
-        after = planned if dry_run else await self._update(filing)
-        filed = [
-            answer_for(op, before, dry_run=dry_run)
-            for op, _ in replacements_by(after, fresh)
-            if op.open or op.id >= before.next_change or (origin.key and op.origin.key == origin.key)
+        after = planned if dry_run else await self._update(submit)
+        submitted = [
+            submit_result(job, before, dry_run=dry_run)
+            for job, _ in replacements_by(after, fresh)
+            if job.is_open or job.id >= before.next_change or (origin.key and job.origin.key == origin.key)
         ]
-        if filed and not dry_run:
+        if submitted and not dry_run:
             await self._invite([found for found in fresh if found.entry.node in after.nodes], after)
-        return filed or [Filed(f"these nodes are at {peer_address} already: nothing to do")]
+        return submitted or [SubmitResult(f"these nodes are at {peer_address} already: nothing to do")]
 
-    async def _identify_host(self, peer_address: str) -> list[Identified]:
+    async def _identify_host(self, peer_address: str) -> list[NodeIdentity]:
         """All nodes for which the address stands."""
-        first = await self._questions.identify(peer_address)
+        first = await self._peers.identify(peer_address)
         nodes = [first]
         for address in first.siblings:
-            found = await self._questions.identify(address)
+            found = await self._peers.identify(address)
             nodes.append(found)
         return nodes
 
-    async def _invite(self, nodes: list[Identified], directory: Directory) -> None:
-        invitation = pack(directory)
+    async def _invite(self, nodes: list[NodeIdentity], metadata: ClusterMetadata) -> None:
+        invitation = pack_document(metadata)
         for found in nodes:
-            await self._questions.ask_address(found.entry.peer_address, KIND_JOIN, invitation, INIT_TIMEOUT_NS)
+            await self._peers.ask_address(found.entry.peer_address, KIND_JOIN, invitation, INIT_TIMEOUT_NS)
 
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str:
         """Forgets a node that holds no replicas. Raises: `PreconditionFailed` while it does, with the commands to move them."""
-        engine = self._host.running()
-        await self._update(lambda directory: directory)
-        if node not in engine.directory.nodes:
+        engine = self._node.require_engine()
+        await self._update(lambda metadata: metadata)
+        if node not in engine.metadata.nodes:
             return f"node {node} is not in the cluster"
-        name = engine.directory.nodes[node].name
+        name = engine.metadata.nodes[node].name
         if dry_run:
-            without_node(engine.directory, node)
+            without_node(engine.metadata, node)
             return f"node {name} ({node}) holds no replicas and would be removed"
-        await self._update(lambda directory: without_node(directory, node))
+        await self._update(lambda metadata: without_node(metadata, node))
         return f"node {name} ({node}) was removed"
 
     async def raise_feature_level(self, *, dry_run: bool = False) -> str:
         """See `feature_level`. Raises: `PreconditionFailed` with the nodes that hold it up."""
-        present = (await self._update(lambda directory: directory)).feature_level
+        present = (await self._update(lambda metadata: metadata)).feature_level
         if present >= NEWEST:
             return f"the cluster has feature level {present}: nothing to do"
         info = await self.cluster(patient=True)
-        if refusals := level_refusals(info, NEWEST):
+        if refusals := feature_level_blockers(info, NEWEST):
             raise PreconditionFailed(
                 "\n  ".join(
                     [f"the feature level stays {present}, because not every node knows level {NEWEST}:", *refusals]
@@ -215,28 +215,30 @@ class Administrator:
             return f"all nodes know feature level {NEWEST}; it would be raised from {present} (dry run: nothing was changed)"
         for node in info.nodes:
             try:
-                await self._questions.ask_patiently(node.node, KIND_REQUIRE_LEVEL, {"level": NEWEST})
+                await self._peers.ask_with_retry(node.node, KIND_REQUIRE_LEVEL, {"level": NEWEST})
             except RaftCacheError as refusal:
                 raise Unavailable(
                     f"the feature level stays {present}, because of node {node.name} ({node.node}): {refusal.message}"
                 ) from refusal
         promised = {node.node for node in info.nodes}
-        await self._update(lambda directory: with_feature_level(directory, NEWEST, promised=promised))
+        await self._update(lambda metadata: with_feature_level(metadata, NEWEST, promised=promised))
         return f"the cluster has feature level {NEWEST} now; no node can go back to an older release"
 
     async def change_setting(self, name: str, value: str) -> str:
         """See `ClusterSettings`. Raises: as `with_setting`; `PreconditionFailed` while nodes differ in what leases rely on."""
         if (name, value) == ("read-leases", "on") and (uneven := uneven_timeouts(await self.cluster())):
             raise PreconditionFailed(uneven[0])
-        await self._update(lambda directory: with_setting(directory, name, value))
+        await self._update(lambda metadata: with_setting(metadata, name, value))
         return f"{name} is {value_as_text(name, value)} in the whole cluster"
 
-    async def _update(self, transform: Callable[[Directory], Directory]) -> Directory:
-        return await outcome_of(partial(self._host.running().shared_directory.update, transform))
+    async def _update(self, transform: Callable[[ClusterMetadata], ClusterMetadata]) -> ClusterMetadata:
+        return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
 
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
-    async def change_replicas(self, goal: Replicas, origin: Origin = OPERATOR, *, dry_run: bool = False) -> Filed:
+    async def change_replicas(
+        self, spec: ReplicaChangeSpec, origin: JobOrigin = OPERATOR, *, dry_run: bool = False
+    ) -> SubmitResult:
         """Files a change of a shard's replicas. It begins at once if the queue has room.
 
         `remove` of the replica that a change in progress adds cancels that change, for example because its node never starts.
@@ -244,81 +246,86 @@ class Administrator:
         unconfirmed: RaftCacheError | None = None
         try:
             # The copy here may be old.
-            await self._update(lambda directory: directory)
+            await self._update(lambda metadata: metadata)
         except RaftCacheError as error:
             # Nothing can be changed without the catalog. But if the shard refuses the change as well, its reason tells more.
             unconfirmed = error
-        shard = goal.shard
-        info = await self._with_leader(shard)
-        directory = self._host.running().directory
-        if unconfirmed is None and origin.key and find_op(directory, goal, origin.key):
-            return await self.ops.file(goal, origin, dry_run=dry_run)
-        planned = with_replicas(directory, goal)
-        if planned is directory:
+        shard = spec.shard
+        info = await self._wait_for_leader(shard)
+        metadata = self._node.require_engine().metadata
+        if unconfirmed is None and origin.key and find_job(metadata, spec, origin.key):
+            return await self.jobs.submit(spec, origin, dry_run=dry_run)
+        planned = begin_replica_change(metadata, spec)
+        if planned is metadata:
             if unconfirmed is not None:
                 raise unconfirmed
-            found = directory.shards[shard]
+            found = metadata.shards[shard]
             if found.change is None:
-                return Filed(f"shard {shard} has these replicas already: nothing to do")
-            return Filed(
-                f"shard {shard} has this change in progress: {_listed(info, shard).change}", find_op(directory, goal)
+                return SubmitResult(f"shard {shard} has these replicas already: nothing to do")
+            return SubmitResult(
+                f"shard {shard} has this change in progress: {_shard_info(info, shard).change}",
+                find_job(metadata, spec),
             )
-        change: Change | None = planned.shards[shard].change
+        change: ShardChange | None = planned.shards[shard].change
         assert isinstance(change, ReplicaChange), f"shard {shard} was to get a change of replicas, and has {change}"
-        listed = _listed(info, shard)
+        listed = _shard_info(info, shard)
         if change.action != "cancel":
-            _check_nodes(info, planned.shards[shard], change)
+            _check_receiver_is_up(info, planned.shards[shard], change)
             _check_quorum(listed, change)
         tolerance = _tolerance(listed, change)
         summary = (
             f"shard {shard}: {change.describe()}; failure tolerance {tolerance.before} now, {tolerance.after} after"
         )
-        op = None
+        job = None
         if change.action != "cancel":
-            facts = Facts(self._host.clock.wall_ms(), {node.node for node in info.nodes if node.alive})
-            op = (await self.ops.file_by(partial(_with_begun, goal, origin, facts), goal, origin, dry_run=dry_run)).op
+            conditions = NodeConditions(self._node.clock.wall_ms(), {node.node for node in info.nodes if node.alive})
+            job = (
+                await self.jobs.submit_with(
+                    partial(_submit_and_begin, spec, origin, conditions), spec, origin, dry_run=dry_run
+                )
+            ).job
         elif not dry_run:
-            await self._update(partial(_with_checked, goal, change))
+            await self._update(partial(_with_checked_cancel, spec, change))
         if dry_run:
-            return Filed(f"{summary} (dry run: nothing was changed)")
-        return Filed(summary if op is None else f"{summary} (op {op.id}, {op.state.value})", op)
+            return SubmitResult(f"{summary} (dry run: nothing was changed)")
+        return SubmitResult(summary if job is None else f"{summary} (op {job.id}, {job.state.value})", job)
 
-    async def _with_leader(self, shard: ShardId) -> ClusterInfo:
+    async def _wait_for_leader(self, shard: ShardId) -> ClusterInfo:
         """The cluster as soon as `shard` has a leader: an election or a hand-over ends by itself."""
-        give_up_ns = self._host.clock.monotonic_ns() + TRANSFER_TIMEOUT_NS
+        give_up_ns = self._node.clock.monotonic_ns() + TRANSFER_TIMEOUT_NS
         while True:
             info = await self.cluster()
             found = next((each for each in info.shards if each.shard == shard), None)
-            if found is None or found.leader != NO_REPLICA or self._host.clock.monotonic_ns() >= give_up_ns:
+            if found is None or found.leader != NO_REPLICA or self._node.clock.monotonic_ns() >= give_up_ns:
                 return info
             await asyncio.sleep(POLL_SECONDS)
 
     async def transfer_leader(self, shard: ShardId, target: NodeId | None) -> str:
         """Hands leadership over, to `target` or to the most up-to-date voter, and waits until somebody else leads."""
-        engine = self._host.running()
-        found = engine.directory.shards.get(shard)
+        engine = self._node.require_engine()
+        found = engine.metadata.shards.get(shard)
         if found is None:
             raise InvalidRequest(f"there is no shard {shard}; `raftcache shard list` names them")
-        listed = _listed(await self.cluster(), shard)
+        listed = _shard_info(await self.cluster(), shard)
         if listed.leader == NO_REPLICA:
             raise Unavailable(f"shard {shard} has no leader to hand over")
         if target is not None and listed.leader_node == target:
-            return f"node {engine.directory.name_of(target)} leads shard {shard} already"
+            return f"node {engine.metadata.display_name(target)} leads shard {shard} already"
         document = {"shard": shard, "target": str(target or 0)}
-        answer = await self._questions.ask(listed.leader_node, KIND_TRANSFER, document)
-        to = ReplicaId(answer["to"])
-        give_up_ns = self._host.clock.monotonic_ns() + TRANSFER_TIMEOUT_NS
-        while self._host.clock.monotonic_ns() < give_up_ns:
+        response = await self._peers.ask(listed.leader_node, KIND_TRANSFER, document)
+        to = ReplicaId(response["to"])
+        give_up_ns = self._node.clock.monotonic_ns() + TRANSFER_TIMEOUT_NS
+        while self._node.clock.monotonic_ns() < give_up_ns:
             await asyncio.sleep(POLL_SECONDS)
-            now = _listed(await self.cluster(), shard)
+            now = _shard_info(await self.cluster(), shard)
             if now.leader == to:
-                return f"node {engine.directory.name_of(now.leader_node)} leads shard {shard} now (term {now.term})"
+                return f"node {engine.metadata.display_name(now.leader_node)} leads shard {shard} now (term {now.term})"
         raise OutcomeUnknown(
             f"shard {shard}: replica {to} was told to take over and has not within {TRANSFER_TIMEOUT_NS // MS} ms"
         )
 
 
-def _check_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
+def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
     """Raises `PreconditionFailed` if one of the `replaced` nodes is up and holds replicas, because the operator may
     have named the wrong node.
     """
@@ -331,32 +338,34 @@ def _check_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
             )
 
 
-def _with_checked(goal: Replicas, checked: ReplicaChange, directory: Directory) -> Directory:
+def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metadata: ClusterMetadata) -> ClusterMetadata:
     """Raises: `PreconditionFailed` if what was checked as a cancel would now remove a voter."""
-    changed = with_replicas(directory, goal)
-    change = changed.shards[goal.shard].change
-    if changed is not directory and isinstance(change, ReplicaChange) and change.action != checked.action:
-        raise PreconditionFailed(f"shard {goal.shard} has changed meanwhile: see `raftcache shard list`")
+    changed = begin_replica_change(metadata, spec)
+    change = changed.shards[spec.shard].change
+    if changed is not metadata and isinstance(change, ReplicaChange) and change.action != checked.action:
+        raise PreconditionFailed(f"shard {spec.shard} has changed meanwhile: see `raftcache shard list`")
     return changed
 
 
-def _with_begun(goal: Replicas, origin: Origin, facts: Facts, directory: Directory) -> Directory:
+def _submit_and_begin(
+    spec: ReplicaChangeSpec, origin: JobOrigin, conditions: NodeConditions, metadata: ClusterMetadata
+) -> ClusterMetadata:
     """Files the op, and lets the single changes in the queue take their steps: those that were there before it go first."""
-    steps = Steps(with_op(directory, goal, origin, facts.now_ms), facts)
-    for op in steps.directory.open_ops():
-        if isinstance(op.goal, Replicas):
-            steps.take(op)
-    return steps.directory
+    steps = JobStepper(submit_job(metadata, spec, origin, conditions.now_ms), conditions)
+    for job in steps.metadata.open_jobs():
+        if isinstance(job.goal, ReplicaChangeSpec):
+            steps.advance(job)
+    return steps.metadata
 
 
-def _listed(info: ClusterInfo, shard: ShardId) -> ShardInfo:
+def _shard_info(info: ClusterInfo, shard: ShardId) -> ShardInfo:
     found = next((each for each in info.shards if each.shard == shard), None)
     if found is None:
         raise Unavailable(f"shard {shard} is not in the directory of epoch {info.epoch}; ask again")
     return found
 
 
-def _check_nodes(info: ClusterInfo, shard: DirectoryShard, change: ReplicaChange) -> None:
+def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: ReplicaChange) -> None:
     """Raises: `PreconditionFailed` where the node of the new replica does not answer: the change would wait for it, and block others."""
     placed = shard.replica(change.incoming)
     node = next((each for each in info.nodes if placed is not None and each.node == placed.node), None)
@@ -366,7 +375,7 @@ def _check_nodes(info: ClusterInfo, shard: DirectoryShard, change: ReplicaChange
         )
 
 
-def _tolerance(listed: ShardInfo, change: ReplicaChange) -> Tolerance:
+def _tolerance(listed: ShardInfo, change: ReplicaChange) -> FailureTolerance:
     voters = tuple(sorted(r.replica for r in listed.replicas if r.votes))
     live = {r.replica for r in listed.replicas if r.role != "unknown"}
     return tolerance_of(Configuration(voters=voters), change, live)

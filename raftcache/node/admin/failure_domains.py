@@ -2,43 +2,43 @@
 
 from collections.abc import Iterator
 
-from raftcache.catalog.jobs import names
-from raftcache.catalog.metadata import Directory, NodeState, spans
-from raftcache.catalog.placement import Site, unlabelled
+from raftcache.catalog.jobs import format_nodes
+from raftcache.catalog.metadata import ClusterMetadata, NodeState, format_shard_ranges
+from raftcache.catalog.placement import Locality, missing_label
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.findings import Finding
 
 
-def staying_sites(directory: Directory) -> dict[NodeId, Site]:
+def remaining_localities(metadata: ClusterMetadata) -> dict[NodeId, Locality]:
     """Returns the labels of the nodes that are not leaving the cluster."""
-    return {node: listed.site for node, listed in directory.nodes.items() if listed.state is not NodeState.LEAVING}
+    return {node: listed.locality for node, listed in metadata.nodes.items() if listed.state is not NodeState.LEAVING}
 
 
-def missing_labels(directory: Directory) -> Iterator[Finding]:
+def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
     """Yields a notice if only some nodes have a zone or a rack."""
-    label, lacking = unlabelled(staying_sites(directory))
+    label, lacking = missing_label(remaining_localities(metadata))
     if lacking:
         text = (
-            f"the label {label} is missing on {names(lacking, directory.short_name)}: "
+            f"the label {label} is missing on {format_nodes(lacking, metadata.short_name)}: "
             f"no replica is moved for a better spread over {label}s until all nodes have it"
         )
         yield Finding("labels_missing", text)
 
 
-def spread_findings(directory: Directory) -> Iterator[Finding]:
+def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
     """Yields a notice for each zone, rack or host whose failure would take the majority of a shard with several voters.
 
     A cluster with one zone, rack or host has no spread over these to lose. A shard is named only for its widest such domain.
     """
     exposed: dict[str, list[ShardId]] = {}
-    sites = {node: listed.site for node, listed in directory.nodes.items()}
+    localities = {node: listed.locality for node, listed in metadata.nodes.items()}
     levels = [
-        {node: f"zone {site.zone}" for node, site in sites.items() if site.zone},
-        {node: _rack_name(site) for node, site in sites.items() if site.rack},
-        {node: f"host {listed.host_key}" for node, listed in directory.nodes.items()},
+        {node: f"zone {locality.zone}" for node, locality in localities.items() if locality.zone},
+        {node: _rack_name(locality) for node, locality in localities.items() if locality.rack},
+        {node: f"host {listed.host_key}" for node, listed in metadata.nodes.items()},
     ]
     levels = [domains for domains in levels if len(set(domains.values())) > 1]
-    for shard in directory.shards.values():
+    for shard in metadata.shards.values():
         voters = [placed.node for placed in shard.voters()]
         for domains in levels:
             used = [domains[node] for node in voters if node in domains]
@@ -49,9 +49,9 @@ def spread_findings(directory: Directory) -> Iterator[Finding]:
             if fatal:
                 break
     for name, shards in sorted(exposed.items()):
-        text = f"a failure of {name} would stop shards {spans(shards)}: it holds at least half of their voters"
+        text = f"a failure of {name} would stop shards {format_shard_ranges(shards)}: it holds at least half of their voters"
         yield Finding("spread_lost", text)
 
 
-def _rack_name(site: Site) -> str:
-    return f"rack {site.rack} in zone {site.zone}" if site.zone else f"rack {site.rack}"
+def _rack_name(locality: Locality) -> str:
+    return f"rack {locality.rack} in zone {locality.zone}" if locality.zone else f"rack {locality.rack}"

@@ -6,38 +6,40 @@ A node leaves out the keys about which it has nothing to report. Times come from
 from collections.abc import Iterator
 from typing import Any
 
-from raftcache.catalog.jobs import Decommission, OpState, Replace, Replicas
-from raftcache.catalog.metadata import Directory, NodeState
-from raftcache.catalog.restore import RESTORING, Restoration
+from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplaceSpec, ReplicaChangeSpec
+from raftcache.catalog.metadata import ClusterMetadata, NodeState
+from raftcache.catalog.restore import RESTORING_MESSAGE, RestoreSpec
 from raftcache.controller.balancer.planner import dead_node_reason
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
-from raftcache.node.admin.failure_domains import missing_labels, spread_findings
+from raftcache.node.admin.failure_domains import label_findings, spread_findings
 from raftcache.node.admin.findings import NOTICES, PROBLEMS, Finding
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
-from raftcache.shard.raft_groups.log_latency import STUCK_NS, leaves
+from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower
 from raftcache.shard.settings import MS
-from raftcache.telemetry.events import without_keys
+from raftcache.telemetry.events import redact_keys
 
-Answers = dict[NodeId, dict[str, Any]]
-Reports = dict[ReplicaId, dict[str, Any]]
+NodeStatuses = dict[NodeId, dict[str, Any]]
+ReplicaStatuses = dict[ReplicaId, dict[str, Any]]
 
 
-def find(directory: Directory, info: ClusterInfo, answers: Answers, reports: Reports) -> list[Finding]:
+def find_problems(
+    metadata: ClusterMetadata, info: ClusterInfo, responses: NodeStatuses, reports: ReplicaStatuses
+) -> list[Finding]:
     """All problems and notices. They quote no keys: the admin port and support bundles show them."""
-    found = list(_absent_nodes(directory, answers))
+    found = list(_absent_node_findings(metadata, responses))
     for shard in info.shards:
         # Nothing depends on a shard without slots.
         if shard.ranges or shard.shard == CATALOG_SHARD:
-            found.extend(_of_shard(shard, answers, reports))
-    for node, answer in answers.items():
-        found.extend(_of_node(node, directory.name_of(node), answer))
-    found.extend(_slow_disks(directory, answers))
-    found.extend(_of_ops(directory, answers))
-    found.extend(_of_cluster(directory, info))
-    found.extend(missing_labels(directory))
-    found.extend(spread_findings(directory))
+            found.extend(_shard_findings(shard, responses, reports))
+    for node, response in responses.items():
+        found.extend(_node_findings(node, metadata.display_name(node), response))
+    found.extend(_slow_disk_findings(metadata, responses))
+    found.extend(_job_findings(metadata, responses))
+    found.extend(_cluster_findings(metadata, info))
+    found.extend(label_findings(metadata))
+    found.extend(spread_findings(metadata))
     for finding in found:
-        finding.text = without_keys(finding.text)
+        finding.text = redact_keys(finding.text)
     return found
 
 
@@ -50,96 +52,100 @@ def uneven_timeouts(info: ClusterInfo) -> list[str]:
     return [f"nodes have different election timeouts ({told}): give all of them the same settings in [raft]"]
 
 
-def _since(witnesses: list[dict[str, Any]], *keys: str) -> int:
+def _earliest_onset(witnesses: list[dict[str, Any]], *keys: str) -> int:
     """The earliest time that these answers give: a node that restarted has seen only the end."""
     times: list[int] = [each["since"][key] for each in witnesses for key in keys if key in each.get("since", ())]
     return min(times, default=0)
 
 
-def _absent_nodes(directory: Directory, answers: Answers) -> Iterator[Finding]:
-    everybody = list(answers.values())
-    refused = {int(other): why for answer in everybody for other, why in answer.get("refused", {}).items()}
-    displaced = {node for answer in everybody for node in answer.get("displaced", ())}
-    for node in directory.nodes:
-        if node not in answers:
-            code, text = _silent_node(directory, node, displaced=node in displaced)
-            yield Finding(code, text, node, since_ms=_since(everybody, f"node_down/{node}"))
+def _absent_node_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
+    everybody = list(responses.values())
+    refused = {int(other): why for response in everybody for other, why in response.get("refused", {}).items()}
+    displaced = {node for response in everybody for node in response.get("displaced", ())}
+    for node in metadata.nodes:
+        if node not in responses:
+            code, text = _describe_silent_node(metadata, node, displaced=node in displaced)
+            yield Finding(code, text, node, since_ms=_earliest_onset(everybody, f"node_down/{node}"))
         if node in refused:
-            text = f"node {directory.name_of(node)} is refused by the other nodes: {refused[node]}"
-            yield Finding("node_refused", text, node, since_ms=_since(everybody, f"node_refused/{node}"))
+            text = f"node {metadata.display_name(node)} is refused by the other nodes: {refused[node]}"
+            yield Finding("node_refused", text, node, since_ms=_earliest_onset(everybody, f"node_refused/{node}"))
 
 
-def _silent_node(directory: Directory, node: NodeId, *, displaced: bool) -> tuple[str, str]:
+def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, displaced: bool) -> tuple[str, str]:
     """Returns `(code, text)` of the status finding for a node that does not answer. The text says what the cluster does
     or did about it.
 
     `displaced` says that a different node answers at this member's address.
     """
-    listed, held = directory.nodes[node], len(directory.shards_on((node,)))
-    text = f"node {directory.name_of(node)} does not answer"
-    for op in directory.open_ops():
+    listed, held = metadata.nodes[node], len(metadata.shards_on((node,)))
+    text = f"node {metadata.display_name(node)} does not answer"
+    for job in metadata.open_jobs():
         if (
-            isinstance(op.goal, (Decommission, Replace))
-            and node in op.goal.nodes
-            and op.state is not OpState.CANCELLING
+            isinstance(job.goal, (DecommissionSpec, ReplaceSpec))
+            and node in job.goal.nodes
+            and job.state is not JobState.CANCELLING
         ):
-            return "lost_node_leaving", f"{text}; op {op.id} ({op.what}) has {held} of its replicas left to rebuild"
+            return "lost_node_leaving", f"{text}; op {job.id} ({job.what}) has {held} of its replicas left to rebuild"
     if displaced:
         text += f"; a node that is not this member answers at {listed.peer_address}"
     healing = [
-        op
-        for op in directory.ops.values()
-        if isinstance(op.goal, Replicas) and op.goal.node == node and op.origin.reason == dead_node_reason(listed.name)
+        job
+        for job in metadata.ops.values()
+        if isinstance(job.goal, ReplicaChangeSpec)
+        and job.goal.node == node
+        and job.origin.reason == dead_node_reason(listed.name)
     ]
     if held:
         return "node_down", text + (
-            f"; its replicas are being rebuilt on other nodes ({held} left)" if any(op.open for op in healing) else ""
+            f"; its replicas are being rebuilt on other nodes ({held} left)"
+            if any(job.is_open for job in healing)
+            else ""
         )
-    rebuilt = any(op.state is OpState.DONE for op in healing)
+    rebuilt = any(job.state is JobState.DONE for job in healing)
     state = "its replicas were rebuilt on other nodes" if rebuilt else "it holds no replicas"
     return "node_down", f"{text}; {state}: `raftcache node remove {listed.name}` if it is gone for good"
 
 
-def _of_node(node: NodeId, name: str, answer: dict[str, Any]) -> Iterator[Finding]:
+def _node_findings(node: NodeId, name: str, response: dict[str, Any]) -> Iterator[Finding]:
     told: list[tuple[str, str]] = []
-    if refusing := answer.get("refusing"):
+    if refusing := response.get("refusing"):
         told.append(("memory_full" if refusing.startswith("the memory") else "disk_full", refusing))
-    if repairing := answer.get("repairing"):
+    if repairing := response.get("repairing"):
         told.append(("log_damaged", repairing))
-    codes = answer.get("codes", {})
+    codes = response.get("codes", {})
     for key, known, other in (("problems", PROBLEMS, "node_problem"), ("notices", NOTICES, "node_notice")):
-        told += [(codes[each] if codes.get(each, "") in known else other, each) for each in answer.get(key, ())]
+        told += [(codes[each] if codes.get(each, "") in known else other, each) for each in response.get(key, ())]
     for code, text in told:
-        yield Finding(code, f"node {name}: {text}", node, since_ms=_since([answer], code))
-    if outpaced_ms := answer.get("outpaced_ms"):
+        yield Finding(code, f"node {name}: {text}", node, since_ms=_earliest_onset([response], code))
+    if outpaced_ms := response.get("outpaced_ms"):
         text = f"node {name} leaves the leading to faster disks: each write to its log takes {outpaced_ms} ms"
-        yield Finding("disk_outpaced", text, node, since_ms=_since([answer], "disk_slow"))
-    for absent in answer["absent"]:
+        yield Finding("disk_outpaced", text, node, since_ms=_earliest_onset([response], "disk_slow"))
+    for absent in response["absent"]:
         shard = absent["shard"]
         text = f"replica {absent['replica']} of shard {shard} is not running: {absent['reason']}"
-        yield Finding("replica_stopped", text, node, shard, _since([answer], f"replica_stopped/{shard}"))
+        yield Finding("replica_stopped", text, node, shard, _earliest_onset([response], f"replica_stopped/{shard}"))
 
 
-def _slow_disks(directory: Directory, answers: Answers) -> Iterator[Finding]:
+def _slow_disk_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
     """Disks that are slow enough to lose their leaderships, or as slow as `STUCK_NS`."""
-    delays = {node: answer["log_delay_ms"] for node, answer in answers.items() if "log_delay_ms" in answer}
+    delays = {node: response["log_delay_ms"] for node, response in responses.items() if "log_delay_ms" in response}
     for node, (now_ms, _) in delays.items():
         best_ms = min((told for other, (_, told) in delays.items() if other != node), default=now_ms)
-        if now_ms * MS >= STUCK_NS or leaves(here_ns=now_ms * MS, there_ns=best_ms * MS):
-            text = f"the disk of node {directory.name_of(node)} is slow: a write to its log takes {now_ms} ms now"
-            yield Finding("disk_slow", text, node, since_ms=_since([answers[node]], "disk_slow"))
+        if now_ms * MS >= STUCK_NS or is_much_slower(here_ns=now_ms * MS, there_ns=best_ms * MS):
+            text = f"the disk of node {metadata.display_name(node)} is slow: a write to its log takes {now_ms} ms now"
+            yield Finding("disk_slow", text, node, since_ms=_earliest_onset([responses[node]], "disk_slow"))
 
 
-def _of_shard(shard: ShardInfo, answers: Answers, reports: Reports) -> Iterator[Finding]:
+def _shard_findings(shard: ShardInfo, responses: NodeStatuses, reports: ReplicaStatuses) -> Iterator[Finding]:
     number, leader = shard.shard, reports.get(shard.leader, {})
     if shard.failure_tolerance < 0:
         # If no replica is left to tell, it has lasted at least since the last one went.
-        since_ms = _since(_holders(shard, answers), f"no_leader/{number}") or max(
-            [_since(list(answers.values()), f"node_down/{each.node}") for each in shard.replicas], default=0
+        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, responses), f"no_leader/{number}") or max(
+            [_earliest_onset(list(responses.values()), f"node_down/{each.node}") for each in shard.replicas], default=0
         )
         yield Finding("quorum_lost", f"shard {number} has lost its quorum", shard=number, since_ms=since_ms)
     elif shard.leader == NO_REPLICA:
-        since_ms = _since(_holders(shard, answers), f"no_leader/{number}")
+        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, responses), f"no_leader/{number}")
         yield Finding("no_leader", f"shard {number} has no leader", shard=number, since_ms=since_ms)
     for replica in shard.replicas:
         report = reports.get(replica.replica, {})
@@ -151,10 +157,16 @@ def _of_shard(shard: ShardInfo, answers: Answers, reports: Reports) -> Iterator[
             if why := report.get(key):
                 text = f"replica {replica.replica} of shard {number} {state}: {why}"
                 yield Finding(
-                    code, text, replica.node, number, _since([answers.get(replica.node, {})], f"{code}/{number}")
+                    code,
+                    text,
+                    replica.node,
+                    number,
+                    _earliest_onset([responses.get(replica.node, {})], f"{code}/{number}"),
                 )
     if full := leader.get("full"):
-        since_ms = _since(_holders(shard, answers), f"shard_full/{number}", "disk_full", "memory_full")
+        since_ms = _earliest_onset(
+            _statuses_of_shard_nodes(shard, responses), f"shard_full/{number}", "disk_full", "memory_full"
+        )
         yield Finding("shard_full", f"shard {number} refuses writes: {full}", shard=number, since_ms=since_ms)
     if disagreement := leader.get("disagreement"):
         text = f"shard {number} has other members than the directory lists; waits for {disagreement}"
@@ -164,35 +176,35 @@ def _of_shard(shard: ShardInfo, answers: Answers, reports: Reports) -> Iterator[
             f"replicas {', '.join(map(str, undecided))} of shard {number} have different states, and no majority says "
             "which is right: bring its other replicas back, or replace one of these"
         )
-        since_ms = _since(_holders(shard, answers), f"replicas_differ/{number}")
+        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, responses), f"replicas_differ/{number}")
         yield Finding("replicas_differ", text, shard=number, since_ms=since_ms)
     for behind in leader.get("behind", ()):
         text = f"replica {behind} of shard {number} is behind and waits for a snapshot: it cannot lead yet"
         yield Finding("replica_behind", text, shard=number)
 
 
-def _holders(shard: ShardInfo, answers: Answers) -> list[dict[str, Any]]:
-    return [answers[replica.node] for replica in shard.replicas if replica.node in answers]
+def _statuses_of_shard_nodes(shard: ShardInfo, responses: NodeStatuses) -> list[dict[str, Any]]:
+    return [responses[replica.node] for replica in shard.replicas if replica.node in responses]
 
 
-def _of_ops(directory: Directory, answers: Answers) -> Iterator[Finding]:
-    stalled = {op_id for answer in answers.values() for op_id in answer.get("stalled_ops", ())}
-    for op in directory.open_ops():
-        if op.id in stalled:
-            text = f"op {op.id} ({op.what}) makes no progress"
-            yield Finding("op_stalled", text, since_ms=op.progressed_ms or op.filed_ms)
-    for listed in directory.nodes.values():
+def _job_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
+    stalled = {job_id for response in responses.values() for job_id in response.get("stalled_ops", ())}
+    for job in metadata.open_jobs():
+        if job.id in stalled:
+            text = f"op {job.id} ({job.what}) makes no progress"
+            yield Finding("op_stalled", text, since_ms=job.progressed_ms or job.filed_ms)
+    for listed in metadata.nodes.values():
         if listed.state is NodeState.DRAINED:
-            yield Finding("node_drained", f"node {directory.name_of(listed.node)} is drained", listed.node)
+            yield Finding("node_drained", f"node {metadata.display_name(listed.node)} is drained", listed.node)
 
 
-def _of_cluster(directory: Directory, info: ClusterInfo) -> Iterator[Finding]:
+def _cluster_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Finding]:
     for text in uneven_timeouts(info):
         yield Finding("uneven_timeouts", text)
     known = min([node.feature_level for node in info.nodes], default=0)
     if known > info.feature_level:
         text = f"all nodes know feature level {known}, and the cluster has {info.feature_level}: `raftcache upgrade` raises it"
         yield Finding("upgrade_unfinished", text)
-    if directory.restoring:
-        filed = [op.filed_ms for op in directory.open_ops() if isinstance(op.goal, Restoration)]
-        yield Finding("restoring", RESTORING, since_ms=min(filed, default=0))
+    if metadata.restoring:
+        submitted = [job.filed_ms for job in metadata.open_jobs() if isinstance(job.goal, RestoreSpec)]
+        yield Finding("restoring", RESTORING_MESSAGE, since_ms=min(submitted, default=0))

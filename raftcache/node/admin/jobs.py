@@ -3,123 +3,149 @@
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from raftcache.catalog.changes.disk_space import Space, check_capacity
-from raftcache.catalog.changes.job_submit import find_op, with_cancel, with_op
-from raftcache.catalog.changes.rolling_restart import roll_of, with_roll
-from raftcache.catalog.jobs import OPERATOR, Decommission, Drain, Goal, Label, Op, Origin, Replace, Replicas, Roll
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.changes.disk_space import SpaceUsage, check_disk_space
+from raftcache.catalog.changes.job_submit import cancel_job, find_job, submit_job
+from raftcache.catalog.changes.rolling_restart import find_rolling_restart, record_rolling_restart
+from raftcache.catalog.jobs import (
+    OPERATOR,
+    DecommissionSpec,
+    DrainSpec,
+    Job,
+    JobOrigin,
+    JobSpec,
+    LabelSpec,
+    ReplaceSpec,
+    ReplicaChangeSpec,
+    RollingRestartSpec,
+)
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
-from raftcache.node.admin.model import ClusterInfo, Filed
-from raftcache.node.admin.peer_client import Questions, outcome_of
-from raftcache.node.node import Host
+from raftcache.node.admin.model import ClusterInfo, SubmitResult
+from raftcache.node.admin.peer_client import PeerClient, wait_for_callback
+from raftcache.node.node import Node
 from raftcache.shard.rpc.kinds import KIND_IDENTIFY
 
 
-class OpAdministrator:
+class JobAdmin:
     """Serves the admin calls that start, list and cancel ops, the recorded changes of the cluster. It implements
     `node.admin.model.OpAdministration`.
     """
 
-    def __init__(self, host: Host, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
-        self._host = host
+    def __init__(self, host: Node, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
+        self._node = host
         self._cluster = cluster
 
-    async def listed(self, *, ended: bool = False) -> list[Op]:
+    async def list_jobs(self, *, ended: bool = False) -> list[Job]:
         """The open ops, or the history. By this node's copy of the directory, so it needs no quorum."""
-        ops = self._host.running().directory.ops
-        return [ops[number] for number in sorted(ops) if ops[number].open is not ended]
+        jobs = self._node.require_engine().metadata.ops
+        return [jobs[number] for number in sorted(jobs) if jobs[number].is_open is not ended]
 
-    async def find(self, name: str) -> Op | None:
+    async def find(self, name: str) -> Job | None:
         """The op with this number or key."""
         # A node that was removed still tells that its own decommission is done.
-        engine = self._host.engine or self._host.running()
-        op = _named(engine.directory, name)
-        if op is None or (op.open and engine.places.removed):
-            op = _named(await self._update(lambda directory: directory), name)
-        return op
+        engine = self._node.engine or self._node.require_engine()
+        job = _find_by_name(engine.metadata, name)
+        if job is None or (job.is_open and engine.registry.removed):
+            job = _find_by_name(await self._update(lambda metadata: metadata), name)
+        return job
 
-    async def steps(self, op: Op) -> list[str]:
+    async def steps(self, job: Job) -> list[str]:
         """What each shard of the op waits for, as its leader says now."""
-        shards = {shard.shard for shard in self._host.running().directory.shards_of(op)} if op.open else set()
+        shards = (
+            {shard.shard for shard in self._node.require_engine().metadata.shards_of_job(job)} if job.is_open else set()
+        )
         if not shards:
             return []
         info = await self._cluster()
         return [f"shard {each.shard}: {each.change}" for each in info.shards if each.shard in shards and each.change]
 
-    async def file(self, goal: Goal, origin: Origin = OPERATOR, *, dry_run: bool = False) -> Filed:
-        """Records a cluster change (op) that pursues `goal` in the cluster metadata, and returns it with a description.
+    async def submit(self, spec: JobSpec, origin: JobOrigin = OPERATOR, *, dry_run: bool = False) -> SubmitResult:
+        """Records a cluster change (op) that pursues `spec` in the cluster metadata, and returns it with a description.
         With `dry_run` it only describes it.
 
         Raises: `InvalidRequest` or `PreconditionFailed` if the goal is refused, for example because its replicas would
         not fit.
         """
-        if isinstance(goal, Label):
-            await self._check_settings(goal)
-        filing = partial(with_op, goal=goal, origin=origin, now_ms=self._host.clock.wall_ms())
-        return await self.file_by(filing, goal, origin, dry_run=dry_run)
+        if isinstance(spec, LabelSpec):
+            await self._check_settings(spec)
+        submit = partial(submit_job, spec=spec, origin=origin, now_ms=self._node.clock.wall_ms())
+        return await self.submit_with(submit, spec, origin, dry_run=dry_run)
 
-    async def file_by(
-        self, filing: Callable[[Directory], Directory], goal: Goal, origin: Origin, *, dry_run: bool
-    ) -> Filed:
-        """`filing` is `with_op`, and whatever must change together with it."""
-        before = await self._update(lambda directory: directory)
-        if isinstance(goal, (Replicas, Drain, Decommission, Replace)) and (planned := filing(before)) is not before:
-            check_capacity(before=before, after=planned, space=space_of(await self._cluster()))
+    async def submit_with(
+        self, submit: Callable[[ClusterMetadata], ClusterMetadata], spec: JobSpec, origin: JobOrigin, *, dry_run: bool
+    ) -> SubmitResult:
+        """`submit` is `submit_job`, and whatever must change together with it."""
+        before = await self._update(lambda metadata: metadata)
+        if (
+            isinstance(spec, (ReplicaChangeSpec, DrainSpec, DecommissionSpec, ReplaceSpec))
+            and (planned := submit(before)) is not before
+        ):
+            check_disk_space(before=before, after=planned, space=space_of(await self._cluster()))
 
-        def filed(directory: Directory) -> Op | None:
-            return next((op for op in directory.ops.values() if op.id >= before.next_change and op.goal == goal), None)
+        def submitted(metadata: ClusterMetadata) -> Job | None:
+            return next(
+                (job for job in metadata.ops.values() if job.id >= before.next_change and job.goal == spec), None
+            )
 
         # A write whose answer is lost is tried again, and by then its op may have ended.
-        after = filing(before) if dry_run else await self._update(lambda old: old if filed(old) else filing(old))
-        if op := filed(after) or find_op(after, goal, origin.key):
-            return answer_for(op, before, dry_run=dry_run)
-        return Filed(f"{goal.describe(after.short_name)}: nothing to do")
+        after = submit(before) if dry_run else await self._update(lambda old: old if submitted(old) else submit(old))
+        if job := submitted(after) or find_job(after, spec, origin.key):
+            return submit_result(job, before, dry_run=dry_run)
+        return SubmitResult(f"{spec.describe(after.short_name)}: nothing to do")
 
-    async def record_roll(self, roll: Roll, *, note: str, finished: bool) -> Op:
-        """Returns its op. Raises: as `with_roll`."""
-        record = partial(with_roll, roll=roll, note=note, finished=finished, now_ms=self._host.clock.wall_ms())
-        op = roll_of(await self._update(record), roll.runner)
-        assert op is not None, f"runner {roll.runner} has no op"
-        return op
+    async def record_rolling_restart(self, roll: RollingRestartSpec, *, note: str, finished: bool) -> Job:
+        """Returns its op. Raises: as `record_rolling_restart`."""
+        record = partial(
+            record_rolling_restart, restart=roll, note=note, finished=finished, now_ms=self._node.clock.wall_ms()
+        )
+        job = find_rolling_restart(await self._update(record), roll.runner)
+        assert job is not None, f"runner {roll.runner} has no op"
+        return job
 
-    async def cancel(self, op_id: int, *, dry_run: bool = False) -> Op:
-        """Returns the op as the cancel leaves it. Raises: as `with_cancel`."""
-        cancel = partial(with_cancel, op_id=op_id, now_ms=self._host.clock.wall_ms())
-        after = cancel(await self._update(lambda directory: directory)) if dry_run else await self._update(cancel)
-        return after.ops[op_id]
+    async def cancel(self, job_id: int, *, dry_run: bool = False) -> Job:
+        """Returns the op as the cancel leaves it. Raises: as `cancel_job`."""
+        cancel = partial(cancel_job, job_id=job_id, now_ms=self._node.clock.wall_ms())
+        after = cancel(await self._update(lambda metadata: metadata)) if dry_run else await self._update(cancel)
+        return after.ops[job_id]
 
-    async def _check_settings(self, goal: Label) -> None:
+    async def _check_settings(self, spec: LabelSpec) -> None:
         """Raises: `PreconditionFailed` for a label that a running node would set back at once."""
-        for node in sorted(self._host.running().directory.nodes.keys() & goal.nodes):
+        for node in sorted(self._node.require_engine().metadata.nodes.keys() & spec.nodes):
             try:
-                answer = await Questions(self._host).ask(node, KIND_IDENTIFY, {})
+                response = await PeerClient(self._node).ask(node, KIND_IDENTIFY, {})
             except (Unavailable, OutcomeUnknown):
                 continue
-            for name, value in answer.get("labels", {}).items():
-                if goal.labels.get(name, value) != value:
+            for name, value in response.get("labels", {}).items():
+                if spec.labels.get(name, value) != value:
                     raise PreconditionFailed(
-                        f"node {answer['name']} has node.{name} = {value!r} in its settings: change it there, and restart the node"
+                        f"node {response['name']} has node.{name} = {value!r} in its settings: change it there, and restart the node"
                     )
 
-    async def _update(self, transform: Callable[[Directory], Directory]) -> Directory:
-        return await outcome_of(partial(self._host.running().shared_directory.update, transform))
+    async def _update(self, transform: Callable[[ClusterMetadata], ClusterMetadata]) -> ClusterMetadata:
+        return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
 
 
-def space_of(info: ClusterInfo) -> Space:
+def space_of(info: ClusterInfo) -> SpaceUsage:
     """Returns the free space of the nodes that have answered, and the sizes of the shards."""
-    return Space(
+    return SpaceUsage(
         {node.node: node.free_bytes for node in info.nodes if node.free_bytes >= 0},
         {shard.shard: shard.state_bytes for shard in info.shards},
     )
 
 
-def answer_for(op: Op, before: Directory, *, dry_run: bool) -> Filed:
+def submit_result(job: Job, before: ClusterMetadata, *, dry_run: bool) -> SubmitResult:
     """To the operator who asked for the op when the directory was `before`."""
-    if op.id < before.next_change:
-        return Filed(f"op {op.id}: {op.what} ({op.state.value} already)", op)
-    what = f"{op.what}; replicas to move: {op.total}" if isinstance(op.goal, (Decommission, Replace)) else op.what
-    return Filed(f"{what} (dry run: nothing was changed)") if dry_run else Filed(f"op {op.id}: {what}", op)
+    if job.id < before.next_change:
+        return SubmitResult(f"op {job.id}: {job.what} ({job.state.value} already)", job)
+    what = (
+        f"{job.what}; replicas to move: {job.total}"
+        if isinstance(job.goal, (DecommissionSpec, ReplaceSpec))
+        else job.what
+    )
+    return (
+        SubmitResult(f"{what} (dry run: nothing was changed)") if dry_run else SubmitResult(f"op {job.id}: {what}", job)
+    )
 
 
-def _named(directory: Directory, name: str) -> Op | None:
-    return next((op for op in directory.ops.values() if name in (str(op.id), op.origin.key)), None)
+def _find_by_name(metadata: ClusterMetadata, name: str) -> Job | None:
+    return next((job for job in metadata.ops.values() if name in (str(job.id), job.origin.key)), None)

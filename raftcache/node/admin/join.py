@@ -2,18 +2,18 @@
 
 from collections import Counter
 
-from raftcache.catalog.jobs import OPERATOR, OpState
-from raftcache.catalog.metadata import NAME_IT, Directory, DirectoryNode, NodeState, with_node
-from raftcache.catalog.node_identity import Identified
-from raftcache.catalog.placement import unlabelled
+from raftcache.catalog.jobs import OPERATOR, JobState
+from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, NodeMetadata, NodeState, with_node
+from raftcache.catalog.node_identity import NodeIdentity
+from raftcache.catalog.placement import missing_label
 from raftcache.catalog.settings import SETTINGS
-from raftcache.controller.node_replacement import replacements_by, takes_the_place, with_successor
+from raftcache.controller.node_replacement import is_automatic_successor, replace_node, replacements_by
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import CATALOG_SHARD
-from raftcache.node.admin.failure_domains import staying_sites
+from raftcache.node.admin.failure_domains import remaining_localities
 
 
-def with_joined(directory: Directory, *, nodes: list[Identified], realm: str, now_ms: int) -> Directory:
+def with_joined(metadata: ClusterMetadata, *, nodes: list[NodeIdentity], realm: str, now_ms: int) -> ClusterMetadata:
     """Returns the cluster metadata with `nodes` added, or with their entries updated if they are members.
 
     A new node with a member's name and address replaces that member, as it would a moment later without this call.
@@ -21,22 +21,22 @@ def with_joined(directory: Directory, *, nodes: list[Identified], realm: str, no
     Raises: `PreconditionFailed` if a node belongs to another cluster, or has the name of a member at another address.
     """
     for found in nodes:
-        found.check_fits(directory)
+        found.check_can_join(metadata)
         entry = found.entry
-        namesake = next((listed for listed in directory.nodes.values() if listed.name == entry.name), None)
-        if namesake is None or entry.node in directory.nodes:
-            directory = with_node(directory, entry)
-        elif takes_the_place(directory, namesake, found, realm):
-            directory = with_successor(directory, old=namesake.node, new=found, origin=OPERATOR, now_ms=now_ms)
+        namesake = next((listed for listed in metadata.nodes.values() if listed.name == entry.name), None)
+        if namesake is None or entry.node in metadata.nodes:
+            metadata = with_node(metadata, entry)
+        elif is_automatic_successor(metadata, namesake, found, realm):
+            metadata = replace_node(metadata, old=namesake.node, new=found, origin=OPERATOR, now_ms=now_ms)
         else:
             raise PreconditionFailed(
                 f"the cluster has a node named {entry.name} already, at {namesake.peer_address}. If that one is lost, run "
-                f"`raftcache node replace {entry.name} {found.address}`; else {NAME_IT}"
+                f"`raftcache node replace {entry.name} {found.address}`; else {RENAME_ADVICE}"
             )
-    return directory
+    return metadata
 
 
-def describe_join(found: Identified, *, before: Directory, after: Directory) -> str:
+def describe_join(found: NodeIdentity, *, before: ClusterMetadata, after: ClusterMetadata) -> str:
     """Returns one line on what the join did with the node, and on whether it will get replicas."""
     listed, old = after.nodes[found.entry.node], before.nodes.get(found.entry.node)
     # A node that is listed and has no cluster was not reached by an earlier join.
@@ -44,46 +44,46 @@ def describe_join(found: Identified, *, before: Directory, after: Directory) -> 
         outcome = "has joined" if found.cluster is None else "has joined again"
     else:
         outcome = "is a member already" + ("" if old == listed else ", and its addresses and labels are up to date now")
-    return f"node {after.name_of(listed.node)} at {listed.peer_address} {outcome}; {_prospects(found, listed, after)}"
+    return f"node {after.display_name(listed.node)} at {listed.peer_address} {outcome}; {_describe_replicas(found, listed, after)}"
 
 
-def _prospects(found: Identified, listed: DirectoryNode, directory: Directory) -> str:
+def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: ClusterMetadata) -> str:
     """Returns a phrase for the operator that says which replicas the joined node holds, when it will get some, or why
     it will get none.
     """
     if listed.state is not NodeState.ACTIVE:
         return f"it is still {listed.state.value} and gets no replicas"
-    for op, _ in replacements_by(directory, [found]):
-        if op.state in (OpState.QUEUED, OpState.RUNNING):
-            return f"it is being filled by op {op.id} ({op.what})"
-    if held := directory.shards_on((listed.node,)):
+    for job, _ in replacements_by(metadata, [found]):
+        if job.state in (JobState.QUEUED, JobState.RUNNING):
+            return f"it is being filled by op {job.id} ({job.what})"
+    if held := metadata.shards_on((listed.node,)):
         return f"it holds {len(held)} replicas"
-    for other in directory.nodes.values():
+    for other in metadata.nodes.values():
         if other.node != listed.node and other.peer_address == listed.peer_address:
             return f"member {other.name} had this address: `raftcache node replace {other.name} {found.address}` moves its replicas here"
-    if obstacle := _obstacle(found, listed, directory):
+    if obstacle := _balance_obstacle(found, listed, metadata):
         return f"balance gives it no replicas, because {obstacle}"
-    wait = SETTINGS["balance.after"].text(directory.settings.balance_after_ms)
+    wait = SETTINGS["balance.after"].format(metadata.settings.balance_after_ms)
     return f"it holds no replicas yet, and balance begins to move its share to it after {wait} (balance.after)"
 
 
-def _obstacle(found: Identified, listed: DirectoryNode, directory: Directory) -> str:
+def _balance_obstacle(found: NodeIdentity, listed: NodeMetadata, metadata: ClusterMetadata) -> str:
     """Returns the reason why balancing will move no replicas to this empty node, or "" if none is known."""
-    if not directory.settings.balance:
+    if not metadata.settings.balance:
         return "it is off: `raftcache cluster set balance on`"
-    if not directory.settings.ops_moves_max:
+    if not metadata.settings.ops_moves_max:
         return "ops.moves-max is 0"
     if not found.free_bytes:
         return "its disk is full (storage.disk_free_bytes_min)"
-    sites = staying_sites(directory)
-    label, lacking = unlabelled(sites)
+    localities = remaining_localities(metadata)
+    label, lacking = missing_label(localities)
     if (
         listed.node in lacking
-        and len({(sites[node].zone, sites[node].rack) for node in sites if node not in lacking}) > 1
+        and len({(localities[node].zone, localities[node].rack) for node in localities if node not in lacking}) > 1
     ):
         return f"other nodes have a {label} and it has none: `raftcache node label {listed.name} --{label} {label.upper()}`"
-    held = Counter([placed.node for shard in directory.shards.values() for placed in shard.replicas])
-    data = [shard for shard in directory.shards.values() if shard.shard != CATALOG_SHARD]
+    held = Counter([placed.node for shard in metadata.shards.values() for placed in shard.replicas])
+    data = [shard for shard in metadata.shards.values() if shard.shard != CATALOG_SHARD]
     if not any(held[placed.node] > 1 for shard in data for placed in shard.replicas):
         return "no node has more than one; it is a spare for healing"
     return ""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from raftcache.catalog.node_identity import Identified, decode_identified
+from raftcache.catalog.node_identity import NodeIdentity, decode_node_identity
 from raftcache.errors import (
     DeadlineExpired,
     IdentityMismatch,
@@ -21,12 +21,12 @@ from raftcache.errors import (
 )
 from raftcache.ids import NodeId
 from raftcache.net.addresses import parse_address
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.shard.rpc.answers import unwrap
 from raftcache.shard.rpc.kinds import KIND_IDENTIFY
 from raftcache.shard.settings import MS
 
-ASK_TIMEOUT_NS = 1_500 * MS
+RPC_TIMEOUT_NS = 1_500 * MS
 """A node that is up answers in milliseconds; one that is down must not hold a status up for longer than this."""
 POLL_SECONDS = 0.05
 """Between two looks at something that nobody announces."""
@@ -34,73 +34,75 @@ POLL_SECONDS = 0.05
 _Outcome = TypeVar("_Outcome")
 
 
-class Questions:
+class PeerClient:
     """See the module."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+    def __init__(self, node: Node) -> None:
+        self._node = node
 
     async def ask(
-        self, node: NodeId, kind: int, document: dict[str, Any], timeout_ns: int = ASK_TIMEOUT_NS
+        self, node: NodeId, kind: int, document: dict[str, Any], timeout_ns: int = RPC_TIMEOUT_NS
     ) -> dict[str, Any]:
         """One request to a node of the cluster. Raises: its refusal, `Unavailable`, `OutcomeUnknown`."""
         return unwrap(await self.ask_bytes(node, kind, json.dumps(document).encode(), timeout_ns))
 
     async def ask_bytes(self, node: NodeId, kind: int, payload: bytes, timeout_ns: int) -> bytes:
         """The same for an answer that is no JSON. Raises: `Unavailable`, `OutcomeUnknown`."""
-        if node == self._host.node:
-            return await outcome_of(partial(self._host.on_request, node, kind, payload))
-        deadline_ns = self._host.clock.monotonic_ns() + timeout_ns
-        return await outcome_of(lambda done: self._host.network.request(node, kind, payload, done, deadline_ns))
+        if node == self._node.node:
+            return await wait_for_callback(partial(self._node.on_request, node, kind, payload))
+        deadline_ns = self._node.clock.monotonic_ns() + timeout_ns
+        return await wait_for_callback(lambda done: self._node.network.request(node, kind, payload, done, deadline_ns))
 
-    async def ask_patiently(self, node: NodeId, kind: int, document: dict[str, Any]) -> dict[str, Any]:
+    async def ask_with_retry(self, node: NodeId, kind: int, document: dict[str, Any]) -> dict[str, Any]:
         """As `ask`, for an action that needs the answer: a node that started a moment ago is asked again until it is dialed.
 
-        The pause between two dials ends before `ASK_TIMEOUT_NS` does.
+        The pause between two dials ends before `RPC_TIMEOUT_NS` does.
         """
-        patience_ends_ns = self._host.clock.monotonic_ns() + ASK_TIMEOUT_NS
+        timeout_ends_ns = self._node.clock.monotonic_ns() + RPC_TIMEOUT_NS
         while True:
             try:
                 return await self.ask(node, kind, document)
             except Unavailable:
-                if self._host.clock.monotonic_ns() >= patience_ends_ns:
+                if self._node.clock.monotonic_ns() >= timeout_ends_ns:
                     raise
             await asyncio.sleep(POLL_SECONDS)
 
     async def ask_address(
-        self, address: str, kind: int, payload: bytes, timeout_ns: int = ASK_TIMEOUT_NS
+        self, address: str, kind: int, payload: bytes, timeout_ns: int = RPC_TIMEOUT_NS
     ) -> dict[str, Any]:
         """One request to the node at an address. Raises: as `ask`; `InvalidRequest` for what is no address."""
         try:
             target = parse_address(address, port_min=1)
         except ValueError as error:
             raise InvalidRequest(f"the address {address!r} {error}") from error
-        deadline_ns = self._host.clock.monotonic_ns() + timeout_ns
+        deadline_ns = self._node.clock.monotonic_ns() + timeout_ns
         return unwrap(
-            await outcome_of(lambda done: self._host.network.request_address(target, kind, payload, done, deadline_ns))
+            await wait_for_callback(
+                lambda done: self._node.network.request_address(target, kind, payload, done, deadline_ns)
+            )
         )
 
-    async def identify(self, address: str) -> Identified:
+    async def identify(self, address: str) -> NodeIdentity:
         """Who the node at an address is. It must also answer at the address that it advertises, which other nodes will use.
 
         Raises: `InvalidRequest` where it does not.
         """
-        found = await self._ask_who(address)
+        found = await self._identify_at(address)
         advertised = found.entry.peer_address
-        if advertised == address or found.entry.node == self._host.node:
+        if advertised == address or found.entry.node == self._node.node:
             return found
         hint = f"the node at {address} tells others to reach it at {advertised} (listen.advertise_peer)"
         try:
-            there = await self._ask_who(advertised)
+            there = await self._identify_at(advertised)
         except (InvalidRequest, PreconditionFailed, Unavailable, OutcomeUnknown) as error:
             raise InvalidRequest(f"{hint}, and there nobody answers: {error.message}") from error
         if there.entry.node != found.entry.node:
             raise InvalidRequest(f"{hint}, and there node {there.entry.node} answers")
         return found
 
-    async def _ask_who(self, address: str) -> Identified:
+    async def _identify_at(self, address: str) -> NodeIdentity:
         try:
-            answer = await self.ask_address(address, KIND_IDENTIFY, b"{}")
+            response = await self.ask_address(address, KIND_IDENTIFY, b"{}")
         except IdentityMismatch as refusal:
             raise PreconditionFailed(
                 f"the node at {address} cannot be taken in: {refusal.message}. "
@@ -111,10 +113,10 @@ class Questions:
             raise Unavailable(
                 f"no node answers at {address}: check that it is a peer address (listen.peer), and that no firewall blocks it"
             ) from silence
-        return decode_identified(address, answer)
+        return decode_node_identity(address, response)
 
 
-async def outcome_of(start: Callable[[Callable[[_Outcome | RaftCacheError], None]], None]) -> _Outcome:
+async def wait_for_callback(start: Callable[[Callable[[_Outcome | RaftCacheError], None]], None]) -> _Outcome:
     """Starts something that calls back once, and waits for its outcome. An error is raised."""
     future: asyncio.Future[_Outcome | RaftCacheError] = asyncio.get_running_loop().create_future()
 

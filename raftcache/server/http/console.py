@@ -1,7 +1,7 @@
 """The console's paths: four files and four JSON documents.
 
 Rules of this file:
-- viewers share the work: a document is made once for all who wait, and reused for `FRESH_NS`. Without viewers no node is asked;
+- viewers share the work: a document is made once for all who wait, and reused for `CACHE_NS`. Without viewers no node is asked;
 - no document needs a quorum: the console matters most when there is none;
 - the tasks belong to no group, so that a bug in one ends its connections and leaves the node running.
 """
@@ -14,13 +14,13 @@ from importlib.resources import files
 
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import RaftCacheError
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.server.http import console_api, console_load
-from raftcache.server.http.console_access import Access
+from raftcache.server.http.console_access import ConsoleAccess
 from raftcache.server.http.console_api import Document
-from raftcache.server.http.server import Answer, Request, Response, not_found
+from raftcache.server.http.server import HandlerResult, HttpRequest, HttpResponse, not_found
 
-FRESH_NS = 2 * NS_PER_SECOND
+CACHE_NS = 2 * NS_PER_SECOND
 """Below the 5 s between two refreshes of the page, so a single viewer always gets news."""
 
 _FILES = {
@@ -43,49 +43,51 @@ _MISDIRECTED = (
 )
 
 
-class Console:
+class WebConsole:
     """See the module. Is an `admin_http.Site`."""
 
-    def __init__(self, host: Host, access: Access) -> None:
+    def __init__(self, host: Node, access: ConsoleAccess) -> None:
         self._access = access
         # Read now: an upgrade replaces the files under a running node.
         self._files = {
-            path: Response(200, (files(__package__) / name).read_bytes(), f"{kind}; charset=utf-8", _HEADERS)
+            path: HttpResponse(200, (files(__package__) / name).read_bytes(), f"{kind}; charset=utf-8", _HEADERS)
             for path, (name, kind) in _FILES.items()
         }
-        shared = partial(SharedAnswer, host.clock)
+        shared = partial(CachedResponse, host.clock)
         self._public = {
-            b"/api/v1/cluster": shared(partial(console_api.cluster, host)),
-            b"/api/v1/ops": shared(partial(console_api.ops, host)),
-            b"/api/v1/events": shared(partial(console_api.events, host)),
-            b"/api/v1/load": shared(partial(console_load.of_cluster, host, key_names=False)),
+            b"/api/v1/cluster": shared(partial(console_api.fetch_cluster, host)),
+            b"/api/v1/ops": shared(partial(console_api.fetch_jobs, host)),
+            b"/api/v1/events": shared(partial(console_api.fetch_events, host)),
+            b"/api/v1/load": shared(partial(console_load.fetch_cluster_load, host, key_names=False)),
         }
-        self._private = self._public | {b"/api/v1/load": shared(partial(console_load.of_cluster, host, key_names=True))}
+        self._private = self._public | {
+            b"/api/v1/load": shared(partial(console_load.fetch_cluster_load, host, key_names=True))
+        }
 
-    def __call__(self, request: Request) -> Answer:
-        if not self._access.admits(request):
-            return Response(421, _MISDIRECTED)
-        answers = self._private if self._access.shows_key_names(request) else self._public
-        if request.path in answers:
-            return answers[request.path].get()
+    def __call__(self, request: HttpRequest) -> HandlerResult:
+        if not self._access.allows_host(request):
+            return HttpResponse(421, _MISDIRECTED)
+        responses = self._private if self._access.shows_key_names(request) else self._public
+        if request.path in responses:
+            return responses[request.path].get()
         return self._files.get(request.path) or not_found(request)
 
     def close(self) -> None:
         """Gives up the documents that are being made."""
-        for answer in (*self._public.values(), *self._private.values()):
-            answer.cancel()
+        for response in (*self._public.values(), *self._private.values()):
+            response.cancel()
 
 
-class SharedAnswer:
+class CachedResponse:
     """One document for all who ask at about the same time."""
 
     def __init__(self, clock: Clock, make: Callable[[], Awaitable[Document]]) -> None:
         self._clock = clock
         self._make = make
-        self._task: asyncio.Task[Response] | None = None
+        self._task: asyncio.Task[HttpResponse] | None = None
         self._stale_ns = 0
 
-    def get(self) -> asyncio.Future[Response]:
+    def get(self) -> asyncio.Future[HttpResponse]:
         """The document, or status 503 with the reason."""
         if self._task is None or (self._task.done() and self._clock.monotonic_ns() >= self._stale_ns):
             self._task = asyncio.get_running_loop().create_task(self._respond(), name="console")
@@ -96,11 +98,11 @@ class SharedAnswer:
         if self._task is not None:
             self._task.cancel()
 
-    async def _respond(self) -> Response:
+    async def _respond(self) -> HttpResponse:
         try:
             status, document = 200, await self._make()
         except RaftCacheError as error:
             status, document = 503, {"error": error.message}
         finally:
-            self._stale_ns = self._clock.monotonic_ns() + FRESH_NS
-        return Response(status, json.dumps(document).encode() + b"\n", "application/json", _HEADERS)
+            self._stale_ns = self._clock.monotonic_ns() + CACHE_NS
+        return HttpResponse(status, json.dumps(document).encode() + b"\n", "application/json", _HEADERS)

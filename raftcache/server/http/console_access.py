@@ -11,40 +11,40 @@ import socket
 
 from raftcache.config.settings import Config
 from raftcache.config.validation import is_loopback
-from raftcache.server.http.server import Request
+from raftcache.server.http.server import HttpRequest
 
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::\d+)?", re.ASCII)
 
 
-class Access:
+class ConsoleAccess:
     """See the module."""
 
     def __init__(self, config: Config) -> None:
         listen, console = config.listen, config.console
         own = (listen.admin, listen.advertised_admin, listen.advertised_client, listen.advertise_peer)
         names = ("localhost", socket.gethostname(), *own, *console.hosts.split(","))
-        self._names = {_name_in(each) for each in names} - {""}
+        self._names = {_host_name(each) for each in names} - {""}
         self._key_names = console.key_names
         if console.key_names == "auto":
             self._key_names = "never" if config.tls.client_cert else "local"
 
-    def admits(self, request: Request) -> bool:
+    def allows_host(self, request: HttpRequest) -> bool:
         """Whether the request was meant for this node. Any port will do: tunnels change it."""
-        name = _name_in(request.host)
+        name = _host_name(request.host)
         try:
             ipaddress.ip_address(name)
         except ValueError:
             return name in self._names
         return True
 
-    def shows_key_names(self, request: Request) -> bool:
+    def shows_key_names(self, request: HttpRequest) -> bool:
         """See the setting `console.key_names`."""
         if self._key_names == "local":
-            return is_loopback(request.caller) and is_loopback(_name_in(request.host))
+            return is_loopback(request.caller) and is_loopback(_host_name(request.host))
         return self._key_names == "always"
 
 
-def _name_in(host: str) -> str:
+def _host_name(host: str) -> str:
     """The name or address in `host[:port]`; empty if that is malformed."""
     found = _HOST.fullmatch(host.strip().lower())
     return (found[1] or found[2]) if found else ""

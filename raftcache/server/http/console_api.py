@@ -6,69 +6,69 @@ clusters are strings: JavaScript rounds numbers beyond 53 bits. Each function ra
 
 from typing import Any
 
-from raftcache.catalog.jobs import Op
-from raftcache.ids import in_realm
-from raftcache.node.admin.cluster import Administrator
+from raftcache.catalog.jobs import Job
+from raftcache.ids import cluster_id_in_realm
+from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ShardInfo
-from raftcache.node.node import Host
-from raftcache.telemetry.events import Event, EventFilter, without_keys
+from raftcache.node.node import Node
+from raftcache.telemetry.events import EventFilter, JournalEvent, redact_keys
 
 Document = dict[str, Any]
 
 EVENTS_MAX = 100
-ENDED_OPS_MAX = 10
+ENDED_JOBS_MAX = 10
 """Both fill a screen; `raftcache events` and `raftcache ops history` have more."""
 
 
-async def cluster(host: Host) -> Document:
+async def fetch_cluster(host: Node) -> Document:
     """Nodes, shards and findings, as `raftcache status` sees them."""
-    return cluster_document(await Administrator(host).cluster(), host.surroundings.realm)
+    return cluster_document(await ClusterAdmin(host).cluster(), host.env.realm)
 
 
 def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
     """The same for a given cluster."""
     return {
-        "cluster": str(in_realm(info.cluster, realm)),
+        "cluster": str(cluster_id_in_realm(info.cluster, realm)),
         "healthy": info.healthy,
         "failure_tolerance": info.failure_tolerance,
         "feature_level": info.feature_level,
-        "findings": [_finding(finding) for finding in info.findings],
-        "nodes": [_node(node) for node in info.nodes],
-        "shards": [_shard(shard) for shard in info.shards],
+        "findings": [_finding_document(finding) for finding in info.findings],
+        "nodes": [_node_document(node) for node in info.nodes],
+        "shards": [_shard_document(shard) for shard in info.shards],
     }
 
 
-async def ops(host: Host) -> Document:
+async def fetch_jobs(host: Node) -> Document:
     """Open changes, then those that ended last, by this node's copy of the directory."""
-    directory = host.running().directory
-    ended = sorted((op for op in directory.ops.values() if not op.open), key=lambda op: -op.ended_ms)
-    return {"ops": [_op(op) for op in directory.open_ops() + ended[:ENDED_OPS_MAX]]}
+    metadata = host.require_engine().metadata
+    ended = sorted((job for job in metadata.ops.values() if not job.is_open), key=lambda job: -job.ended_ms)
+    return {"ops": [_job_document(job) for job in metadata.open_jobs() + ended[:ENDED_JOBS_MAX]]}
 
 
-async def events(host: Host) -> Document:
+async def fetch_events(host: Node) -> Document:
     """The latest events of all nodes, newest first."""
-    found, _ = await Administrator(host).diagnosis.events(EventFilter(limit=EVENTS_MAX))
-    return {"events": [_event(event) for event in reversed(found)]}
+    found, _ = await ClusterAdmin(host).diagnostics.events(EventFilter(limit=EVENTS_MAX))
+    return {"events": [_event_document(event) for event in reversed(found)]}
 
 
-def _op(op: Op) -> Document:
+def _job_document(job: Job) -> Document:
     return {
-        "id": op.id,
-        "kind": op.kind,
-        "what": op.what,
-        "state": op.state,
-        "done": op.done,
-        "total": op.total,
-        "filed_ms": op.filed_ms,
-        "ended_ms": op.ended_ms,
-        "by": op.origin.by,
-        "reason": op.origin.reason,
-        "note": without_keys(op.note),
+        "id": job.id,
+        "kind": job.kind,
+        "what": job.what,
+        "state": job.state,
+        "done": job.done,
+        "total": job.total,
+        "filed_ms": job.filed_ms,
+        "ended_ms": job.ended_ms,
+        "by": job.origin.by,
+        "reason": job.origin.reason,
+        "note": redact_keys(job.note),
     }
 
 
-def _event(event: Event) -> Document:
+def _event_document(event: JournalEvent) -> Document:
     return {
         "id": event.id,
         "time_ms": event.time_ms,
@@ -82,7 +82,7 @@ def _event(event: Event) -> Document:
     }
 
 
-def _finding(finding: Finding) -> Document:
+def _finding_document(finding: Finding) -> Document:
     return {
         "code": finding.code,
         "severity": finding.severity,
@@ -92,7 +92,7 @@ def _finding(finding: Finding) -> Document:
     }
 
 
-def _node(node: NodeInfo) -> Document:
+def _node_document(node: NodeInfo) -> Document:
     return {
         "node": str(node.node),
         "name": node.name,
@@ -106,12 +106,12 @@ def _node(node: NodeInfo) -> Document:
     }
 
 
-def _shard(shard: ShardInfo) -> Document:
+def _shard_document(shard: ShardInfo) -> Document:
     return {
         "shard": shard.shard,
         "leader": str(shard.leader_node) if shard.leader_node else None,
         "nodes": [str(replica.node) for replica in shard.replicas],
         "silent": [str(replica.node) for replica in shard.replicas if replica.role == "unknown"],
         "keys": shard.keys if shard.keys >= 0 else None,
-        "change": without_keys(shard.change),
+        "change": redact_keys(shard.change),
     }

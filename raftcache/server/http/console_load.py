@@ -18,11 +18,11 @@ from typing import TypeVar
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ReplicaId
-from raftcache.node.admin.peer_client import ASK_TIMEOUT_NS, outcome_of
-from raftcache.node.node import Host
-from raftcache.node.relay import Done
+from raftcache.node.admin.peer_client import RPC_TIMEOUT_NS, wait_for_callback
+from raftcache.node.node import Node
+from raftcache.node.relay import RelayCallback
 from raftcache.server.http.console_api import Document
-from raftcache.shard.routing.hot_keys import Key, KeySampler
+from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
 from raftcache.shard.rpc.answers import unwrap, wrap
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.telemetry.metrics import Metrics
@@ -31,7 +31,7 @@ WINDOW_SECONDS = 5
 WINDOWS_MAX = 120
 HOT_KEYS_MAX = 10
 
-History = dict[str, list[float | None]]
+LoadHistory = dict[str, list[float | None]]
 """Values by their name, newest first."""
 
 _Counted = TypeVar("_Counted")
@@ -39,25 +39,25 @@ _TOPIC = b"console.load"
 _RATE = "operations_per_second"
 
 
-class Recorder:
+class LoadRecorder:
     """Measures this node, and answers the nodes that ask."""
 
-    def __init__(self, host: Host, metrics: Metrics, sampler: KeySampler) -> None:
+    def __init__(self, host: Node, metrics: Metrics, sampler: KeySampler) -> None:
         self._host = host
         self._metrics = metrics
         self._sampler = sampler
         # The counters when the present window began.
         self._began_ns = host.clock.monotonic_ns()
-        self._cpu_ns = host.surroundings.cpu_ns()
+        self._cpu_ns = host.env.cpu_ns()
         self._offered: dict[ReplicaId, int] = {}
         self._buckets: dict[str, list[int]] = {}
         self._history: dict[str, deque[float | None]] = {}
         self._latest: Document = {"node": {}, "shards": [], "hot_keys": []}
-        host.relay.handlers[_TOPIC] = self._on_asked
+        host.relay.handlers[_TOPIC] = self._on_request
 
     def end_window(self) -> None:
         """To be called every `WINDOW_SECONDS`. After a pause of the process, its mean stands for all windows that it covered."""
-        now_ns, cpu_ns = self._host.clock.monotonic_ns(), self._host.surroundings.cpu_ns()
+        now_ns, cpu_ns = self._host.clock.monotonic_ns(), self._host.env.cpu_ns()
         seconds = (now_ns - self._began_ns) / NS_PER_SECOND
         windows = min(round(seconds / WINDOW_SECONDS), WINDOWS_MAX)
         if not windows:
@@ -68,7 +68,7 @@ class Recorder:
             self._history.setdefault(name, deque(maxlen=WINDOWS_MAX)).extendleft([value] * windows)
         self._latest = {
             "node": point | {"cpu_cores": round((cpu_ns - self._cpu_ns) / (now_ns - self._began_ns), 3)},
-            "shards": self._shards(seconds),
+            "shards": self._shard_rates(seconds),
             "hot_keys": [(namespace, key.hex(), count / seconds) for (namespace, key), count in hot.items()],
         }
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
@@ -89,13 +89,13 @@ class Recorder:
                 latencies[f"{name}_p{percent}_ms"] = percentile_ms(tally.bounds, window, percent)
         return latencies
 
-    def _shards(self, seconds: float) -> list[tuple[int, float]]:
+    def _shard_rates(self, seconds: float) -> list[tuple[int, float]]:
         replicas = self._host.engine.replicas if self._host.engine is not None else {}
-        before, self._offered = self._offered, {number: each.requests_offered for number, each in replicas.items()}
-        counts = ((each.shard, each.requests_offered - before.get(number, 0)) for number, each in replicas.items())
+        before, self._offered = self._offered, {number: each.requests_received for number, each in replicas.items()}
+        counts = ((each.shard, each.requests_received - before.get(number, 0)) for number, each in replicas.items())
         return [(shard, count / seconds) for shard, count in counts if count > 0]
 
-    def _on_asked(self, message: bytes, done: Done) -> None:
+    def _on_request(self, message: bytes, done: RelayCallback) -> None:
         done(wrap(self._latest | {"history": {name: list(values) for name, values in self._history.items()}}))
 
 
@@ -110,18 +110,18 @@ def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) 
     return round(1000 * (hi - (hi - lo) * (totals[at] - rank) / counts[at]), 3)
 
 
-async def of_cluster(host: Host, *, key_names: bool) -> Document:
+async def fetch_cluster_load(host: Node, *, key_names: bool) -> Document:
     """The load of all nodes that answer. Raises: `Unavailable` outside a cluster, `UnsupportedVersion`."""
-    reports = await _ask_all(host)
+    reports = await _collect_reports(host)
     shards: defaultdict[int, float] = defaultdict(float)
-    keys: defaultdict[Key, float] = defaultdict(float)
+    keys: defaultdict[NamespacedKey, float] = defaultdict(float)
     for report in reports.values():
         for shard, rate in report["shards"]:
             shards[shard] += rate
         for namespace, key, rate in report["hot_keys"]:
             keys[namespace, bytes.fromhex(key)] += rate
-    engine = host.running()
-    namespaces = {each.number: name for name, each in engine.directory.namespaces.by_name.items()}
+    engine = host.require_engine()
+    namespaces = {each.number: name for name, each in engine.metadata.namespaces.by_name.items()}
     return {
         "window_seconds": WINDOW_SECONDS,
         "hot_keys": [
@@ -135,19 +135,19 @@ async def of_cluster(host: Host, *, key_names: bool) -> Document:
         ],
         "shards": [{"shard": shard, "requests_per_second": rate} for shard, rate in _busiest_first(shards)],
         "nodes": [{"node": str(node), **report["node"]} for node, report in sorted(reports.items()) if report["node"]],
-        "history": combined([report["history"] for report in reports.values()]),
+        "history": merge_histories([report["history"] for report in reports.values()]),
     }
 
 
-async def _ask_all(host: Host) -> dict[NodeId, Document]:
-    nodes = host.running().directory.nodes
-    deadline_ns = host.clock.monotonic_ns() + ASK_TIMEOUT_NS
+async def _collect_reports(host: Node) -> dict[NodeId, Document]:
+    nodes = host.require_engine().metadata.nodes
+    deadline_ns = host.clock.monotonic_ns() + RPC_TIMEOUT_NS
     reports = {}
 
     async def ask(node: NodeId) -> None:
         with contextlib.suppress(RaftCacheError):
             reports[node] = unwrap(
-                await outcome_of(partial(host.relay.ask, node, _TOPIC, b"", deadline_ns=deadline_ns))
+                await wait_for_callback(partial(host.relay.send, node, _TOPIC, b"", deadline_ns=deadline_ns))
             )
 
     async with asyncio.TaskGroup() as tasks:
@@ -156,9 +156,9 @@ async def _ask_all(host: Host) -> dict[NodeId, Document]:
     return reports
 
 
-def combined(histories: Sequence[History]) -> History:
+def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
     """The cluster's history from those of its nodes."""
-    cluster: History = {}
+    cluster: LoadHistory = {}
     for name in sorted({name for history in histories for name in history}):
         windows = zip_longest(*(history.get(name, ()) for history in histories))
         known = ([value for value in window if value is not None] for window in windows)
@@ -169,11 +169,11 @@ def combined(histories: Sequence[History]) -> History:
 def printable(key: bytes) -> str:
     """The key as text. Backslashes, bytes that are not UTF-8, and control characters, which could disguise a key, become `\\xNN`."""
     return "".join(
-        each if each.isprintable() and each != "\\" else _escaped(each) for each in key.decode(errors="surrogateescape")
+        each if each.isprintable() and each != "\\" else _escape(each) for each in key.decode(errors="surrogateescape")
     )
 
 
-def _escaped(character: str) -> str:
+def _escape(character: str) -> str:
     return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
 
 

@@ -41,7 +41,7 @@ HEAD_SECONDS_MAX = 5.0
 """For a request to arrive, from its first byte (or from the connection's start)."""
 WRITE_SECONDS_MAX = 10.0
 """For an answer to be taken: Prometheus' default scrape timeout."""
-ANSWER_SECONDS_MAX = 30.0
+RESPONSE_SECONDS_MAX = 30.0
 """For an answer to be made. Other nodes are given up after a few seconds."""
 IDLE_SECONDS_MAX = 75.0
 """Between requests of one connection: above the 60 s at which Prometheus scrapes at the latest in practice."""
@@ -54,7 +54,7 @@ _TOKEN = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE = re.compile(rb"[\t\x20-\x7e\x80-\xff]*")
 _REQUEST_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([\x21-\x7e]+) HTTP/([0-9])\.([0-9])")
 _ABSOLUTE_FORM = re.compile(rb"https?://[^/?#]*", re.IGNORECASE)
-_OF_PROXIES = frozenset({b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-proto", b"x-real-ip"})
+_PROXY_HEADERS = frozenset({b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-proto", b"x-real-ip"})
 
 _PHRASES = {
     200: "OK",
@@ -73,7 +73,7 @@ _TEXT = "text/plain; charset=utf-8"
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class ReadinessCheck:
     """One condition of readiness. `detail` says in words what is missing, or how things stand."""
 
     name: str
@@ -82,7 +82,7 @@ class Check:
 
 
 @dataclass(slots=True)
-class Request:
+class HttpRequest:
     """What was asked, and by whom."""
 
     method: bytes
@@ -97,7 +97,7 @@ class Request:
 
 
 @dataclass(slots=True)
-class Response:
+class HttpResponse:
     """An answer. Several requests may share one."""
 
     status: int
@@ -106,42 +106,42 @@ class Response:
     headers: tuple[tuple[str, str], ...] = ()
 
 
-Answer = Response | asyncio.Future[Response]
+HandlerResult = HttpResponse | asyncio.Future[HttpResponse]
 """The server never cancels a future, so requests may share it."""
-Site = Callable[[Request], Answer]
+HttpHandler = Callable[[HttpRequest], HandlerResult]
 
 
-def not_found(request: Request) -> Response:
+def not_found(request: HttpRequest) -> HttpResponse:
     """The answer for a path that nobody serves."""
-    return Response(404, b"there is /metrics /livez /readyz /readyz?verbose /version, and / with console.enabled\n")
+    return HttpResponse(404, b"there is /metrics /livez /readyz /readyz?verbose /version, and / with console.enabled\n")
 
 
 @dataclass(frozen=True, slots=True)
-class Pages:
+class NodePages:
     """What the port shows. All are called on the loop and must return at once."""
 
     metrics: Callable[[str], tuple[str, bytes]]
     """From an Accept header to content type and body."""
-    ready: Callable[[], list[Check]]
+    ready: Callable[[], list[ReadinessCheck]]
     version: Mapping[str, str]
-    others: Site = not_found
+    fallback: HttpHandler = not_found
 
-    def __call__(self, request: Request) -> Answer:
+    def __call__(self, request: HttpRequest) -> HandlerResult:
         match request.path:
             case b"/metrics":
                 content_type, body = self.metrics(request.accept)
-                return Response(200, body, content_type)
+                return HttpResponse(200, body, content_type)
             case b"/livez":
-                return Response(200, b"ok\n")
+                return HttpResponse(200, b"ok\n")
             case b"/readyz":
-                return readiness(self.ready(), verbose=b"verbose" in re.split(rb"[&=]", request.query))
+                return readiness_response(self.ready(), verbose=b"verbose" in re.split(rb"[&=]", request.query))
             case b"/version":
-                return Response(200, json.dumps(dict(self.version)).encode() + b"\n", "application/json")
+                return HttpResponse(200, json.dumps(dict(self.version)).encode() + b"\n", "application/json")
             case _:
-                return self.others(request)
+                return self.fallback(request)
 
 
-class _Refused(Exception):
+class _BadHttpRequest(Exception):
     """The request cannot be answered, and the connection cannot be kept."""
 
     def __init__(self, status: int, reason: str) -> None:
@@ -150,15 +150,17 @@ class _Refused(Exception):
         self.reason = reason
 
 
-class AdminServer:
+class AdminHttpServer:
     """Listens from `start` to `stop`."""
 
-    def __init__(self, pages: Site, *, connections_max: int = CONNECTIONS_MAX, clock: Clock | None = None) -> None:
-        self.pages = pages
+    def __init__(
+        self, pages: HttpHandler, *, connections_max: int = CONNECTIONS_MAX, clock: Clock | None = None
+    ) -> None:
+        self.handler = pages
         self.budget = SharedBudget(
             clock or SystemClock(), lambda resume: asyncio.get_running_loop().call_soon(resume), BUDGET_NS
         )
-        self.connections: dict[_Connection, None] = {}
+        self.connections: dict[_HttpConnection, None] = {}
         """Whose last request (or beginning) is the oldest comes first."""
         self.connections_max = connections_max
         self._server: asyncio.Server | None = None
@@ -166,11 +168,11 @@ class AdminServer:
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Listen; returns the address that it got (port 0 takes a free one). Raises: `OSError`."""
         assert self._server is None, "started twice"
-        self._server = await asyncio.get_running_loop().create_server(lambda: _Connection(self), host, port)
+        self._server = await asyncio.get_running_loop().create_server(lambda: _HttpConnection(self), host, port)
         bound = self._server.sockets[0].getsockname()
         return bound[0], bound[1]
 
-    def on_made(self, connection: "_Connection") -> None:
+    def on_connection(self, connection: "_HttpConnection") -> None:
         """A connection is new; the one whose last request is the oldest makes room."""
         if len(self.connections) >= self.connections_max:
             oldest = next(iter(self.connections))
@@ -178,7 +180,7 @@ class AdminServer:
             oldest.abort()
         self.connections[connection] = None
 
-    def on_request(self, connection: "_Connection") -> None:
+    def on_request(self, connection: "_HttpConnection") -> None:
         """... and this one's is the newest now."""
         if connection in self.connections:  # else it has just made room
             del self.connections[connection]
@@ -195,7 +197,7 @@ class AdminServer:
         await server.wait_closed()
 
 
-class _Connection(asyncio.Protocol):
+class _HttpConnection(asyncio.Protocol):
     """One connection: bytes in, answers out.
 
     Invariant: exactly one timer runs while the connection is open; what it stands for is in `_waiting_for`.
@@ -203,7 +205,7 @@ class _Connection(asyncio.Protocol):
 
     __slots__ = ("_buffer", "_closing", "_paused", "_server", "_timer", "_transport", "_waiting_for")
 
-    def __init__(self, server: AdminServer) -> None:
+    def __init__(self, server: AdminHttpServer) -> None:
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
@@ -219,8 +221,8 @@ class _Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         # Low, so that `resume_writing` means that the peer has taken the answer but for one packet.
         self._transport.set_write_buffer_limits(high=64 * 1024, low=0)
-        self._server.on_made(self)
-        self._wait("head", HEAD_SECONDS_MAX)
+        self._server.on_connection(self)
+        self._set_timer("head", HEAD_SECONDS_MAX)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.connections.pop(self, None)
@@ -233,7 +235,7 @@ class _Connection(asyncio.Protocol):
         if self._closing:
             return
         if not self._buffer and self._waiting_for == "idle":
-            self._wait("head", HEAD_SECONDS_MAX)
+            self._set_timer("head", HEAD_SECONDS_MAX)
         self._buffer += data
         self._serve_buffered()
 
@@ -247,15 +249,15 @@ class _Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._paused = True
-        self._wait("write", WRITE_SECONDS_MAX)
+        self._set_timer("write", WRITE_SECONDS_MAX)
 
     def resume_writing(self) -> None:
         self._paused = False
-        self._go_on()
+        self._resume()
 
     # --- Ours ---
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Resumes reading and serving requests, after the client has taken the last response or the time budget has
         room again.
         """
@@ -270,7 +272,7 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _wait(self, for_what: str, seconds: float) -> None:
+    def _set_timer(self, for_what: str, seconds: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._waiting_for = for_what
@@ -278,9 +280,9 @@ class _Connection(asyncio.Protocol):
 
     def _wait_for_request(self) -> None:
         if self._buffer:
-            self._wait("head", HEAD_SECONDS_MAX)
+            self._set_timer("head", HEAD_SECONDS_MAX)
         else:
-            self._wait("idle", IDLE_SECONDS_MAX)
+            self._set_timer("idle", IDLE_SECONDS_MAX)
 
     def _on_timeout(self) -> None:
         if self._waiting_for == "head" and self._buffer and not self._closing:
@@ -305,32 +307,32 @@ class _Connection(asyncio.Protocol):
                 return
             if self._server.budget.spent():
                 self._transport.pause_reading()
-                self._wait("turn", ANSWER_SECONDS_MAX)
-                self._server.budget.defer(self._go_on)
+                self._set_timer("turn", RESPONSE_SECONDS_MAX)
+                self._server.budget.defer(self._resume)
                 return
             head = bytes(self._buffer[:end])
             del self._buffer[: end + 4]
             try:
-                request = _parse(head, caller)
-            except _Refused as refused:
+                request = _parse_request(head, caller)
+            except _BadHttpRequest as refused:
                 self._refuse(refused.status, refused.reason)
                 return
             self._wait_for_request()
             self._server.on_request(self)
             self._serve(request, self._transport)
 
-    def _serve(self, request: Request, transport: asyncio.Transport) -> None:
+    def _serve(self, request: HttpRequest, transport: asyncio.Transport) -> None:
         if request.method not in (b"GET", b"HEAD"):
-            refusal = Response(405, b"this port is read only\n", headers=(("Allow", "GET, HEAD"),))
-            self._answer(refusal, keep_alive=False, head_only=False)
-        elif isinstance(answer := self._server.pages(request), Response):
-            self._answer(answer, keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
+            refusal = HttpResponse(405, b"this port is read only\n", headers=(("Allow", "GET, HEAD"),))
+            self._send_response(refusal, keep_alive=False, head_only=False)
+        elif isinstance(answer := self._server.handler(request), HttpResponse):
+            self._send_response(answer, keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
         else:
             transport.pause_reading()
-            self._wait("answer", ANSWER_SECONDS_MAX)
-            answer.add_done_callback(partial(self._on_answer, request))
+            self._set_timer("answer", RESPONSE_SECONDS_MAX)
+            answer.add_done_callback(partial(self._on_response_ready, request))
 
-    def _on_answer(self, request: Request, answer: asyncio.Future[Response]) -> None:
+    def _on_response_ready(self, request: HttpRequest, answer: asyncio.Future[HttpResponse]) -> None:
         if self._transport is None or self._transport.is_closing() or answer.cancelled():
             self.abort()
             return
@@ -339,13 +341,13 @@ class _Connection(asyncio.Protocol):
             raise bug
         self._transport.resume_reading()
         self._wait_for_request()
-        self._answer(answer.result(), keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
+        self._send_response(answer.result(), keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
         self._serve_buffered()
 
     def _refuse(self, status: int, reason: str) -> None:
-        self._answer(Response(status, f"{reason}\n".encode()), keep_alive=False, head_only=False)
+        self._send_response(HttpResponse(status, f"{reason}\n".encode()), keep_alive=False, head_only=False)
 
-    def _answer(self, response: Response, *, keep_alive: bool, head_only: bool) -> None:
+    def _send_response(self, response: HttpResponse, *, keep_alive: bool, head_only: bool) -> None:
         assert self._transport is not None, "answering a closed connection"
         lines = [
             f"HTTP/1.1 {response.status} {_PHRASES[response.status]}",
@@ -362,7 +364,7 @@ class _Connection(asyncio.Protocol):
             self._closing = True
             self._buffer.clear()
             # `close` sends what is buffered first; the timer cuts a peer that does not take it.
-            self._wait("write", WRITE_SECONDS_MAX)
+            self._set_timer("write", WRITE_SECONDS_MAX)
             self._transport.close()
         elif self._paused:
             # Backpressure: no further request of this connection is read until this answer is taken.
@@ -372,41 +374,43 @@ class _Connection(asyncio.Protocol):
 # --- Pure: bytes to request, request to response --------------------------------------------------------------------
 
 
-def _parse(head: bytes, caller: str = "") -> Request:
-    """The request in `head`, without its final empty line. Raises: `_Refused`."""
+def _parse_request(head: bytes, caller: str = "") -> HttpRequest:
+    """The request in `head`, without its final empty line. Raises: `_BadHttpRequest`."""
     # RFC 9112 §2.2: an empty line before the request line is ignored.
     request_line, *field_lines = head.lstrip(b"\r\n").split(b"\r\n")
     match = _REQUEST_LINE.fullmatch(request_line)
     if match is None:
-        raise _Refused(400, "the request line is not METHOD target HTTP/1.1")
+        raise _BadHttpRequest(400, "the request line is not METHOD target HTTP/1.1")
     method, target, major, minor = match.groups()
     if major != b"1":
-        raise _Refused(505, "this port speaks HTTP/1.1")
+        raise _BadHttpRequest(505, "this port speaks HTTP/1.1")
 
     fields: dict[bytes, list[bytes]] = {}
     for line in field_lines:
         name, colon, value = line.partition(b":")
         if not colon or not _TOKEN.fullmatch(name) or not _VALUE.fullmatch(value):
-            raise _Refused(400, "a header is not name: value")
+            raise _BadHttpRequest(400, "a header is not name: value")
         fields.setdefault(name.lower(), []).append(value.strip(b" \t"))
 
     if len(fields.get(b"host", [])) != 1 and (minor != b"0" or b"host" in fields):
-        raise _Refused(400, "there must be one Host header")
+        raise _BadHttpRequest(400, "there must be one Host header")
     if b"transfer-encoding" in fields or any(value != b"0" for value in fields.get(b"content-length", [])):
-        raise _Refused(400, "requests to this port have no body")
+        raise _BadHttpRequest(400, "requests to this port have no body")
 
     target = _ABSOLUTE_FORM.sub(b"", target, count=1) or b"/"
     if not target.startswith(b"/"):
-        raise _Refused(400, "the target is not a path")
+        raise _BadHttpRequest(400, "the target is not a path")
     path, _, query = target.partition(b"?")
     connection = {option.strip().lower() for value in fields.get(b"connection", []) for option in value.split(b",")}
     keep_alive = b"close" not in connection and (minor != b"0" or b"keep-alive" in connection)
     accept = b",".join(fields.get(b"accept", [])).decode("latin-1")
     host = b"".join(fields.get(b"host", [])).decode("latin-1")
-    return Request(method, path, query, accept, keep_alive, host, caller if _OF_PROXIES.isdisjoint(fields) else "")
+    return HttpRequest(
+        method, path, query, accept, keep_alive, host, caller if _PROXY_HEADERS.isdisjoint(fields) else ""
+    )
 
 
-def readiness(checks: list[Check], *, verbose: bool) -> Response:
+def readiness_response(checks: list[ReadinessCheck], *, verbose: bool) -> HttpResponse:
     """Ready if every check is. The form of the lines is that of the Kubernetes API server."""
     ok = all(check.ok for check in checks)
     lines = [
@@ -415,4 +419,4 @@ def readiness(checks: list[Check], *, verbose: bool) -> Response:
         if verbose or not check.ok
     ]
     lines.append("ready" if ok else "not ready")
-    return Response(200 if ok else 503, ("\n".join(lines) + "\n").encode())
+    return HttpResponse(200 if ok else 503, ("\n".join(lines) + "\n").encode())

@@ -13,65 +13,66 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import closing
 
-from raftcache.config.processes import seats
+from raftcache.config.processes import hosted_nodes
 from raftcache.config.settings import Config
 from raftcache.net.addresses import parse_address
 from raftcache.net.dial import require_open
-from raftcache.server.http.server import Answer, Check, Request, Response, readiness
+from raftcache.server.http.server import HandlerResult, HttpRequest, HttpResponse, ReadinessCheck, readiness_response
 
-ANSWER_SECONDS_MAX = 4.0
+RESPONSE_SECONDS_MAX = 4.0
 """For a node; below the timeouts of probes (5 s in deploy/) and scrapes (10 s)."""
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
-Texts = Mapping[str, str]
+PagesByNode = Mapping[str, str]
 """A page of each node; empty where the node does not answer."""
 
 
-class HostPages:
-    """A `Site`; see the module."""
+class SupervisorPages:
+    """A `Locality`; see the module."""
 
     def __init__(self, host: Config, listening: Callable[[], list[str]]) -> None:
         """`listening` names the nodes that do."""
-        self._nodes = {config.node.name: config.listen for config in (seat.config() for seat in seats(host))}
+        self._nodes = {config.node.name: config.listen for config in (seat.config() for seat in hosted_nodes(host))}
         self._listening = listening
-        self._making: dict[bytes, asyncio.Task[Response]] = {}
+        self._pending: dict[bytes, asyncio.Task[HttpResponse]] = {}
 
-    def __call__(self, request: Request) -> Answer:
+    def __call__(self, request: HttpRequest) -> HandlerResult:
         path = request.path
         if path == b"/livez":
-            return Response(200, b"ok\n")
+            return HttpResponse(200, b"ok\n")
         if path not in (b"/readyz", b"/metrics"):
             return self._redirect(request)
-        if path not in self._making or self._making[path].done():
+        if path not in self._pending or self._pending[path].done():
             # In no group: a bug in a page must not end the supervisor, and with it all nodes.
-            self._making[path] = asyncio.get_running_loop().create_task(self._make(path), name=path.decode())
-        return self._making[path]
+            self._pending[path] = asyncio.get_running_loop().create_task(self._build_page(path), name=path.decode())
+        return self._pending[path]
 
-    async def _make(self, path: bytes) -> Response:
+    async def _build_page(self, path: bytes) -> HttpResponse:
         async with asyncio.TaskGroup() as tasks:
             asked = {
-                name: tasks.create_task(_get(self._nodes[name].admin, path), name=name) for name in self._listening()
+                name: tasks.create_task(_http_get(self._nodes[name].admin, path), name=name)
+                for name in self._listening()
             }
         texts = {name: asked[name].result() if name in asked else "" for name in self._nodes}
         if path == b"/readyz":
-            return readiness(host_checks(texts), verbose=True)
+            return readiness_response(host_checks(texts), verbose=True)
         merged = merge_metrics({self._nodes[name].advertised_admin: text for name, text in texts.items()})
-        return Response(200, merged.encode(), PROMETHEUS_TEXT)
+        return HttpResponse(200, merged.encode(), PROMETHEUS_TEXT)
 
-    def _redirect(self, request: Request) -> Response:
+    def _redirect(self, request: HttpRequest) -> HttpResponse:
         if not (names := self._listening()):
-            return Response(503, b"no node of this host listens\n")
+            return HttpResponse(503, b"no node of this host listens\n")
         address = self._nodes[names[0]].advertised_admin
         # The caller's name for this host is known to work for the caller.
         if dialed := re.fullmatch(r"([\w.-]+|\[[\w:.]+\]):\d+", request.host, re.ASCII):
             address = f"{dialed[1]}:{parse_address(address)[1]}"
         location = f"http://{address}{request.path.decode()}?{request.query.decode()}".removesuffix("?")
-        return Response(307, f"see {location}\n".encode(), headers=(("Location", location),))
+        return HttpResponse(307, f"see {location}\n".encode(), headers=(("Location", location),))
 
 
-async def _get(address: str, path: bytes) -> str:
+async def _http_get(address: str, path: bytes) -> str:
     try:
-        async with asyncio.timeout(ANSWER_SECONDS_MAX):
+        async with asyncio.timeout(RESPONSE_SECONDS_MAX):
             # Linux takes a wildcard address for loopback.
             reader, writer = await asyncio.open_connection(*parse_address(address))
             with closing(writer):
@@ -83,18 +84,18 @@ async def _get(address: str, path: bytes) -> str:
     return body.decode(errors="replace") if b"Content-Length: %d\r\n" % len(body) in head else ""
 
 
-def host_checks(texts: Texts) -> list[Check]:
+def host_checks(texts: PagesByNode) -> list[ReadinessCheck]:
     """From each node's /readyz. A node outside the cluster gets no clients, so it counts only while no other is ready."""
     any_ready = "ready\n" in texts.values()
     checks = []
     for name, text in texts.items():
         reasons = "; ".join(line.removeprefix("[-] ") for line in text.splitlines()[:-1])
         ok = text == "ready\n" or (any_ready and reasons.startswith("cluster:"))
-        checks.append(Check(name, ok, reasons if text else "does not answer"))
+        checks.append(ReadinessCheck(name, ok, reasons if text else "does not answer"))
     return checks
 
 
-def merge_metrics(texts: Texts) -> str:
+def merge_metrics(texts: PagesByNode) -> str:
     """From each instance's /metrics. The format wants the series of a family together, below one HELP and one TYPE."""
     families: dict[str, dict[str, str]] = {}
     """The lines of each, by what makes them unique."""

@@ -5,18 +5,18 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import Corruption, DataDirectoryInUse, IdentityMismatch, InvalidRequest
-from raftcache.ids import ReplicaId, ShardId, in_realm
-from raftcache.server.node_files import read_directory
-from raftcache.storage.boot_ids import read_lives
+from raftcache.ids import ReplicaId, ShardId, cluster_id_in_realm
+from raftcache.server.node_files import read_metadata
+from raftcache.storage.boot_ids import read_boot_history
 from raftcache.storage.data_directory import LOCK, LOG, NO_CLUSTER, REPLICAS, read_identity
 from raftcache.storage.fs.disk import read_file
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
 from raftcache.storage.lmdb.records import DATA_FILE
 from raftcache.storage.state.checkpoint_file import HEADER_FILE, STATE_FILE, decode_header
 from raftcache.storage.state.clean_marker import MARKER_FILE, read_marker
-from raftcache.storage.wal.inspection import Survey, survey
+from raftcache.storage.wal.inspection import WalInspection, inspect_wal
 from raftcache.storage.wal.replica_log import ReplicaLog
 
 DISK = ReadOnlyDisk()
@@ -33,7 +33,7 @@ class StateFile:
 
 
 @dataclass(slots=True, frozen=True)
-class Remains:
+class ReplicaRemains:
     """What is left of one replica."""
 
     path: str
@@ -52,7 +52,7 @@ class Remains:
         return max([0, *(state.index for state in self.states), *(piece.last_index() for piece in self.pieces)])
 
 
-class Survivor:
+class StoppedNode:
     """See the module."""
 
     def __init__(self, path: str, stack: ExitStack) -> None:
@@ -64,18 +64,18 @@ class Survivor:
             raise InvalidRequest(f"{path} belongs to no cluster")
         self.path, self.node, self.cluster = path, identity.node, identity.cluster
         self.notes: list[str] = []
-        self.directory = Directory(identity.cluster, 0)
+        self.metadata = ClusterMetadata(identity.cluster, 0)
         """Empty if its copy is lost."""
-        self._log: Survey | None = None
+        self._log: WalInspection | None = None
         self._trusted = False
         with suppress(Corruption, FileNotFoundError):
-            self.directory = read_directory(DISK, path)
+            self.metadata = read_metadata(DISK, path)
         with suppress(Corruption):
-            lives = read_lives(DISK, path)
-            self.cluster = in_realm(identity.cluster, lives.get("realm", ""))
+            lives = read_boot_history(DISK, path)
+            self.cluster = cluster_id_in_realm(identity.cluster, lives.get("realm", ""))
             self._trusted = not lives.get("copy")
         try:
-            self._log = survey(DISK, f"{path}/{LOG}", cluster=identity.cluster, node=self.node)
+            self._log = inspect_wal(DISK, f"{path}/{LOG}", cluster=identity.cluster, node=self.node)
         except (Corruption, IdentityMismatch, FileNotFoundError) as error:
             self.notes.append(f"the log of {path} is not used: {error}")
         else:
@@ -83,22 +83,24 @@ class Survivor:
             self.notes += map(str, self._log.damage)
             self._trusted &= self._log.hard_states is not None
 
-    def remains(self, directory: Directory) -> Iterator[Remains]:
-        """The replicas that the log knows, and the states of those that only `directory` remembers."""
+    def replicas(self, metadata: ClusterMetadata) -> Iterator[ReplicaRemains]:
+        """The replicas that the log knows, and the states of those that only `metadata` remembers."""
         found = self._log
         if found is not None:
             for replica, log in found.logs.items():
                 pieces = [log, *found.remnants.get(replica, [])]
                 end = max((log.last_term(), log.last_index()), found.floors.get(replica, (0, 0)))
-                yield Remains(self.path, replica, log.shard, self._states(replica), pieces, end, self._trusted)
-        for shard in directory.shards.values():
+                yield ReplicaRemains(
+                    self.path, replica, log.shard, self._state_files(replica), pieces, end, self._trusted
+                )
+        for shard in metadata.shards.values():
             placed = shard.on_node(self.node)
             if placed is not None and (found is None or placed.replica not in found.logs):
-                yield Remains(
-                    self.path, placed.replica, shard.shard, self._states(placed.replica), [], (0, 0), trusted=False
+                yield ReplicaRemains(
+                    self.path, placed.replica, shard.shard, self._state_files(placed.replica), [], (0, 0), trusted=False
                 )
 
-    def _states(self, replica: ReplicaId) -> list[StateFile]:
+    def _state_files(self, replica: ReplicaId) -> list[StateFile]:
         home, states = Path(self.path, REPLICAS, str(replica)), []
         for path in home.glob(f"checkpoints/*/{HEADER_FILE}"):
             with suppress(Corruption):

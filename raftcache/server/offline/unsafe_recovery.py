@@ -19,15 +19,15 @@ from raftcache.errors import Corruption, InvalidRequest
 from raftcache.ids import CATALOG_SHARD, ShardId
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.log_repair import OPEN_END
-from raftcache.raft.messages import Entry, EntryKind
+from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.raft.quorum import VoteResult, joint_vote
-from raftcache.server.offline.stopped_node import DISK, Remains, Survivor
-from raftcache.statemachine.machine import Machine
+from raftcache.server.offline.stopped_node import DISK, ReplicaRemains, StoppedNode
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.storage import quarantine
 from raftcache.storage.lmdb.records import LmdbConfig
-from raftcache.storage.lmdb.state import LmdbLive
+from raftcache.storage.lmdb.state import LmdbEngine
 from raftcache.storage.state.checkpoints import checked_blocks
 from raftcache.storage.wal.inspection import entries_after
 
@@ -38,7 +38,7 @@ SCRATCH = LmdbConfig(map_bytes=1 << 40)
 
 
 @dataclass(slots=True, frozen=True)
-class Finding:
+class RecoveredShard:
     """What can be recovered of one shard."""
 
     shard: ShardId
@@ -53,22 +53,22 @@ class Finding:
     keys: int = 0
 
 
-class Recovery:
+class UnsafeRecovery:
     """See the module."""
 
     def __init__(self, paths: Sequence[str], stack: ExitStack) -> None:
         """The directories stay locked until `stack` is closed. Raises: `RaftCacheError` if they are in use or do not fit; OSError."""
         self.notes: list[str] = []
         """What is wrong with the directories, and which others would help."""
-        self._survivors: list[Survivor] = []
+        self._survivors: list[StoppedNode] = []
         paths = list(dict.fromkeys(map(os.path.realpath, paths)))
         for path in paths:
             try:
-                self._survivors.append(Survivor(path, stack))
+                self._survivors.append(StoppedNode(path, stack))
                 self.notes += self._survivors[-1].notes
             except (Corruption, InvalidRequest) as error:
                 self.notes.append(f"not used: {error.message}")
-            unnamed = [aside for aside in quarantine.kept(DISK, path) if aside not in paths]
+            unnamed = [aside for aside in quarantine.list_quarantined(DISK, path) if aside not in paths]
             self.notes += [
                 f"{aside} holds older data: name it too, unless it is a copy that ran elsewhere" for aside in unnamed
             ]
@@ -78,27 +78,27 @@ class Recovery:
         if not self._survivors:
             raise InvalidRequest("\n  ".join(["none of the directories can be used", *self.notes]))
         self.cluster = self._survivors[0].cluster
-        self.directory = max((survivor.directory for survivor in self._survivors), key=lambda each: each.epoch)
-        if not self.directory.epoch:
+        self.metadata = max((survivor.metadata for survivor in self._survivors), key=lambda each: each.epoch)
+        if not self.metadata.epoch:
             self.notes.append("the list of shards is lost: all shards that are not named below are missing")
-        absent = self.directory.nodes.keys() - {survivor.node for survivor in self._survivors}
-        self.notes += [f"no directory of node {self.directory.name_of(node)} is used" for node in sorted(absent)]
-        self._shards: dict[ShardId, list[Remains]] = {shard: [] for shard in sorted(self.directory.shards)}
+        absent = self.metadata.nodes.keys() - {survivor.node for survivor in self._survivors}
+        self.notes += [f"no directory of node {self.metadata.display_name(node)} is used" for node in sorted(absent)]
+        self._shards: dict[ShardId, list[ReplicaRemains]] = {shard: [] for shard in sorted(self.metadata.shards)}
         for survivor in self._survivors:
-            for remains in survivor.remains(self.directory):
+            for remains in survivor.replicas(self.metadata):
                 self._shards.setdefault(remains.shard, []).append(remains)
         self._shards.pop(CATALOG_SHARD, None)
 
-    def findings(self) -> Iterator[Finding]:
+    def assess_shards(self) -> Iterator[RecoveredShard]:
         """Rebuilds each shard on trial."""
         for shard, replicas in self._shards.items():
-            with _rebuilt(shard, replicas) as (finding, _):
+            with _rebuild_shard(shard, replicas) as (finding, _):
                 yield finding
 
-    def states(self, agreed: Sequence[Finding]) -> Iterator[Records]:
+    def rebuild_states(self, agreed: Sequence[RecoveredShard]) -> Iterator[Records]:
         """Rebuilds them again; each is open until the next is asked for. Raises: `Corruption` if less is there than `agreed`."""
         for expected in agreed:
-            with _rebuilt(expected.shard, self._shards[expected.shard]) as (finding, records):
+            with _rebuild_shard(expected.shard, self._shards[expected.shard]) as (finding, records):
                 if finding != expected:
                     raise Corruption(
                         f"the files of shard {finding.shard} read differently now: copy them to a sound disk"
@@ -108,29 +108,29 @@ class Recovery:
 
 
 @contextmanager
-def _rebuilt(shard: ShardId, replicas: list[Remains]) -> Iterator[tuple[Finding, Records | None]]:
+def _rebuild_shard(shard: ShardId, replicas: list[ReplicaRemains]) -> Iterator[tuple[RecoveredShard, Records | None]]:
     held = {remains.path: remains.last_index for remains in replicas}
     with TemporaryDirectory(prefix="raftcache-recover-") as scratch:
-        live = LmdbLive(scratch, SCRATCH, DISK)
+        live = LmdbEngine(scratch, SCRATCH, DISK)
         records = _load_newest(live, replicas)
         if records is None:
-            yield Finding(shard, held, "all its keys: no survivor has an intact state"), None
+            yield RecoveredShard(shard, held, "all its keys: no survivor has an intact state"), None
             return
         try:
-            machine = Machine(records, KvLimits())
+            machine = StateMachine(records, KvLimits())
             pieces = [piece for remains in replicas for piece in remains.pieces]
             committed = max([machine.applied_index, *(piece.committed for piece in pieces)])
             for entry in entries_after(pieces, machine.applied_index, machine.applied_term):
                 _apply(machine, entry)
             machine.flush()
             index = machine.applied_index
-            missing = _missing(machine, replicas)
-            yield Finding(shard, held, missing, index, max(0, index - committed), machine.record_count), records
+            missing = _describe_missing(machine, replicas)
+            yield RecoveredShard(shard, held, missing, index, max(0, index - committed), machine.record_count), records
         finally:
             live.close(synced=False)
 
 
-def _load_newest(live: LmdbLive, replicas: list[Remains]) -> Records | None:
+def _load_newest(live: LmdbEngine, replicas: list[ReplicaRemains]) -> Records | None:
     """A state holds committed entries only, so the newest one contains all others."""
     for state in sorted((state for remains in replicas for state in remains.states), reverse=True):
         with suppress(Corruption):
@@ -139,7 +139,7 @@ def _load_newest(live: LmdbLive, replicas: list[Remains]) -> Records | None:
     return None
 
 
-def _apply(machine: Machine, entry: Entry) -> None:
+def _apply(machine: StateMachine, entry: LogEntry) -> None:
     if entry.kind is EntryKind.COMMANDS:
         machine.apply(entry.index, entry.term, entry.data)
     elif entry.kind is EntryKind.CONFIGURATION:
@@ -150,7 +150,7 @@ def _apply(machine: Machine, entry: Entry) -> None:
         machine.flush()
 
 
-def _missing(machine: Machine, replicas: list[Remains]) -> str:
+def _describe_missing(machine: StateMachine, replicas: list[ReplicaRemains]) -> str:
     index, members = machine.applied_index, decode_configuration(machine.configuration)
     reached = (machine.applied_term, index)
     # Of two copies of one replica, the one that was further speaks for it.

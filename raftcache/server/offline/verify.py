@@ -19,15 +19,15 @@ from pathlib import Path
 from raftcache.errors import ConfigError, Corruption, IdentityMismatch, PreconditionFailed
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import OPEN_END
-from raftcache.server.node_files import DIRECTORY, PLAN, decode_directory, read_directory
-from raftcache.storage.boot_ids import LIVES, read_lives
-from raftcache.storage.data_directory import ADDRESSES, IDENTITY, LOCK, LOG, REPLICAS, read_book, read_identity
-from raftcache.storage.fs.background import Job
+from raftcache.server.node_files import METADATA_FILE, PLAN_FILE, decode_metadata, read_metadata
+from raftcache.storage.boot_ids import BOOT_IDS, read_boot_history
+from raftcache.storage.data_directory import ADDRESSES, IDENTITY, LOCK, LOG, REPLICAS, read_address_book, read_identity
+from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import read_file
 from raftcache.storage.fs.mirrored import MIRROR, read_mirrored
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
 from raftcache.storage.lmdb.records import DATA_FILE, page_bytes
-from raftcache.storage.lmdb.state import ChildVerifier
+from raftcache.storage.lmdb.state import SubprocessVerifier
 from raftcache.storage.state.checkpoint_file import (
     HEADER_FILE,
     STATE_FILE,
@@ -37,15 +37,15 @@ from raftcache.storage.state.checkpoint_file import (
 )
 from raftcache.storage.state.checkpoints import checked_blocks
 from raftcache.storage.state.clean_marker import MARKER_FILE, read_marker
-from raftcache.storage.state.engine import Damaged
+from raftcache.storage.state.engine import StateDamaged
 from raftcache.storage.wal.format import SEGMENT_HEADER_BYTES, owner_of_segment
-from raftcache.storage.wal.inspection import Survey, survey
+from raftcache.storage.wal.inspection import WalInspection, inspect_wal
 from raftcache.storage.wal.segment import segment_numbers, segment_path
 
 DISK = ReadOnlyDisk()
 
 
-class Verdict(IntEnum):
+class DamageVerdict(IntEnum):
     """What it takes to get a working node again; the worst finding decides."""
 
     SOUND = 0
@@ -70,12 +70,12 @@ class ReplicaReport:
     """What only other replicas can give back, in words."""
 
 
-class Inspection:
+class DataDirectoryCheck:
     """See the module. Making one reads everything."""
 
     def __init__(self, path: str) -> None:
         """Raises: `ConfigError`, `PreconditionFailed` (a node runs there), `UnsupportedVersion`, `Unavailable`."""
-        self.verdict = Verdict.SOUND
+        self.verdict = DamageVerdict.SOUND
         self.damage: list[tuple[str, str]] = []
         """Path, and a sentence that names it."""
         self.replicas: list[ReplicaReport] = []
@@ -83,59 +83,61 @@ class Inspection:
         require_data_directory(path)
         if is_in_use(path):
             raise PreconditionFailed(f"a node runs on {path}, and scrubs it: to verify it now, stop the node")
-        if not self._small_files():
+        if not self._check_small_files():
             return
-        log = self._log()
+        log = self._check_log()
         try:
             for replica in sorted(log.logs if log is not None else self._replica_directories()):
-                self.replicas.append(self._replica(replica, log))
+                self.replicas.append(self._check_replica(replica, log))
         finally:
             if log is not None:
                 log.close()
 
-    def _small_files(self) -> bool:
+    def _check_small_files(self) -> bool:
         """Returns whether there should be a log."""
         path, has_log = self._path, True
-        with self._reading(f"{path}/{IDENTITY}", Verdict.NEEDS_REPLACING):
+        with self._catch_damage(f"{path}/{IDENTITY}", DamageVerdict.NEEDS_REPLACING):
             has_log = read_identity(DISK, path).log_created
-            self._copies(f"{path}/{IDENTITY}")
-        with self._reading(f"{path}/{LIVES}", Verdict.NEEDS_REPLACING):
-            self._copies(f"{path}/{LIVES}")
-            if reason := read_lives(DISK, path).get("copy"):
+            self._check_mirror(f"{path}/{IDENTITY}")
+        with self._catch_damage(f"{path}/{BOOT_IDS}", DamageVerdict.NEEDS_REPLACING):
+            self._check_mirror(f"{path}/{BOOT_IDS}")
+            if reason := read_boot_history(DISK, path).get("copy"):
                 raise Corruption(reason)
-        with self._reading(f"{path}/{DIRECTORY}"), suppress(FileNotFoundError):
-            read_directory(DISK, path)
-        with self._reading(plan := f"{path}/{PLAN}"), suppress(FileNotFoundError):
-            decode_directory(read_file(DISK, plan), plan)
-        with self._reading(f"{path}/{ADDRESSES}"), suppress(FileNotFoundError):
-            read_book(DISK, f"{path}/{ADDRESSES}")
+        with self._catch_damage(f"{path}/{METADATA_FILE}"), suppress(FileNotFoundError):
+            read_metadata(DISK, path)
+        with self._catch_damage(plan := f"{path}/{PLAN_FILE}"), suppress(FileNotFoundError):
+            decode_metadata(read_file(DISK, plan), plan)
+        with self._catch_damage(f"{path}/{ADDRESSES}"), suppress(FileNotFoundError):
+            read_address_book(DISK, f"{path}/{ADDRESSES}")
         return has_log
 
-    def _copies(self, path: str) -> None:
+    def _check_mirror(self, path: str) -> None:
         for copy in read_mirrored(DISK, path)[1]:
-            self._found(copy, "it fails its checksum; the other copy is sound")
+            self._record_damage(copy, "it fails its checksum; the other copy is sound")
         if DISK.exists(path + MIRROR) and not DISK.exists(path):
-            self._found(path, "it is missing; the other copy is sound")
+            self._record_damage(path, "it is missing; the other copy is sound")
 
-    def _log(self) -> Survey | None:
+    def _check_log(self) -> WalInspection | None:
         log = None
-        with self._reading(f"{self._path}/{LOG}", Verdict.NEEDS_REPLACING):
+        with self._catch_damage(f"{self._path}/{LOG}", DamageVerdict.NEEDS_REPLACING):
             log = survey_log(self._path)
             for damage in log.damage:
                 spare_copy = log.hard_states is not None and "hard_state" in damage.path.rpartition("/")[2]
                 verdict = (
-                    Verdict.REPAIRS_ITSELF if log.hard_states is not None or spare_copy else Verdict.NEEDS_REPLACING
+                    DamageVerdict.REPAIRS_ITSELF
+                    if log.hard_states is not None or spare_copy
+                    else DamageVerdict.NEEDS_REPLACING
                 )
-                self._found(damage.path, str(damage), verdict)
+                self._record_damage(damage.path, str(damage), verdict)
         return log
 
     def _replica_directories(self) -> list[ReplicaId]:
-        return [ReplicaId(int(name)) for name in self._names(f"{self._path}/{REPLICAS}") if name.isdecimal()]
+        return [ReplicaId(int(name)) for name in self._list_directory(f"{self._path}/{REPLICAS}") if name.isdecimal()]
 
-    def _replica(self, replica: ReplicaId, log: Survey | None) -> ReplicaReport:
+    def _check_replica(self, replica: ReplicaId, log: WalInspection | None) -> ReplicaReport:
         directory = f"{self._path}/{REPLICAS}/{replica}"
         before = len(self.damage)
-        checkpoint, live = self._checkpoints(f"{directory}/checkpoints"), self._live(directory)
+        checkpoint, live = self._check_checkpoints(f"{directory}/checkpoints"), self._check_live_state(directory)
         index, term = max(checkpoint, live)
         report = ReplicaReport(replica, checkpoint=checkpoint[0], live=live[0], reaches=index)
         if log is None:
@@ -144,11 +146,13 @@ class Inspection:
         own = log.logs[replica]
         report.shard, report.log_end = own.shard, own.last_index()
         if checkpoint[0] < own.start_index and len(self.damage) == before:
-            self._found(f"{directory}/checkpoints", f"a checkpoint at index {own.start_index} or later is missing")
+            self._record_damage(
+                f"{directory}/checkpoints", f"a checkpoint at index {own.start_index} or later is missing"
+            )
         if index < own.start_index:
             report.lost = "its state"
         else:
-            with self._reading(f"{self._path}/{LOG}", Verdict.NEEDS_PEERS):
+            with self._catch_damage(f"{self._path}/{LOG}", DamageVerdict.NEEDS_PEERS):
                 for entry in log.entries_after(replica, index, term):
                     report.reaches, term = entry.index, entry.term
             floor = log.floors.get(replica)
@@ -156,63 +160,65 @@ class Inspection:
                 known = report.reaches < floor[1] < OPEN_END
                 report.lost = f"entries {report.reaches + 1} to {floor[1]}" if known else "perhaps its newest entries"
         if report.lost:
-            self.verdict = max(self.verdict, Verdict.NEEDS_PEERS)
+            self.verdict = max(self.verdict, DamageVerdict.NEEDS_PEERS)
         return report
 
-    def _checkpoints(self, directory: str) -> tuple[Index, Term]:
+    def _check_checkpoints(self, directory: str) -> tuple[Index, Term]:
         """The position of the newest sound one."""
         newest = Index(0), Term(0)
-        for name in filter(parse_directory_name, self._names(directory)):
-            with self._reading(path := f"{directory}/{name}/{HEADER_FILE}"):
+        for name in filter(parse_directory_name, self._list_directory(directory)):
+            with self._catch_damage(path := f"{directory}/{name}/{HEADER_FILE}"):
                 header = decode_header(read_file(DISK, path), source=path)
                 position = header.meta.index, header.meta.term
                 if position != parse_directory_name(name):
                     raise Corruption(f"it describes index {header.meta.index} of term {header.meta.term}")
                 if header.format != lmdb_format(page_bytes()):
                     raise ConfigError(f"{path}: verify it on a machine like the one that wrote it ({header.format})")
-                if self._state(f"{directory}/{name}/{STATE_FILE}", header.state_bytes, header.digest):
+                if self._check_state_file(f"{directory}/{name}/{STATE_FILE}", header.state_bytes, header.digest):
                     newest = max(newest, position)
         return newest
 
-    def _live(self, directory: str) -> tuple[Index, Term]:
+    def _check_live_state(self, directory: str) -> tuple[Index, Term]:
         """Its position, if a start would use it."""
-        with self._reading(f"{directory}/{MARKER_FILE}"), suppress(FileNotFoundError):
+        with self._catch_damage(f"{directory}/{MARKER_FILE}"), suppress(FileNotFoundError):
             proof = read_marker(DISK, directory)
             if proof is None:
                 raise Corruption("it fails its checksum")
-            if self._state(f"{directory}/live/{DATA_FILE}", int(proof["bytes"]), bytes.fromhex(proof["digest"])):
+            if self._check_state_file(
+                f"{directory}/live/{DATA_FILE}", int(proof["bytes"]), bytes.fromhex(proof["digest"])
+            ):
                 return Index(int(proof["index"])), Term(int(proof["term"]))
         return Index(0), Term(0)
 
-    def _state(self, path: str, size: int, digest: bytes) -> bool:
+    def _check_state_file(self, path: str, size: int, digest: bytes) -> bool:
         """Whether an LMDB file is sound. The digest comes first; the records tell of damage from before it was taken."""
         before = len(self.damage)
-        with self._reading(path):
+        with self._catch_damage(path):
             with closing(DISK.open(path)) as file:
                 file.drop_cache()
             for _ in checked_blocks(DISK, path, size=size, digest=digest):
                 continue
-            ChildVerifier().verify(path, Job())
+            SubprocessVerifier().verify(path, BackgroundTask())
         return len(self.damage) == before
 
-    def _names(self, directory: str) -> list[str]:
-        with self._reading(directory), suppress(FileNotFoundError):
+    def _list_directory(self, directory: str) -> list[str]:
+        with self._catch_damage(directory), suppress(FileNotFoundError):
             return DISK.listdir(directory)
         return []
 
     @contextmanager
-    def _reading(self, path: str, verdict: Verdict = Verdict.REPAIRS_ITSELF) -> Iterator[None]:
+    def _catch_damage(self, path: str, verdict: DamageVerdict = DamageVerdict.REPAIRS_ITSELF) -> Iterator[None]:
         """Damage ends the block, and becomes a finding."""
         try:
             yield
         except PermissionError as error:
             raise ConfigError(f"no permission to read {error.filename}: run this as the user of the node") from error
-        except (Corruption, IdentityMismatch, Damaged, OSError, ValueError, RecursionError) as error:
-            self._found(path, str(error), verdict)
+        except (Corruption, IdentityMismatch, StateDamaged, OSError, ValueError, RecursionError) as error:
+            self._record_damage(path, str(error), verdict)
         except (KeyError, TypeError) as error:
-            self._found(path, f"it has the content of another file ({error!r})", verdict)
+            self._record_damage(path, f"it has the content of another file ({error!r})", verdict)
 
-    def _found(self, path: str, what: str, verdict: Verdict = Verdict.REPAIRS_ITSELF) -> None:
+    def _record_damage(self, path: str, what: str, verdict: DamageVerdict = DamageVerdict.REPAIRS_ITSELF) -> None:
         self.damage.append((path, what if path in what else f"{path}: {what}"))
         self.verdict = max(self.verdict, verdict)
 
@@ -232,13 +238,13 @@ def is_in_use(path: str) -> bool:
     return False
 
 
-def survey_log(path: str) -> Survey:
-    """The log of the data directory at `path`, even if its identity is lost. Raises: as `survey`."""
-    cluster, node = _owner(path)
-    return survey(DISK, f"{path}/{LOG}", cluster=cluster, node=node)
+def survey_log(path: str) -> WalInspection:
+    """The log of the data directory at `path`, even if its identity is lost. Raises: as `inspect_wal`."""
+    cluster, node = _log_owner(path)
+    return inspect_wal(DISK, f"{path}/{LOG}", cluster=cluster, node=node)
 
 
-def _owner(path: str) -> tuple[ClusterId, NodeId]:
+def _log_owner(path: str) -> tuple[ClusterId, NodeId]:
     with suppress(Corruption, OSError, KeyError, RecursionError):
         identity = read_identity(DISK, path)
         return identity.cluster, identity.node

@@ -9,7 +9,7 @@ from raftcache.net.addresses import parse_address
 T = TypeVar("T")
 
 
-async def listening(setting: str, address: str, start: Callable[[str, int], Awaitable[T]]) -> T:
+async def bind_listener(setting: str, address: str, start: Callable[[str, int], Awaitable[T]]) -> T:
     """What `start` returns for the host and port of `address`. Raises: `ConfigError` with the setting where it raises `OSError`."""
     try:
         return await start(*parse_address(address))

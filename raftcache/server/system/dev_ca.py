@@ -32,7 +32,7 @@ from raftcache.errors import ConfigError
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 397
 """The longest life that public authorities give (CA/Browser Forum ballot SC-31), for want of revocation."""
-BACKDATED = timedelta(minutes=5)
+BACKDATE = timedelta(minutes=5)
 """Valid a little earlier than now: the clocks of the machines that will check it differ."""
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
@@ -42,7 +42,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
 @dataclass(slots=True, frozen=True)
-class Issued:
+class IssuedCertificate:
     """What was written."""
 
     certificate: Path
@@ -58,7 +58,7 @@ def create_authority(
     days: int = AUTHORITY_DAYS,
     force: bool = False,
     now: datetime | None = None,
-) -> Issued:
+) -> IssuedCertificate:
     """Makes the authority's certificate and key in `directory`, which is created with mode 0700 if it does not exist.
 
     Raises: `ConfigError` where one is there already and `force` is not set, or the directory cannot be written.
@@ -78,7 +78,7 @@ def create_authority(
         .sign(key, hashes.SHA256())
     )
     _write_pair(certificate_path, certificate, key_path, key)
-    return Issued(certificate_path, key_path, certificate_path, expires)
+    return IssuedCertificate(certificate_path, key_path, certificate_path, expires)
 
 
 def issue_node(
@@ -89,7 +89,7 @@ def issue_node(
     days: int = CERTIFICATE_DAYS,
     force: bool = False,
     now: datetime | None = None,
-) -> Issued:
+) -> IssuedCertificate:
     """A certificate for a node's client port and peer port, good to serve and to dial.
 
     `hosts` are the names and IP addresses under which clients dial it; the loopback ones are always added.
@@ -102,7 +102,7 @@ def issue_node(
 
 def issue_client(
     directory: Path, name: str, *, days: int = CERTIFICATE_DAYS, force: bool = False, now: datetime | None = None
-) -> Issued:
+) -> IssuedCertificate:
     """A certificate for a client. It is of no use on the peer port. Raises: `ConfigError`, as `issue_node`."""
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     return _issue(directory, f"client-{name}", name, names=[], usages=usages, days=days, force=force, now=now)
@@ -118,7 +118,7 @@ def _issue(
     days: int,
     force: bool,
     now: datetime | None,
-) -> Issued:
+) -> IssuedCertificate:
     if not _NAME.fullmatch(name):
         raise ConfigError(
             f"{name!r} is not a valid name for a certificate: use letters, digits, '.', '_' and '-', at most 63 of them"
@@ -148,7 +148,7 @@ def _issue(
     if names:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     _write_pair(certificate_path, builder.sign(authority_key, hashes.SHA256()), key_path, key)
-    return Issued(certificate_path, key_path, directory / AUTHORITY_CERTIFICATE, expires)
+    return IssuedCertificate(certificate_path, key_path, directory / AUTHORITY_CERTIFICATE, expires)
 
 
 def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
@@ -179,7 +179,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATED)
+        .not_valid_before(now - BACKDATE)
         .not_valid_after(expires)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )

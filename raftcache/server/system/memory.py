@@ -23,12 +23,12 @@ RESERVE_BYTES_MAX = 512 << 20
 """Twice the default of `limits.in_flight_bytes_max`: for what was accepted before the node began to refuse."""
 
 
-def reserve_of(limit_bytes: int) -> int:
+def memory_reserve(limit_bytes: int) -> int:
     """With less free memory than this, a node refuses writes."""
     return min(limit_bytes // 4, RESERVE_BYTES_MAX)
 
 
-class Version(NamedTuple):
+class CgroupLayout(NamedTuple):
     """What a version of cgroups calls things."""
 
     limits: tuple[str, ...]
@@ -37,11 +37,11 @@ class Version(NamedTuple):
     """Lines of `memory.stat`."""
 
 
-V1 = Version(("memory.limit_in_bytes",), ("total_rss", "total_shmem"))
-V2 = Version(("memory.max", "memory.high"), ("anon", "shmem", "sock", "pagetables", "slab_unreclaimable"))
+V1 = CgroupLayout(("memory.limit_in_bytes",), ("total_rss", "total_shmem"))
+V2 = CgroupLayout(("memory.max", "memory.high"), ("anon", "shmem", "sock", "pagetables", "slab_unreclaimable"))
 
 
-class Memory:
+class MemoryMonitor:
     """See the module."""
 
     def __init__(self, bytes_max: int, clock: Clock, process: Path = Path("/proc/self")) -> None:
@@ -57,14 +57,14 @@ class Memory:
     def free_bytes(self) -> int:
         """What the process may still allocate. Cheap enough for every tick."""
         if self._clock.monotonic_ns() - self._read_ns >= NS_PER_SECOND:
-            if self._own_bytes_max - self._own_bytes() < 2 * reserve_of(self.limit_bytes):
-                _give_back()
+            if self._own_bytes_max - self._own_bytes() < 2 * memory_reserve(self.limit_bytes):
+                _trim_heap()
             self._read_cgroups()
         return max(0, self._own_bytes_max - self._own_bytes())
 
     def _read(self, path: Path) -> str:
         """Descriptors tend to run out together with memory."""
-        text = self._texts[path] = _text(path) or self._texts.get(path, "")
+        text = self._texts[path] = _read_text(path) or self._texts.get(path, "")
         return text
 
     def _own_bytes(self) -> int:
@@ -84,14 +84,14 @@ class Memory:
                 self._own_bytes_max = min(self._own_bytes_max, limit - max(0, others))
 
 
-def cgroups(process: Path, controller: str) -> Iterator[tuple[Path, Version]]:
+def cgroups(process: Path, controller: str) -> Iterator[tuple[Path, CgroupLayout]]:
     """The directories of the process's cgroups and of all above them, as far as they are mounted; see cgroups(7)."""
-    paths: dict[Version, Path] = {}
-    for line in _text(process / "cgroup").splitlines():
+    paths: dict[CgroupLayout, Path] = {}
+    for line in _read_text(process / "cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
             paths[V1 if controllers else V2] = Path(path)
-    for line in _text(process / "mountinfo").splitlines():
+    for line in _read_text(process / "mountinfo").splitlines():
         mount, _, system = line.partition(" - ")
         if system.startswith("cgroup2 "):
             version = V2
@@ -106,14 +106,14 @@ def cgroups(process: Path, controller: str) -> Iterator[tuple[Path, Version]]:
             yield from ((point / each, version) for each in (below, *below.parents))
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return os.fsdecode(path.read_bytes()).strip()
     except OSError:
         return ""
 
 
-def _give_back() -> None:
+def _trim_heap() -> None:
     """Returns freed memory to the kernel: glibc keeps it, and the node would look full for ever. Other allocators need no call."""
     with contextlib.suppress(AttributeError):
         ctypes.CDLL(None).malloc_trim(0)

@@ -10,13 +10,13 @@ import resource
 
 from raftcache.storage.lmdb.open_envs import FILES_PER_STATE
 
-OTHERS_MAX = 352
+PEER_AND_ADMIN_FILES_MAX = 352
 """The file descriptors that are reserved for other nodes (128) and probes (64) at their limits, and, on both ports, for
 TLS handshakes in progress (64, two files each) and connections that wait for one (32)."""
-OWN_SHARE = 8
+STORAGE_SHARE = 8
 """Of the files that are free when the node has recovered, one in so many is kept for what it opens later: 125 of the usual 1,024,
 enough for 40 new shards."""
-OWN_MAX = 4096
+STORAGE_FILES_MAX = 4096
 """... and no more than that: a thousand new shards and what their checkpoints need."""
 
 
@@ -32,7 +32,7 @@ def raise_limit() -> int:
 
 def open_states_max(limit: int) -> int:
     """How many live states may be open at once: they fit into the node's own share, even if clients take all of theirs."""
-    return max(1, min(limit // OWN_SHARE, OWN_MAX) // FILES_PER_STATE)
+    return max(1, min(limit // STORAGE_SHARE, STORAGE_FILES_MAX) // FILES_PER_STATE)
 
 
 def for_clients(limit: int) -> int:
@@ -41,4 +41,4 @@ def for_clients(limit: int) -> int:
     used = os.open(os.devnull, os.O_RDONLY)
     os.close(used)
     free = limit - used
-    return limit - min(OTHERS_MAX + min(free // OWN_SHARE, OWN_MAX), free // 2)
+    return limit - min(PEER_AND_ADMIN_FILES_MAX + min(free // STORAGE_SHARE, STORAGE_FILES_MAX), free // 2)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from raftcache.config.processes import NODES
+from raftcache.config.processes import NODES_DIRECTORY
 from raftcache.config.settings import AUTO, MEMORY_BYTES_MIN, PROCESSES_MAX, Config
 from raftcache.config.validation import check, memory_needed
 from raftcache.errors import ConfigError, RaftCacheError
@@ -26,7 +26,7 @@ def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
     node = config.node
     if node.processes == AUTO:
         fitting = memory_bytes // max(AUTO_MEMORY_BYTES, memory_needed(config))
-        count = max(1, min(cores, fitting, PROCESSES_MAX), *members(node.data_dir))
+        count = max(1, min(cores, fitting, PROCESSES_MAX), *joined_nodes(node.data_dir))
     else:
         count = int(node.processes)
     require_all_members(node.data_dir, count)
@@ -44,7 +44,7 @@ def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
 
 def require_all_members(data_dir: str, count: int) -> None:
     """Raises: `ConfigError` if so few processes leave a member of a cluster out."""
-    if left_out := [number for number in members(data_dir) if number > count]:
+    if left_out := [number for number in joined_nodes(data_dir) if number > count]:
         paths = ", ".join(node_directories(data_dir)[number] for number in left_out)
         raise ConfigError(
             f"node.processes is {count}, but {data_dir} holds {max(left_out)} nodes: start with --processes {max(left_out)}. "
@@ -57,11 +57,11 @@ def node_directories(data_dir: str) -> dict[int, str]:
     """The directory of each node in a data directory, by the node's number."""
     numbers = []
     with suppress(OSError):
-        numbers = sorted(int(name) for name in os.listdir(f"{data_dir}/{NODES}") if name.isdecimal())
-    return {1: data_dir} | {number: f"{data_dir}/{NODES}/{number}" for number in numbers}
+        numbers = sorted(int(name) for name in os.listdir(f"{data_dir}/{NODES_DIRECTORY}") if name.isdecimal())
+    return {1: data_dir} | {number: f"{data_dir}/{NODES_DIRECTORY}/{number}" for number in numbers}
 
 
-def members(data_dir: str) -> list[int]:
+def joined_nodes(data_dir: str) -> list[int]:
     """The numbers of the nodes that have joined a cluster."""
     return [number for number, path in node_directories(data_dir).items() if _has_joined(path)]
 

@@ -30,7 +30,7 @@ def notify(*lines: str, environ: Mapping[str, str] | None = None) -> bool:
     return True
 
 
-def tell_ready() -> None:
+def notify_ready() -> None:
     """Sends `READY`, and from then on `ALIVE`. That comes from the event loop, so that systemd finds a stalled one."""
 
     def tell_alive(seconds: float) -> None:

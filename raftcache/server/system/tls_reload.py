@@ -14,42 +14,42 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 from raftcache.clock import Clock
-from raftcache.config.settings import Tls
+from raftcache.config.settings import TlsSection
 from raftcache.errors import ConfigError
 from raftcache.net.tls import (
+    CertificateExpiry,
     ClientPortTls,
-    Expiry,
     PeerTls,
-    client_port_tls,
     first_to_expire,
-    peer_tls,
+    load_client_port_tls,
+    load_peer_tls,
 )
 from raftcache.server.system.tls_files import client_files, peer_files
-from raftcache.transport.local_node import Report, ignore_report
+from raftcache.transport.local_node import ReportEvent, ignore_report
 
-LOOK_SECONDS = 2.0
+POLL_SECONDS = 2.0
 """Between looks at the files: six calls of stat(2)."""
-LOOKS_PER_REMINDER = int(24 * 3600 / LOOK_SECONDS)
+POLLS_PER_REMINDER = int(24 * 3600 / POLL_SECONDS)
 """A certificate that is about to expire is worth one line a day."""
 
 _Stamp = tuple[tuple[int, int, int], ...]
 
 
-class Certificates:
+class CertificateReloader:
     """What the ports show to new connections. Without TLS both are None, and nothing is watched."""
 
-    def __init__(self, tls: Tls, clock: Clock) -> None:
+    def __init__(self, tls: TlsSection, clock: Clock) -> None:
         """Raises: `ConfigError`."""
         self.client: ClientPortTls | None = None
         self.peer: PeerTls | None = None
-        self.expiries: dict[str, Expiry] = {}
+        self.expiries: dict[str, CertificateExpiry] = {}
         """By port, the certificate that ends first."""
         self._files = {"client": client_files(tls), "peer": peer_files(tls)}
         self._clock = clock
-        self._report: Report = ignore_report
-        self._asked = threading.Event()
+        self._report: ReportEvent = ignore_report
+        self._reload_requested = threading.Event()
         self._stopped = False
-        self._tried = self._seen = self._stamp()
+        self._tried = self._seen = self._stamp_files()
         self._read()
 
     def notices(self) -> dict[str, list[str]]:
@@ -59,19 +59,19 @@ class Certificates:
         found: dict[str, list[str]] = {"notices": [], "problems": []}
         # Both ports may have one certificate.
         for expiry in dict.fromkeys(self.expiries.values()):
-            if notice := expiry.notice(now):
-                found["notices" if now < expiry.ends else "problems"].append(notice)
+            if notice := expiry.warning(now):
+                found["notices" if now < expiry.not_after else "problems"].append(notice)
         return found
 
-    def first_end_ms(self) -> int:
+    def first_expiry_ms(self) -> int:
         """When the first certificate expires, by the wall clock; 0 without TLS."""
-        return min((int(expiry.ends.timestamp() * 1000) for expiry in self.expiries.values()), default=0)
+        return min((int(expiry.not_after.timestamp() * 1000) for expiry in self.expiries.values()), default=0)
 
-    def watch(self, on_renewed: Callable[[], None], report: Report) -> None:
+    def watch(self, on_renewed: Callable[[], None], report: ReportEvent) -> None:
         """From now on renewed files are taken up; `on_renewed` is called on the loop each time."""
         self._report = report
         if self.expiries:
-            self._remind()
+            self._warn_of_expiry()
             loop = asyncio.get_running_loop()
             threading.Thread(
                 target=self._watch, args=(loop, on_renewed), name="raftcache-certificates", daemon=True
@@ -79,29 +79,29 @@ class Certificates:
 
     def reload(self) -> None:
         """Read the files now, whether or not they have changed."""
-        self._asked.set()
+        self._reload_requested.set()
 
     def stop(self) -> None:
         """Ends the watch."""
         self._stopped = True
-        self._asked.set()
+        self._reload_requested.set()
 
     def _watch(self, loop: asyncio.AbstractEventLoop, on_renewed: Callable[[], None]) -> None:
         looks = 0
         while True:
-            asked = self._asked.wait(LOOK_SECONDS)
+            asked = self._reload_requested.wait(POLL_SECONDS)
             if self._stopped:
                 return
-            self._asked.clear()
+            self._reload_requested.clear()
             looks += 1
-            if looks % LOOKS_PER_REMINDER == 0:
-                loop.call_soon_threadsafe(self._remind)
-            before, self._seen = self._seen, self._stamp()
+            if looks % POLLS_PER_REMINDER == 0:
+                loop.call_soon_threadsafe(self._warn_of_expiry)
+            before, self._seen = self._seen, self._stamp_files()
             if asked or self._tried != self._seen == before:
                 self._tried = self._seen
-                loop.call_soon_threadsafe(self._on_read, self._try(), on_renewed)
+                loop.call_soon_threadsafe(self._on_read, self._try_read(), on_renewed)
 
-    def _try(self) -> str:
+    def _try_read(self) -> str:
         try:
             self._read()
         except ConfigError as error:
@@ -115,22 +115,22 @@ class Certificates:
             self._report("certificates_unusable", reason=problem)
             return
         on_renewed()
-        ends = {f"{port}_expires": f"{expiry.ends:%Y-%m-%d %H:%M} UTC" for port, expiry in self.expiries.items()}
+        ends = {f"{port}_expires": f"{expiry.not_after:%Y-%m-%d %H:%M} UTC" for port, expiry in self.expiries.items()}
         self._report("certificates_read", **ends)
-        self._remind()
+        self._warn_of_expiry()
 
-    def _remind(self) -> None:
+    def _warn_of_expiry(self) -> None:
         for notice in itertools.chain(*self.notices().values()):
             self._report("certificate_expires", reason=notice)
 
     def _read(self) -> None:
         """All or nothing. Raises: `ConfigError`."""
         client, peer = self._files["client"], self._files["peer"]
-        shown = None if client is None else client_port_tls(client)
-        self.peer, self.client = None if peer is None else peer_tls(peer), shown
+        shown = None if client is None else load_client_port_tls(client)
+        self.peer, self.client = None if peer is None else load_peer_tls(peer), shown
         self.expiries = {port: first_to_expire(files) for port, files in self._files.items() if files is not None}
 
-    def _stamp(self) -> _Stamp:
+    def _stamp_files(self) -> _Stamp:
         """Changes when a file does, also where a link to its directory is exchanged (as Kubernetes does it)."""
         return tuple(_stamp(path) for files in self._files.values() if files is not None for path in files.paths)
 

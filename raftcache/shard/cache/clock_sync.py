@@ -19,14 +19,14 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId, ShardId, Term
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.ready_queue import Agenda
-from raftcache.shard.raft_groups.registry import TEND_EVERY_TICKS, Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.kinds import KIND_TIME
 from raftcache.shard.settings import MS
 
-ASK_EVERY_NS: Final = 10_000 * MS
+POLL_EVERY_NS: Final = 10_000 * MS
 """Wall clocks that were set count after this time."""
 CLOCKS_AGREE_MS: Final = 1_000
 """If the first majority's clocks are closer than this, nobody waits for the other voters."""
@@ -36,11 +36,11 @@ ESTIMATES_AGREE_MS: Final = 100
 _QUESTION = struct.Struct("<Q")
 """Replica."""
 _ANSWER = struct.Struct("<qQQQ")
-"""Wall clock, estimate, `ShardTime.log_term`, `ShardTime.counted_ms`."""
+"""Wall clock, estimate, `ShardClock.log_term`, `ShardClock.leader_time_ms`."""
 
 
 @dataclass(slots=True)
-class Poll:
+class ClockPoll:
     """One round of questions. Times are kept as offsets from this node's monotonic clock, so that they do not age."""
 
     term: Term
@@ -51,74 +51,74 @@ class Poll:
     estimates_ms: list[int] = field(default_factory=list)
     counted_ms: list[int] = field(default_factory=list)
     """Of the voters that have been running since a leader told the time."""
-    kept: bool = False
+    has_continuous_estimate: bool = False
     """One of them has missed no entry, so its estimate lacks no time."""
     done: bool = False
 
 
-class Timekeeping:
+class ClockSync:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, agenda: Agenda) -> None:
-        self._surroundings = surroundings
-        self._clock = surroundings.clock
-        self._timeout_ns = surroundings.settings.tick_ns * surroundings.settings.election_timeout_ticks
-        self._places = places
-        self._agenda = agenda
-        self._polls: dict[ShardId, Poll] = {}
-        self._tended_every_ns = (TEND_EVERY_TICKS - 1) * surroundings.settings.tick_ns
+    def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue) -> None:
+        self._env = env
+        self._clock = env.clock
+        self._timeout_ns = env.settings.tick_ns * env.settings.election_timeout_ticks
+        self._registry = registry
+        self._ready_queue = ready_queue
+        self._polls: dict[ShardId, ClockPoll] = {}
+        self._tended_every_ns = (VISIT_QUIESCED_EVERY_TICKS - 1) * env.settings.tick_ns
 
     def tick(self) -> None:
         """Asks again where answers are missing or old."""
         now_ns = self._clock.monotonic_ns()
-        for replica in self._places.tended():
+        for replica in self._registry.to_visit():
             poll = self._polls.pop(replica.shard, None)
-            if not replica.leads:
+            if not replica.is_leader:
                 continue
-            due_ns = ASK_EVERY_NS - (self._tended_every_ns if replica.asleep else 0)
+            due_ns = POLL_EVERY_NS - (self._tended_every_ns if replica.is_quiesced else 0)
             if poll is None or poll.term != replica.raft.term or now_ns - poll.began_ns >= due_ns:
                 self.begin(replica)
                 continue
             self._polls[replica.shard] = poll
             if not poll.done:
-                self._maybe_end(replica, poll, patient=now_ns - poll.began_ns < self._timeout_ns // 4)
+                self._maybe_finish(replica, poll, wait_for_all=now_ns - poll.began_ns < self._timeout_ns // 4)
             if not poll.done:
-                self._ask(replica, poll)
+                self._poll_voters(replica, poll)
 
     def begin(self, replica: Replica) -> None:
         """Asks the voters, once the leader has applied all entries of earlier terms. A majority has appended them by then."""
         machine, term, poll = replica.machine, replica.raft.term, self._polls.get(replica.shard)
         if machine is None or machine.applied_term != term or (poll is not None and poll.term == term):
             return
-        poll = self._polls[replica.shard] = Poll(term, self._clock.monotonic_ns())
-        self._ask(replica, poll)
+        poll = self._polls[replica.shard] = ClockPoll(term, self._clock.monotonic_ns())
+        self._poll_voters(replica, poll)
 
     def on_asked(self, payload: bytes) -> bytes:
         """The answer to `KIND_TIME`. Raises: `struct.error`."""
-        replica = self._places.replicas.get(_QUESTION.unpack(payload)[0])
+        replica = self._registry.replicas.get(_QUESTION.unpack(payload)[0])
         if replica is None:
             return _ANSWER.pack(self._clock.wall_ms(), 0, 0, 0)
-        time, now_ns = replica.time, self._clock.monotonic_ns()
-        return _ANSWER.pack(self._clock.wall_ms(), time.now_ms(now_ns), time.log_term, time.counted_ms(now_ns))
+        time, now_ns = replica.clock, self._clock.monotonic_ns()
+        return _ANSWER.pack(self._clock.wall_ms(), time.now_ms(now_ns), time.log_term, time.leader_time_ms(now_ns))
 
-    def _ask(self, replica: Replica, poll: Poll) -> None:
+    def _poll_voters(self, replica: Replica, poll: ClockPoll) -> None:
         voters = [
             each for each in replica.raft.configuration.voters if each not in poll.walls_ms and each not in poll.waiting
         ]
         poll.waiting.update(voters)
         deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
         for voter in voters:
-            node, on_reply = self._places.node_of(voter), partial(self._on_answer, replica, poll, voter)
+            node, on_reply = self._registry.node_of(voter), partial(self._on_response, replica, poll, voter)
             if voter == replica.replica_id:
                 on_reply(self.on_asked(_QUESTION.pack(voter)))
             elif node is None:
                 on_reply(b"")
             else:
-                self._surroundings.network.request(node, KIND_TIME, _QUESTION.pack(voter), on_reply, deadline_ns)
+                self._env.network.request(node, KIND_TIME, _QUESTION.pack(voter), on_reply, deadline_ns)
 
-    def _on_answer(self, replica: Replica, poll: Poll, voter: ReplicaId, answer: bytes | RaftCacheError) -> None:
+    def _on_response(self, replica: Replica, poll: ClockPoll, voter: ReplicaId, answer: bytes | RaftCacheError) -> None:
         poll.waiting.discard(voter)
-        if not replica.leads or replica.raft.term != poll.term:
+        if not replica.is_leader or replica.raft.term != poll.term:
             return
         if isinstance(answer, bytes) and len(answer) == _ANSWER.size:
             wall_ms, estimate_ms, log_term, counted_ms = _ANSWER.unpack(answer)
@@ -129,46 +129,46 @@ class Timekeeping:
             # An estimate is never ahead of its own log, and this voter's has all commands of the leader's.
             if log_term == poll.term:
                 poll.estimates_ms.append(estimate_ms - now_ms)
-                poll.kept = poll.kept or 0 < counted_ms <= estimate_ms
-            if replica.asleep:
+                poll.has_continuous_estimate = poll.has_continuous_estimate or 0 < counted_ms <= estimate_ms
+            if replica.is_quiesced:
                 self._check_estimate(replica, poll, estimate_ms)
         if not poll.done:
-            self._maybe_end(replica, poll, patient=True)
+            self._maybe_finish(replica, poll, wait_for_all=True)
 
-    def _check_estimate(self, replica: Replica, poll: Poll, estimate_ms: int) -> None:
+    def _check_estimate(self, replica: Replica, poll: ClockPoll, estimate_ms: int) -> None:
         """Only an entry corrects a voter's estimate, and only a leader that is awake proposes one for that (`expiry`)."""
-        lo_ms = replica.time.now_ms(poll.began_ns) - ESTIMATES_AGREE_MS
-        hi_ms = replica.time.now_ms(self._clock.monotonic_ns()) + ESTIMATES_AGREE_MS
+        lo_ms = replica.clock.now_ms(poll.began_ns) - ESTIMATES_AGREE_MS
+        hi_ms = replica.clock.now_ms(self._clock.monotonic_ns()) + ESTIMATES_AGREE_MS
         if replica.machine is not None and replica.machine.expiring and not lo_ms <= estimate_ms < hi_ms:
-            replica.wake()
+            replica.unquiesce()
 
-    def _maybe_end(self, replica: Replica, poll: Poll, *, patient: bool) -> None:
-        walls_ms, time, now_ns = list(poll.walls_ms.values()), replica.time, self._clock.monotonic_ns()
+    def _maybe_finish(self, replica: Replica, poll: ClockPoll, *, wait_for_all: bool) -> None:
+        walls_ms, time, now_ns = list(poll.walls_ms.values()), replica.clock, self._clock.monotonic_ns()
         if 2 * len(walls_ms) <= len(replica.raft.configuration.voters):
             return
-        certain = time.witnessed and max(walls_ms) - min(walls_ms) < CLOCKS_AGREE_MS
-        if patient and poll.waiting and not certain:
+        certain = time.has_leader_time and max(walls_ms) - min(walls_ms) < CLOCKS_AGREE_MS
+        if wait_for_all and poll.waiting and not certain:
             return
         poll.done = True
         # An answer was on its way for as long as the poll took, at most.
         time.day_offsets_ms = median_low(walls_ms), median_high(walls_ms) + (now_ns - poll.began_ns) // MS + 1
-        if time.settled_term != poll.term:
-            self._settle(replica, poll, now_ns)
+        if time.synced_term != poll.term:
+            self._set_shard_time(replica, poll, now_ns)
 
-    def _settle(self, replica: Replica, poll: Poll, now_ns: int) -> None:
-        machine, time = replica.machine, replica.time
+    def _set_shard_time(self, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
+        machine, time = replica.machine, replica.clock
         assert machine is not None, f"replica {replica.replica_id} leads without a state"
         time_ms = max([time.now_ms(now_ns), *[now_ns // MS + offset_ms for offset_ms in poll.estimates_ms]])
         earliest_ms, _ = time.time_of_day(now_ns)
         if not machine.time_of_day_ms:
             # A new shard, or one of 0.1 whose time has lost every idle gap. No key has a TTL yet.
             time_ms = max(time_ms, earliest_ms)
-        elif not time.witnessed and not poll.kept:
+        elif not time.has_leader_time and not poll.has_continuous_estimate:
             outage_ms = earliest_ms - machine.time_of_day_ms
             if poll.counted_ms:
                 outage_ms = min(outage_ms, now_ns // MS + max(poll.counted_ms) - machine.clock_ms)
             outage_ms = max(0, outage_ms)
-            self._surroundings.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
+            self._env.observer.event("shard_time_resumed", shard=replica.shard, passed_ms=outage_ms)
             time_ms = max(time_ms, machine.clock_ms + outage_ms)
-        time.settle(time_ms, now_ns, poll.term)
-        self._agenda.touch(replica)
+        time.sync(time_ms, now_ns, poll.term)
+        self._ready_queue.add(replica)

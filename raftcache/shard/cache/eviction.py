@@ -16,15 +16,15 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Term
-from raftcache.shard.cache.eviction_warmup import Rankings
-from raftcache.shard.cache.read_gossip import SharedReads
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.ready_queue import Agenda
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.raft_groups.space_guard import DiskRoom
+from raftcache.shard.cache.eviction_warmup import EvictionWarmup
+from raftcache.shard.cache.read_gossip import ReadGossip
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.routing.internal_proposals import OwnProposals
+from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.statemachine.operations import Evict, Result
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
@@ -46,7 +46,7 @@ next tick only: the replica that it copies from may be slow or gone."""
 
 
 @dataclass(slots=True)
-class Pressure:
+class EvictionProgress:
     """Of one namespace of a shard, during one term of its leader."""
 
     term: Term
@@ -56,113 +56,119 @@ class Pressure:
     in_flight: bool = False
     failed: bool = False
     """The next `Evict` waits for the tick: tried at once, it might be refused in a busy loop."""
-    more: bool = False
+    evict_again: bool = False
     """The next `Evict` waits for no write and no tick: the last one could not take all, or no writes are coming."""
-    short: bool = False
+    lacked_victims: bool = False
     """The last one had too few victims."""
 
 
-class Evictions:
+class Evictor:
     """See the module. One per node; everything runs on the loop."""
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        places: Places,
-        agenda: Agenda,
-        room: DiskRoom,
-        lifecycle: Lifecycle,
-        proposals: OwnProposals,
+        env: Env,
+        registry: ReplicaRegistry,
+        ready_queue: ReadyQueue,
+        space: SpaceGuard,
+        lifecycle: ReplicaLifecycle,
+        proposals: InternalProposals,
     ) -> None:
-        self.rankings = Rankings(surroundings, places, lifecycle, learned=agenda.touch)
-        self.reads = SharedReads(surroundings, places)
+        self.warmup = EvictionWarmup(env, registry, lifecycle, learned=ready_queue.add)
+        self.read_gossip = ReadGossip(env, registry)
         self.stalls = 0
         """How often the writes of a shard had to wait. A metric."""
-        self._places = places
-        self._agenda = agenda
-        self._room = room
+        self._registry = registry
+        self._ready_queue = ready_queue
+        self._space = space
         self._lifecycle = lifecycle
         self._proposals = proposals
-        self._pressures: dict[tuple[Replica, int], Pressure] = {}
+        self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
     def tick(self) -> None:
         """Evicts what no write has taken along."""
-        self.rankings.tick()
-        self.reads.tick()
-        self._pressures = {name: each for name, each in self._pressures.items() if self._evicts(*name)}
-        for replica in self._places.tended():
+        self.warmup.tick()
+        self.read_gossip.tick()
+        self._progress = {name: each for name, each in self._progress.items() if self._is_evicting(*name)}
+        for replica in self._registry.to_visit():
             machine = replica.machine
-            if machine is not None and not replica.stopped and (machine.namespaces.evicting or machine.table.rankings):
+            if (
+                machine is not None
+                and not replica.stopped
+                and (machine.namespaces.evicting or machine.table.eviction_policies)
+            ):
                 try:
-                    self.rankings.match(replica, machine.table)
+                    self.warmup.sync_policies(replica, machine.table)
                     self.propose(replica, at_once=True)
                 except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                     self._lifecycle.on_error(replica, error)
 
-    def _evicts(self, replica: Replica, namespace: int) -> bool:
-        here = replica.leads and self._places.replicas.get(replica.replica_id) is replica
+    def _is_evicting(self, replica: Replica, namespace: int) -> bool:
+        here = replica.is_leader and self._registry.replicas.get(replica.replica_id) is replica
         return here and replica.machine is not None and namespace in replica.machine.namespaces.evicting
 
-    def served(self, replica: Replica) -> None:
+    def on_reads_served(self, replica: Replica) -> None:
         """The replica has served reads."""
         if replica.machine is not None and replica.machine.table.hits:
-            self.reads.collect(replica, replica.machine)
+            self.read_gossip.collect(replica, replica.machine)
 
     def propose(self, replica: Replica, *, at_once: bool = False) -> None:
         """Before the replica proposes its writes: puts what is to be evicted in front of them, and says whether they must wait."""
         machine, behind = replica.machine, False
-        if machine is not None and machine.namespaces.evicting and replica.knows_time:
+        if machine is not None and machine.namespaces.evicting and replica.is_clock_synced:
             for namespace in machine.namespaces.evicting:
-                pressure = self._pressures.get((replica, namespace))
-                if pressure is None or pressure.term != replica.raft.term:
-                    pressure = self._pressures[replica, namespace] = Pressure(replica.raft.term)
-                behind |= self._relieve(replica, machine.table, namespace, pressure, at_once=at_once)
+                progress = self._progress.get((replica, namespace))
+                if progress is None or progress.term != replica.raft.term:
+                    progress = self._progress[replica, namespace] = EvictionProgress(replica.raft.term)
+                behind |= self._maybe_evict(replica, machine.table, namespace, progress, at_once=at_once)
         if replica.writes.evictions_only != behind:
             replica.writes.evictions_only = behind
             self.stalls += behind
-            self._agenda.touch(replica)
+            self._ready_queue.add(replica)
 
-    def _relieve(self, replica: Replica, table: KeyTable, namespace: int, pressure: Pressure, *, at_once: bool) -> bool:
+    def _maybe_evict(
+        self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress, *, at_once: bool
+    ) -> bool:
         """Proposes an `Evict` if one is due. Returns whether other writes must wait."""
         namespaces = table.namespaces
         share, used = namespaces.shares[namespace], namespaces.usage(namespace)
-        exhausted = namespaces.activity[namespace].exhausted
-        pressure.base_keys = max(share.keys_max, min(pressure.base_keys, used.keys))
-        pressure.base_bytes = max(share.bytes_max, min(pressure.base_bytes, used.record_bytes))
-        if not (exhausted or namespaces.is_over(namespace)) or self._room.refusal_of_deletes(replica):
-            pressure.more = pressure.short = False
+        exhausted = namespaces.stats[namespace].exhausted
+        progress.base_keys = max(share.keys_max, min(progress.base_keys, used.keys))
+        progress.base_bytes = max(share.bytes_max, min(progress.base_bytes, used.record_bytes))
+        if not (exhausted or namespaces.is_over_share(namespace)) or self._space.delete_refusal(replica):
+            progress.evict_again = progress.lacked_victims = False
             return False
-        grown_keys, grown_bytes = used.keys - pressure.base_keys, used.record_bytes - pressure.base_bytes
-        behind = not exhausted and (grown_keys > SLACK_KEYS or grown_bytes > SLACK_BYTES or pressure.short)
+        grown_keys, grown_bytes = used.keys - progress.base_keys, used.record_bytes - progress.base_bytes
+        behind = not exhausted and (grown_keys > SLACK_KEYS or grown_bytes > SLACK_BYTES or progress.lacked_victims)
         capacity = namespaces.capacity(namespace)
         excess = max(0, used.keys - capacity)
-        rides = replica.writes.queued and excess >= min(VICTIMS_MIN, capacity // 100)
-        due = at_once or (not pressure.failed and (behind or pressure.more or rides))
-        if pressure.in_flight or not due:
+        rides = replica.writes.has_queued and excess >= min(VICTIMS_MIN, capacity // 100)
+        due = at_once or (not progress.failed and (behind or progress.evict_again or rides))
+        if progress.in_flight or not due:
             return behind
 
         mean_bytes = 1 + used.record_bytes // max(1, used.keys)
         grown = max(0, grown_keys, grown_bytes // mean_bytes)
         # More than the excess, because victims may be smaller than the mean. Those that are not needed stay.
         wanted = min(excess + excess // 8, grown + BACKLOG_VICTIMS, VICTIMS_MAX, 1 + VICTIMS_BYTES_MAX // mean_bytes)
-        keys, knows_all = _victims(table, namespace, wanted, urgent=behind and at_once)
-        pressure.more = (len(keys) < excess or not replica.writes.queued) and not exhausted
-        pressure.short = knows_all and len(keys) < min(wanted, excess)
+        keys, knows_all = _choose_victims(table, namespace, wanted, urgent=behind and at_once)
+        progress.evict_again = (len(keys) < excess or not replica.writes.has_queued) and not exhausted
+        progress.lacked_victims = knows_all and len(keys) < min(wanted, excess)
         if keys or (knows_all and exhausted != (excess > 0)):
-            pressure.in_flight = True
-            evict = Evict(pressure.term, keys, namespace, table.revision)
-            self._proposals.propose(replica.shard, evict, partial(self._on_evicted, replica, pressure))
+            progress.in_flight = True
+            evict = Evict(progress.term, keys, namespace, table.revision)
+            self._proposals.propose(replica.shard, evict, partial(self._on_evicted, replica, progress))
         elif behind and not table.expiries.complete:
-            self._agenda.next_turn[replica.replica_id] = replica
+            self._ready_queue.next_turn[replica.replica_id] = replica
         return behind
 
-    def _on_evicted(self, replica: Replica, pressure: Pressure, outcome: Result | RaftCacheError) -> None:
-        pressure.in_flight, pressure.failed = False, isinstance(outcome, RaftCacheError)
-        if pressure.more or replica.writes.evictions_only:
-            self._agenda.touch(replica)
+    def _on_evicted(self, replica: Replica, progress: EvictionProgress, outcome: Result | RaftCacheError) -> None:
+        progress.in_flight, progress.failed = False, isinstance(outcome, RaftCacheError)
+        if progress.evict_again or replica.writes.evictions_only:
+            self._ready_queue.add(replica)
 
 
-def _victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:
+def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:
     """The next `most` victims at most, and whether they were chosen from all keys. Raises: `Corruption`, `StateLost`."""
     if not table.expiries.complete:
         # Faster than by the ticks alone: writes may be waiting.
@@ -170,11 +176,11 @@ def _victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tup
     if table.namespaces.evicting[namespace] is Eviction.TTL:
         return table.expiries.evictable(namespace, UNLIMITED, most), table.expiries.complete
     keys = table.expiries.evictable(namespace, table.clock_ms, most)
-    ranking = table.rankings.get(namespace)
+    ranking = table.eviction_policies.get(namespace)
     if ranking is None:
         return keys, False
     most -= len(keys)
     if not (ranking.complete or urgent):
-        most = min(most, ranking.learned // LEARNED_PER_VICTIM)
-        ranking.learned -= most * LEARNED_PER_VICTIM
+        most = min(most, ranking.backfilled // LEARNED_PER_VICTIM)
+        ranking.backfilled -= most * LEARNED_PER_VICTIM
     return keys + ranking.victims(most), ranking.complete

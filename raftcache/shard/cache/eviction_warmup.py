@@ -1,4 +1,4 @@
-"""Every replica has a `Ranking` for each namespace that evicts by use, so a new leader goes on where the old one stood.
+"""Every replica has a `EvictionPolicy` for each namespace that evicts by use, so a new leader goes on where the old one stood.
 
 A new ranking lacks the keys that are there already: after a restart, after a snapshot, or when a policy is switched on. It learns them:
 
@@ -22,14 +22,14 @@ from typing import Final
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ReplicaId
 from raftcache.shard.cache.read_gossip import TIMEOUT_NS, encode_keys, peers_of, read_keys
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.answers import Respond
 from raftcache.shard.rpc.kinds import KIND_RANKING
 from raftcache.shard.settings import MS
-from raftcache.statemachine.indexes.eviction_policy import FrequencyRanking, Ranking
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, TinyLfuPolicy
 from raftcache.statemachine.model.layout import data_prefix, decode_record
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import Eviction
@@ -37,23 +37,26 @@ from raftcache.statemachine.tables.namespaces import Eviction
 STEP_KEYS: Final = 256
 STEP_BYTES: Final = 2 << 20
 """Of the records that one step reads."""
-WALK_IDLE_NS: Final = 30_000 * MS
+EXPORT_IDLE_NS: Final = 30_000 * MS
 """A copy that nobody has continued for so long is given up."""
 
-_KINDS: Final[dict[Eviction, type[Ranking]]] = {Eviction.LRU: Ranking, Eviction.LFU: FrequencyRanking}
+_POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {
+    Eviction.LRU: EvictionPolicy,
+    Eviction.LFU: TinyLfuPolicy,
+}
 _QUESTION = Struct(">QI?")
 """The receiver's replica, a namespace, and whether to begin anew. The answer: `_MORE`, keys, and a merit for each; or nothing."""
 _MORE: Final = b"\1"
 
 
 @dataclass(slots=True)
-class Learning:
+class WarmupTask:
     """Of one ranking that is not complete."""
 
     replica: Replica
     table: KeyTable
     namespace: int
-    ranking: Ranking
+    ranking: EvictionPolicy
     revision: int
     """The shard's when it began."""
     sources: list[tuple[ReplicaId, NodeId]]
@@ -66,40 +69,44 @@ class Learning:
     """Of the records."""
 
 
-class Rankings:
+class EvictionWarmup:
     """See the module. One per node; everything runs on the loop."""
 
     def __init__(
-        self, surroundings: Surroundings, places: Places, lifecycle: Lifecycle, learned: Callable[[Replica], None]
+        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, learned: Callable[[Replica], None]
     ) -> None:
         """`learned` is told when a replica knows more victims."""
-        self._surroundings = surroundings
-        self._places = places
+        self._env = env
+        self._registry = registry
         self._lifecycle = lifecycle
-        self._learned = learned
-        self._learning: deque[Learning] = deque()
+        self._on_progress = learned
+        self._tasks: deque[WarmupTask] = deque()
         """Invariant: if there are any, one step or one question is under way for the first."""
-        self._walks: dict[tuple[NodeId, Ranking], tuple[Iterator[bytes], int]] = {}
+        self._exports: dict[tuple[NodeId, EvictionPolicy], tuple[Iterator[bytes], int]] = {}
         """Copies that other nodes take, and when each was last continued."""
 
     def tick(self) -> None:
         """Forgets copies that were given up."""
-        if self._walks:
-            since_ns = self._surroundings.clock.monotonic_ns() - WALK_IDLE_NS
-            self._walks = {name: walk for name, walk in self._walks.items() if walk[1] > since_ns}
+        if self._exports:
+            since_ns = self._env.clock.monotonic_ns() - EXPORT_IDLE_NS
+            self._exports = {name: walk for name, walk in self._exports.items() if walk[1] > since_ns}
 
     def close(self) -> None:
         """Ends the steps."""
-        self._learning.clear()
+        self._tasks.clear()
 
-    def match(self, replica: Replica, table: KeyTable) -> None:
+    def sync_policies(self, replica: Replica, table: KeyTable) -> None:
         """Gives the replica the rankings that its namespaces ask for, in the sizes of their shares."""
-        namespaces, rankings = table.namespaces, table.rankings
-        wanted = {number: _KINDS[policy] for number, policy in namespaces.evicting.items() if policy in _KINDS}
+        namespaces, rankings = table.namespaces, table.eviction_policies
+        wanted = {
+            number: _POLICY_CLASSES[policy]
+            for number, policy in namespaces.evicting.items()
+            if policy in _POLICY_CLASSES
+        }
         for number in [number for number, ranking in rankings.items() if type(ranking) is not wanted.get(number)]:
             del rankings[number]
         for number, kind in wanted.items():
-            if number not in rankings and (replica.knows_time or replica.freshness.level_ns is not None):
+            if number not in rankings and (replica.is_clock_synced or replica.staleness.caught_up_ns is not None):
                 rankings[number] = kind()
                 self._begin(replica, table, number)
             if number in rankings:
@@ -108,107 +115,111 @@ class Rankings:
     # --- Learning -----------------------------------------------------------------------------------------------------
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
-        ranking = table.rankings[namespace]
+        ranking = table.eviction_policies[namespace]
         ranking.complete = not table.namespaces.usage(namespace).keys
         if not ranking.complete:
-            sources = sorted(peers_of(replica, self._places), key=lambda peer: peer[0] != replica.raft.leader)
-            self._learning.append(Learning(replica, table, namespace, ranking, table.revision, sources, deque()))
-            if len(self._learning) == 1:
-                self._surroundings.scheduler.call_soon(self._step)
+            sources = sorted(peers_of(replica, self._registry), key=lambda peer: peer[0] != replica.raft.leader)
+            self._tasks.append(WarmupTask(replica, table, namespace, ranking, table.revision, sources, deque()))
+            if len(self._tasks) == 1:
+                self._env.scheduler.call_soon(self._step)
 
-    def _is_wanted(self, learning: Learning) -> bool:
-        replica, table = learning.replica, learning.table
-        if replica.stopped or replica.machine is None or self._places.replicas.get(replica.replica_id) is not replica:
+    def _is_wanted(self, task: WarmupTask) -> bool:
+        replica, table = task.replica, task.table
+        if replica.stopped or replica.machine is None or self._registry.replicas.get(replica.replica_id) is not replica:
             return False
-        return replica.machine.table is table and table.rankings.get(learning.namespace) is learning.ranking
+        return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.ranking
 
     def _step(self) -> None:
-        if not self._learning:
+        if not self._tasks:
             return
-        learning = self._learning[0]
-        if self._is_wanted(learning):
-            if learning.sources and not learning.received:
-                self._ask(learning)
+        task = self._tasks[0]
+        if self._is_wanted(task):
+            if task.sources and not task.received:
+                self._request_page(task)
                 return
             try:
-                if learning.received:
-                    _add_received(learning)
+                if task.received:
+                    _add_received(task)
                 else:
-                    _add_stored(learning)
-                self._learned(learning.replica)
+                    _add_stored(task)
+                self._on_progress(task.replica)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
-                self._lifecycle.on_error(learning.replica, error)
-            if not learning.ranking.complete:
-                self._learning.append(learning)
-        self._learning.popleft()
-        if self._learning:
-            self._surroundings.scheduler.call_soon(self._step)
+                self._lifecycle.on_error(task.replica, error)
+            if not task.ranking.complete:
+                self._tasks.append(task)
+        self._tasks.popleft()
+        if self._tasks:
+            self._env.scheduler.call_soon(self._step)
 
-    def _ask(self, learning: Learning) -> None:
-        network, (peer, node) = self._surroundings.network, learning.sources[0]
-        question = _QUESTION.pack(peer, learning.namespace, not learning.copying)
-        deadline_ns = self._surroundings.clock.monotonic_ns() + TIMEOUT_NS
-        network.request(node, KIND_RANKING, question, partial(self._on_answer, learning, node), deadline_ns)
+    def _request_page(self, task: WarmupTask) -> None:
+        network, (peer, node) = self._env.network, task.sources[0]
+        question = _QUESTION.pack(peer, task.namespace, not task.copying)
+        deadline_ns = self._env.clock.monotonic_ns() + TIMEOUT_NS
+        network.request(node, KIND_RANKING, question, partial(self._on_page, task, node), deadline_ns)
         network.flush()
 
-    def _on_answer(self, learning: Learning, node: NodeId, answer: bytes | RaftCacheError) -> None:
-        self._surroundings.scheduler.call_soon(self._step)
+    def _on_page(self, task: WarmupTask, node: NodeId, answer: bytes | RaftCacheError) -> None:
+        self._env.scheduler.call_soon(self._step)
         if isinstance(answer, RaftCacheError):
             # All rankings wait for each timeout, so none asks this node again.
-            for each in self._learning:
+            for each in self._tasks:
                 each.copying = each.copying and each.sources[0][1] != node
                 each.sources = [source for source in each.sources if source[1] != node]
         elif answer.startswith(_MORE):
             keys, end = read_keys(answer, len(_MORE))
-            learning.received.extend(zip(keys, answer[end:], strict=True))
-            learning.copying = True
+            task.received.extend(zip(keys, answer[end:], strict=True))
+            task.copying = True
         else:
-            learning.sources = [] if learning.copying else learning.sources[1:]
-            learning.copying = False
+            task.sources = [] if task.copying else task.sources[1:]
+            task.copying = False
 
     # --- Teaching -----------------------------------------------------------------------------------------------------
 
     def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """Answers a `KIND_RANKING`. Raises: `struct.error`."""
         replica_id, namespace, anew = _QUESTION.unpack(payload)
-        replica = self._places.replicas.get(replica_id)
-        ranking = None if replica is None or replica.machine is None else replica.machine.table.rankings.get(namespace)
+        replica = self._registry.replicas.get(replica_id)
+        ranking = (
+            None
+            if replica is None or replica.machine is None
+            else replica.machine.table.eviction_policies.get(namespace)
+        )
         respond(self._next_page(from_node, ranking, anew=anew) if ranking is not None and ranking.complete else b"")
 
-    def _next_page(self, node: NodeId, ranking: Ranking, *, anew: bool) -> bytes:
-        begun = self._walks.pop((node, ranking), None)
+    def _next_page(self, node: NodeId, ranking: EvictionPolicy, *, anew: bool) -> bytes:
+        begun = self._exports.pop((node, ranking), None)
         if begun is None and not anew:
             return b""
         walk = ranking.queues.walk() if anew or begun is None else begun[0]
         keys = list(islice(walk, STEP_KEYS))
         if not keys:
             return b""
-        self._walks[node, ranking] = walk, self._surroundings.clock.monotonic_ns()
-        return _MORE + encode_keys(keys) + bytes([ranking.merit(key) for key in keys])
+        self._exports[node, ranking] = walk, self._env.clock.monotonic_ns()
+        return _MORE + encode_keys(keys) + bytes([ranking.score(key) for key in keys])
 
 
-def _add_received(learning: Learning) -> None:
+def _add_received(task: WarmupTask) -> None:
     """One step. Raises: `Corruption`, `StateLost`."""
-    ranking, size = learning.ranking, 0
-    while learning.received and size < STEP_BYTES:
-        key, merit = learning.received.popleft()
-        entry = learning.table.stored(key, learning.namespace)
+    ranking, size = task.ranking, 0
+    while task.received and size < STEP_BYTES:
+        key, merit = task.received.popleft()
+        entry = task.table.stored(key, task.namespace)
         if entry is not None and not entry.lease:
             size += len(entry.value)
             ranking.add_copied(key, merit)
 
 
-def _add_stored(learning: Learning) -> None:
+def _add_stored(task: WarmupTask) -> None:
     """One step. Raises: `Corruption`, `StateLost`."""
-    ranking, namespace, size = learning.ranking, learning.namespace, 0
-    if ranking.queues.count < learning.table.namespaces.usage(namespace).keys:
-        records = learning.table.records.scan(data_prefix(namespace) + learning.next_key, data_prefix(namespace + 1))
+    ranking, namespace, size = task.ranking, task.namespace, 0
+    if ranking.queues.count < task.table.namespaces.usage(namespace).keys:
+        records = task.table.records.scan(data_prefix(namespace) + task.next_key, data_prefix(namespace + 1))
         for count, (record_key, record) in enumerate(records):
             entry = decode_record(record_key, record)
             if count == STEP_KEYS or size >= STEP_BYTES:
-                learning.next_key = entry.key
+                task.next_key = entry.key
                 return
             size += len(record)
             if not entry.lease:
-                ranking.add_found(entry.key, max(0, learning.revision - entry.mod_revision))
+                ranking.add_found(entry.key, max(0, task.revision - entry.mod_revision))
     ranking.complete = True

@@ -8,41 +8,43 @@ from functools import partial
 
 from raftcache.errors import RaftCacheError
 from raftcache.shard.cache.expiry import BYTES_PER_ENTRY, KEYS_PER_ENTRY, REMOVALS_PER_TICK
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.raft_groups.space_guard import DiskRoom
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.routing.internal_proposals import OwnProposals
+from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.statemachine.operations import Purge, Result
 
 
-class Purging:
+class NamespaceGc:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, places: Places, lifecycle: Lifecycle, room: DiskRoom, proposals: OwnProposals) -> None:
-        self._places = places
+    def __init__(
+        self, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, space: SpaceGuard, proposals: InternalProposals
+    ) -> None:
+        self._registry = registry
         self._lifecycle = lifecycle
-        self._room = room
+        self._space = space
         self._proposals = proposals
-        self._allowance = 0
+        self._budget_keys = 0
         """Keys that all shards together may still remove before the next tick."""
         self._in_flight: set[Replica] = set()
 
     def tick(self) -> None:
         """Renews the allowance, and begins to use it."""
-        self._allowance = REMOVALS_PER_TICK
-        if self._places.directory.namespaces.epoch:
-            for replica in self._places.tended():
+        self._budget_keys = REMOVALS_PER_TICK
+        if self._registry.metadata.namespaces.epoch:
+            for replica in self._registry.to_visit():
                 if replica.machine is not None:
                     replica.machine.table.forget_unused()
                 self._remove_some(replica)
 
     def _remove_some(self, replica: Replica) -> None:
         machine = replica.machine
-        if machine is None or not replica.leads or replica in self._in_flight:
+        if machine is None or not replica.is_leader or replica in self._in_flight:
             return
-        leftovers = machine.namespaces.leftovers()
-        if not leftovers or self._allowance <= 0 or self._room.refusal_of_deletes(replica):
+        leftovers = machine.namespaces.dropped_with_keys()
+        if not leftovers or self._budget_keys <= 0 or self._space.delete_refusal(replica):
             return
         used = machine.namespaces.usage(leftovers[0])
         most = min(KEYS_PER_ENTRY, used.keys_within(BYTES_PER_ENTRY))
@@ -51,7 +53,7 @@ class Purging:
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
             return
-        self._allowance -= KEYS_PER_ENTRY
+        self._budget_keys -= KEYS_PER_ENTRY
         self._in_flight.add(replica)
         purge = Purge(replica.raft.term, keys, leftovers[0])
         self._proposals.propose(replica.shard, purge, partial(self._on_removed, replica))

@@ -6,18 +6,18 @@ from typing import Any, Final
 
 from raftcache.clock import Clock
 from raftcache.ids import ShardId
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.statemachine.tables.namespaces import Allotment, Namespaces, Share, read_allotment
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, QuotaShare, read_allocation
 
 WANTED_FOR_MS: Final = 10_000
 """Room is kept for a refused write for so long: its client may try again."""
 
 
 @dataclass(slots=True)
-class Holding:
-    """One namespace at one replica; see `Usage` and `Activity`."""
+class ReplicaNamespaceUsage:
+    """One namespace at one replica; see `NamespaceUsage` and `NamespaceStats`."""
 
-    share: Share
+    share: QuotaShare
     used_bytes: int = 0
     keys: int = 0
     hits: int = 0
@@ -30,46 +30,46 @@ class Holding:
 
 
 @dataclass(slots=True)
-class Report:
+class ReplicaUsageReport:
     """Of one replica."""
 
     shard: ShardId
     applied_index: int
-    allotment: Allotment
-    holdings: dict[int, Holding]
+    allotment: QuotaAllocation
+    namespaces: dict[int, ReplicaNamespaceUsage]
     """By the namespace's number."""
 
 
-def write_reports(places: Places, clock: Clock, payload: bytes) -> dict[str, Any]:
+def write_reports(registry: ReplicaRegistry, clock: Clock, payload: bytes) -> dict[str, Any]:
     """The answer: the epoch of this node's list, and its replicas that own slots, or only the `leaders` among them."""
     leaders_only, now_ns = json.loads(payload)["leaders"], clock.monotonic_ns()
     reports = []
-    for replica in places.replicas.values():
+    for replica in registry.replicas.values():
         machine = replica.machine
-        if machine is not None and machine.ranges and not replica.stopped and (replica.leads or not leaders_only):
-            namespaces, now_ms = machine.namespaces, replica.time.now_ms(now_ns)
+        if machine is not None and machine.ranges and not replica.stopped and (replica.is_leader or not leaders_only):
+            namespaces, now_ms = machine.namespaces, replica.clock.now_ms(now_ns)
             rows = [_row(namespaces, number, now_ms) for number in namespaces.shares]
-            reports.append([replica.shard, machine.applied_index, namespaces.allotment.encode().hex(), rows])
-    return {"epoch": places.directory.namespaces.epoch, "reports": reports}
+            reports.append([replica.shard, machine.applied_index, namespaces.allocation.encode().hex(), rows])
+    return {"epoch": registry.metadata.namespaces.epoch, "reports": reports}
 
 
-def _row(namespaces: Namespaces, number: int, now_ms: int) -> list[int]:
-    used, of = namespaces.usage(number), namespaces.activity[number]
+def _row(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]:
+    used, of = namespaces.usage(number), namespaces.stats[number]
     wanted = [of.wanted_bytes, of.wanted_keys] if now_ms - of.wanted_ms < WANTED_FOR_MS else [0, 0]
     return [used.record_bytes, used.keys, of.hits, of.misses, of.evictions, of.expirations, *wanted, int(of.exhausted)]
 
 
-def read_reports(document: dict[str, Any]) -> list[Report]:
+def read_reports(document: dict[str, Any]) -> list[ReplicaUsageReport]:
     """The inverse of `write_reports`. Raises: `ValueError`, `KeyError`, `TypeError`, `struct.error`."""
     reports = []
     for shard, applied_index, encoded, rows in document["reports"]:
-        allotment, _ = read_allotment(bytes.fromhex(encoded), 0)
+        allotment, _ = read_allocation(bytes.fromhex(encoded), 0)
         pairs = zip(allotment.shares, rows, strict=True)
-        holdings = {share.namespace.number: Holding(share, *map(int, row)) for share, row in pairs}
-        reports.append(Report(ShardId(int(shard)), int(applied_index), allotment, holdings))
+        holdings = {share.namespace.number: ReplicaNamespaceUsage(share, *map(int, row)) for share, row in pairs}
+        reports.append(ReplicaUsageReport(ShardId(int(shard)), int(applied_index), allotment, holdings))
     return reports
 
 
-def newest_by_shard(reports: list[Report]) -> dict[ShardId, Report]:
+def newest_by_shard(reports: list[ReplicaUsageReport]) -> dict[ShardId, ReplicaUsageReport]:
     """Of each shard the report of the replica that has applied most."""
     return {report.shard: report for report in sorted(reports, key=lambda report: report.applied_index)}

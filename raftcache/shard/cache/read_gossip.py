@@ -1,4 +1,4 @@
-"""Replicas tell each other which keys they have read, so that reads count in every `Ranking` without a log entry.
+"""Replicas tell each other which keys they have read, so that reads count in every `EvictionPolicy` without a log entry.
 
 Rules of this file:
 - only hits in namespaces that evict by use are told, stale ones too;
@@ -15,12 +15,12 @@ from typing import Final
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ReplicaId
 from raftcache.raft.configuration import members_of
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.kinds import KIND_READS
 from raftcache.shard.settings import MS
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.key_column import encode_column, read_column
 
 KEYS_PER_MESSAGE: Final = 512
@@ -36,24 +36,24 @@ _SECTION = Struct(">QI")
 _COUNT = Struct(">I")
 
 
-class SharedReads:
+class ReadGossip:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places) -> None:
-        self._clock = surroundings.clock
-        self._network = surroundings.network
-        self._places = places
+    def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
+        self._clock = env.clock
+        self._network = env.network
+        self._registry = registry
         self._reads: dict[tuple[Replica, int], list[bytes]] = {}
         """Not told yet, by replica and namespace."""
         self._count = 0
         self._leader_keys_left = LEADER_KEYS_PER_TICK
         self._in_flight: dict[NodeId, int] = {}
 
-    def collect(self, replica: Replica, machine: Machine) -> None:
+    def collect(self, replica: Replica, machine: StateMachine) -> None:
         """Takes the reads that the replica has just served."""
         hits = machine.table.hits
         for namespace, keys in hits.items():
-            if replica.leads:
+            if replica.is_leader:
                 del keys[self._leader_keys_left :]
                 self._leader_keys_left -= len(keys)
             for at in range(0, len(keys), KEYS_PER_MESSAGE):
@@ -73,7 +73,7 @@ class SharedReads:
         messages: dict[NodeId, list[bytes]] = {}
         for (replica, namespace), keys in self._reads.items():
             encoded = encode_keys(keys)
-            for peer, node in peers_of(replica, self._places):
+            for peer, node in peers_of(replica, self._registry):
                 messages.setdefault(node, []).extend((_SECTION.pack(peer, namespace), encoded))
         self._reads, self._count = {}, 0
         for node, parts in messages.items():
@@ -91,17 +91,21 @@ class SharedReads:
         while at < len(payload):
             replica_id, namespace = _SECTION.unpack_from(payload, at)
             keys, at = read_keys(payload, at + _SECTION.size)
-            replica = self._places.replicas.get(replica_id)
-            if replica is not None and replica.machine is not None and namespace in replica.machine.table.rankings:
-                ranking = replica.machine.table.rankings[namespace]
+            replica = self._registry.replicas.get(replica_id)
+            if (
+                replica is not None
+                and replica.machine is not None
+                and namespace in replica.machine.table.eviction_policies
+            ):
+                ranking = replica.machine.table.eviction_policies[namespace]
                 for key in keys:
-                    ranking.used(key)
+                    ranking.on_read(key)
 
 
-def peers_of(replica: Replica, places: Places) -> list[tuple[ReplicaId, NodeId]]:
+def peers_of(replica: Replica, registry: ReplicaRegistry) -> list[tuple[ReplicaId, NodeId]]:
     """The other members of its group, with their nodes."""
-    members = [(peer, places.node_of(peer)) for peer in sorted(members_of(replica.raft.configuration))]
-    return [(peer, node) for peer, node in members if node is not None and node != places.node]
+    members = [(peer, registry.node_of(peer)) for peer in sorted(members_of(replica.raft.configuration))]
+    return [(peer, node) for peer, node in members if node is not None and node != registry.node]
 
 
 def encode_keys(keys: list[bytes]) -> bytes:

@@ -9,15 +9,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
-from raftcache.catalog.metadata import DIRECTORY_KEY, Directory, DirectoryShard
-from raftcache.catalog.shard_change import ShardBirth
+from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata, ShardMetadata
+from raftcache.catalog.shard_change import NewShard
 from raftcache.errors import Corruption
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, Slot, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import Configuration, SnapshotMeta
-from raftcache.shard.env import Surroundings
+from raftcache.shard.env import Env
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Command, Put
@@ -37,38 +37,38 @@ def session_limits(limits: KvLimits) -> dict[str, int]:
     }
 
 
-def first_meta(shard: DirectoryShard) -> SnapshotMeta:
+def first_snapshot_meta(shard: ShardMetadata) -> SnapshotMeta:
     """Index 1, term 1, and the first voters."""
     founders = (
         [shard.change.founder]
-        if isinstance(shard.change, ShardBirth)
+        if isinstance(shard.change, NewShard)
         else sorted(placed.replica for placed in shard.replicas)
     )
     return SnapshotMeta(FIRST_INDEX, FIRST_TERM, Configuration(voters=tuple(founders)))
 
 
-def write_first_state(records: Records, directory: Directory, shard: DirectoryShard, limits: KvLimits) -> None:
+def write_first_state(records: Records, metadata: ClusterMetadata, shard: ShardMetadata, limits: KvLimits) -> None:
     """The state machine's first records; for the catalog, with the directory in it, at version 1."""
-    configuration = encode_configuration(first_meta(shard).configuration)
+    configuration = encode_configuration(first_snapshot_meta(shard).configuration)
     catalog = shard.shard == CATALOG_SHARD
-    Machine.create(
+    StateMachine.create(
         records,
         shard=shard.shard,
         ranges=shard.ranges,
-        epoch=directory.epoch,
+        epoch=metadata.epoch,
         index=Index(0) if catalog else FIRST_INDEX,
         term=Term(0) if catalog else FIRST_TERM,
         configuration=configuration,
-        limits=KvLimits(**directory.session_limits),
+        limits=KvLimits(**metadata.session_limits),
     )
     if catalog:
-        machine = Machine(records, limits)
-        put = Command(Put(DIRECTORY_KEY, directory.encode(), namespace=SYSTEM_NAMESPACE), Slot(-1))
+        machine = StateMachine(records, limits)
+        put = Command(Put(METADATA_KEY, metadata.encode(), namespace=SYSTEM_NAMESPACE), Slot(-1))
         machine.apply(FIRST_INDEX, FIRST_TERM, encode_batch([put], proposed_ms=0))
         machine.flush()
 
 
-def create_first_replicas(plan: Directory, node: NodeId, wal: Wal, surroundings: Surroundings) -> Iterator[None]:
+def create_first_replicas(plan: ClusterMetadata, node: NodeId, wal: Wal, env: Env) -> Iterator[None]:
     """Makes this node's replicas of a new cluster, one in each step; durable when it is exhausted.
 
     Each takes a handful of fsyncs, so a caller on a loop lets the loop run between steps. Done again from the start if it
@@ -77,25 +77,25 @@ def create_first_replicas(plan: Directory, node: NodeId, wal: Wal, surroundings:
     for shard in plan.shards.values():
         placed = shard.on_node(node)
         if placed is not None:
-            create_first_replica(plan, shard, placed.replica, wal, surroundings)
+            create_first_replica(plan, shard, placed.replica, wal, env)
             yield
     wal.sync()
 
 
 def create_first_replica(
-    directory: Directory, shard: DirectoryShard, replica: ReplicaId, wal: Wal, surroundings: Surroundings
+    metadata: ClusterMetadata, shard: ShardMetadata, replica: ReplicaId, wal: Wal, env: Env
 ) -> None:
     """Makes one of them, which exists once the caller has synced the log. A state that a crash left without a log is used,
     or written again if it is damaged: nobody has relied on it."""
-    state = surroundings.open_state(replica, shard.shard)
+    state = env.open_state(replica, shard.shard)
     found = None
     try:
         with suppress(Corruption):
             found = state.open()
         if found is None:
-            write = partial(write_first_state, directory=directory, shard=shard, limits=surroundings.limits)
-            state.bootstrap(first_meta(shard), write)
+            write = partial(write_first_state, metadata=metadata, shard=shard, limits=env.limits)
+            state.bootstrap(first_snapshot_meta(shard), write)
     finally:
         # A failed attempt may be repeated in the same process.
         state.discard_live()
-    wal.create(replica, shard.shard, first_meta(shard))
+    wal.create(replica, shard.shard, first_snapshot_meta(shard))

@@ -5,30 +5,32 @@ Caveat: a leader steps down in silence. The engine sees it at the next message o
 
 from raftcache.raft.messages import Role
 from raftcache.shard.observer import Observer
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 
 
-def report_role(replica: Replica, places: Places, observer: Observer) -> None:
+def report_role_change(replica: Replica, registry: ReplicaRegistry, observer: Observer) -> None:
     """The replica's role is no longer its `known_role`."""
     raft = replica.raft
     if raft.role is Role.CANDIDATE:
         # Thesis §3.10: a hand-over skips the pre-vote.
         replica.called_to_lead = replica.known_role is Role.FOLLOWER
     elif raft.role is Role.LEADER:
-        observer.event("leader_elected", shard=replica.shard, term=raft.term, reason=_why_elected(replica, places))
+        observer.event(
+            "leader_elected", shard=replica.shard, term=raft.term, reason=_election_reason(replica, registry)
+        )
     elif replica.known_role is Role.LEADER and raft.term == raft.log.last_term and not raft.leader:
         # A successor would have brought a new term, or its first entry and its name.
         reason = "no majority answered" if raft.promotable() else "its replica cannot lead any more"
         observer.event("leader_stepped_down", shard=replica.shard, term=raft.term, reason=reason)
 
 
-def _why_elected(replica: Replica, places: Places) -> str:
+def _election_reason(replica: Replica, registry: ReplicaRegistry) -> str:
     if len(replica.raft.configuration.voters) == 1:
         return "it is the only voter"
     if not replica.last_leader:
         return "no leader was heard since this replica started"
     if replica.last_leader == replica.replica_id:
         return "it had stepped down, and has a majority again"
-    before = places.node_name_of(replica.last_leader)
+    before = registry.node_name_of(replica.last_leader)
     return f"{before} handed over" if replica.called_to_lead else f"the leader on {before} fell silent"

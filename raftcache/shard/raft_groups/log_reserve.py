@@ -19,31 +19,31 @@ from raftcache.raft.messages import AppendReply, EntryKind, Message, Ready, Requ
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.codec import adds_data
 
-Taken = tuple[Replica, Ready]
+ReplicaReady = tuple[Replica, Ready]
 """A replica and what it wants persisted."""
 
-ENTRY_BYTES = 100
+ENTRY_OVERHEAD_BYTES = 100
 """An upper bound of what an entry takes in the log besides its data."""
 
 
-def needs_room(ready: Ready) -> bool:
+def needs_space(ready: Ready) -> bool:
     """Whether the `Ready` appends to the log."""
     return bool(ready.entries) or (ready.snapshot is not None and not ready.snapshot_keeps_log)
 
 
-def divided(ready: Ready) -> tuple[Ready | None, Ready]:
+def split_ready(ready: Ready) -> tuple[Ready | None, Ready]:
     """The part that needs no room, if there is one, and the rest. The first has no number: the core waits for the rest."""
-    speaks = [message for message in ready.messages_after_persist if _speaks_of_the_log(message)]
+    speaks = [message for message in ready.messages_after_persist if _depends_on_log(message)]
     if ready.hard_state is None and len(speaks) == len(ready.messages_after_persist):
         return None, ready
-    others = [message for message in ready.messages_after_persist if not _speaks_of_the_log(message)]
+    others = [message for message in ready.messages_after_persist if not _depends_on_log(message)]
     now = Ready(number=0, hard_state=ready.hard_state, messages_after_persist=others)
     return now, replace(ready, hard_state=None, messages_after_persist=speaks)
 
 
-def without_old_promises(held: Sequence[Taken]) -> list[Taken]:
+def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
     """Keeps only the newest promises of each replica, which include the older ones. So what is held does not grow."""
-    kept: list[Taken] = []
+    kept: list[ReplicaReady] = []
     spoken: set[ReplicaId] = set()
     for replica, ready in reversed(held):
         if ready.must_sync or replica.replica_id not in spoken:
@@ -53,31 +53,31 @@ def without_old_promises(held: Sequence[Taken]) -> list[Taken]:
     return kept[::-1]
 
 
-def backlogged(waiting: Sequence[Taken], bytes_max: int) -> set[ReplicaId]:
+def backlogged_replicas(waiting: Sequence[ReplicaReady], bytes_max: int) -> set[ReplicaId]:
     """If more than `bytes_max` of entries wait: the replicas that have more than their share of them."""
     sizes: dict[ReplicaId, int] = {}
     for replica, ready in waiting:
         for entry in ready.entries:
-            sizes[replica.replica_id] = sizes.get(replica.replica_id, 0) + len(entry.data) + ENTRY_BYTES
+            sizes[replica.replica_id] = sizes.get(replica.replica_id, 0) + len(entry.data) + ENTRY_OVERHEAD_BYTES
     if sum(sizes.values()) <= bytes_max:
         return set()
     return {key for key, size in sizes.items() if size * len(sizes) > bytes_max}
 
 
-def _speaks_of_the_log(message: Message) -> bool:
+def _depends_on_log(message: Message) -> bool:
     return isinstance(message, RequestVote) or (isinstance(message, AppendReply) and not message.rejected)
 
 
-def entitled(group: Sequence[Taken], room_bytes: int) -> dict[ReplicaId, int]:
-    """The replicas that may use the last `room_bytes`, each with the number of its last `Ready` that may."""
+def allot_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[ReplicaId, int]:
+    """The replicas that may use the last `free_bytes`, each with the number of its last `Ready` that may."""
     wanted: dict[ReplicaId, tuple[int, int]] = {}
     sizes: dict[ReplicaId, int] = {}
     with_data: set[ReplicaId] = set()
-    for replica, ready in group:
+    for replica, ready in batch:
         key = replica.replica_id
-        size = sum([len(entry.data) + ENTRY_BYTES for entry in ready.entries])
-        sizes[key] = sizes.get(key, 0) + (size or ENTRY_BYTES * needs_room(ready))
-        if key not in with_data and _has_data(replica.shard, ready):
+        size = sum([len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in ready.entries])
+        sizes[key] = sizes.get(key, 0) + (size or ENTRY_OVERHEAD_BYTES * needs_space(ready))
+        if key not in with_data and _has_client_data(replica.shard, ready):
             with_data.add(key)
         # A candidate may be the only replica whose log is complete enough to win.
         asks = any(isinstance(message, RequestVote) for message in ready.messages_after_persist)
@@ -85,13 +85,13 @@ def entitled(group: Sequence[Taken], room_bytes: int) -> dict[ReplicaId, int]:
             wanted[key] = (ready.number, sizes[key])
     chosen: dict[ReplicaId, int] = {}
     for key, (number, size) in wanted.items():
-        if size <= room_bytes:
-            room_bytes -= size
+        if size <= free_bytes:
+            free_bytes -= size
             chosen[key] = number
     return chosen
 
 
-def _has_data(shard: ShardId, ready: Ready) -> bool:
+def _has_client_data(shard: ShardId, ready: Ready) -> bool:
     """Whether it holds clients' data."""
     if ready.snapshot is not None and not ready.snapshot_keeps_log:
         return True

@@ -14,7 +14,7 @@ from raftcache.shard.env import Scheduler
 from raftcache.shard.replica.replica import Replica
 
 
-class Agenda:
+class ReadyQueue:
     """See the module. One per node; everything runs on the loop."""
 
     def __init__(self, scheduler: Scheduler, turn: Callable[[], None]) -> None:
@@ -28,23 +28,23 @@ class Agenda:
         self._turn = turn
         self._turn_scheduled = False
 
-    def touch(self, replica: Replica) -> None:
+    def add(self, replica: Replica) -> None:
         """The replica has something to do."""
-        replica.wake()
+        replica.unquiesce()
         self.now[replica.replica_id] = replica
-        self.wake()
+        self.schedule_turn()
 
-    def wake(self) -> None:
+    def schedule_turn(self) -> None:
         """A turn is wanted."""
         if not self._turn_scheduled:
             self._turn_scheduled = True
             self._scheduler.call_soon(self._turn)
 
-    def turn_begins(self) -> None:
+    def on_turn_started(self) -> None:
         """From now on another turn may be wanted."""
         self._turn_scheduled = False
 
-    def forget(self, replica_id: ReplicaId) -> None:
+    def remove(self, replica_id: ReplicaId) -> None:
         """The replica is gone, or another object has taken its place."""
         for waiting in (self.now, self.after_sync, self.next_turn):
             waiting.pop(replica_id, None)

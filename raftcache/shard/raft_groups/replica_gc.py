@@ -18,66 +18,66 @@ from typing import Any
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId, ShardId
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.answers import unwrap
 from raftcache.shard.rpc.kinds import KIND_STATUS
 from raftcache.shard.settings import MS
 
-ASK_EVERY_TICKS = 10
+POLL_EVERY_TICKS = 10
 """For questions after the first, which is asked at once and settles most cases."""
-ASK_TIMEOUT_NS = 2_000 * MS
+POLL_TIMEOUT_NS = 2_000 * MS
 
 
-class Departures:
-    """See the module. Belongs to `Lifecycle`; everything runs on the loop."""
+class ReplicaGc:
+    """See the module. Belongs to `ReplicaLifecycle`; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, on_left: Callable[[], None]) -> None:
-        """`on_left` is called when replicas have left; `gone` names them."""
-        self._network = surroundings.network
-        self._clock = surroundings.clock
-        self._places = places
+    def __init__(self, env: Env, registry: ReplicaRegistry, on_left: Callable[[], None]) -> None:
+        """`on_left` is called when replicas have left; `collectable` names them."""
+        self._network = env.network
+        self._clock = env.clock
+        self._registry = registry
         self._on_left = on_left
         self._ticks = 0
-        self.staying: dict[ReplicaId, ShardId] = {}
+        self.unconfirmed: dict[ReplicaId, ShardId] = {}
         """Replicas that the directory does not list, and that are still members as far as is known."""
         self._left: set[ReplicaId] = set()
 
     def tick(self) -> None:
         """Asks again about replicas of which no leader has told yet."""
         self._ticks += 1
-        if self.staying and self._ticks % ASK_EVERY_TICKS == 0:
-            self._ask()
+        if self.unconfirmed and self._ticks % POLL_EVERY_TICKS == 0:
+            self._poll_groups()
 
-    def gone(self, unlisted: dict[ReplicaId, ShardId]) -> list[ReplicaId]:
+    def collectable(self, unlisted: dict[ReplicaId, ShardId]) -> list[ReplicaId]:
         """Those of the unlisted replicas that have left their groups. About the others the groups are asked."""
         gone = sorted(unlisted.keys() & self._left)
         staying = {replica: shard for replica, shard in unlisted.items() if replica not in self._left}
-        news = staying.keys() - self.staying.keys()
-        self.staying = staying
+        news = staying.keys() - self.unconfirmed.keys()
+        self.unconfirmed = staying
         if news:
-            self._ask()
+            self._poll_groups()
         return gone
 
-    def _ask(self) -> None:
-        directory = self._places.directory
-        shards = sorted(set(self.staying.values()) & directory.shards.keys())
-        nodes = {placed.node for shard in shards for placed in directory.shards[shard].replicas}
+    def _poll_groups(self) -> None:
+        metadata = self._registry.metadata
+        shards = sorted(set(self.unconfirmed.values()) & metadata.shards.keys())
+        nodes = {placed.node for shard in shards for placed in metadata.shards[shard].replicas}
         payload = json.dumps({"shards": shards}).encode()
-        deadline_ns = self._clock.monotonic_ns() + ASK_TIMEOUT_NS
-        for node in sorted(nodes - {self._places.node}):
-            self._network.request(node, KIND_STATUS, payload, self._on_answer, deadline_ns)
+        deadline_ns = self._clock.monotonic_ns() + POLL_TIMEOUT_NS
+        for node in sorted(nodes - {self._registry.node}):
+            self._network.request(node, KIND_STATUS, payload, self._on_response, deadline_ns)
 
-    def _on_answer(self, answer: bytes | RaftCacheError) -> None:
-        if isinstance(answer, RaftCacheError):
+    def _on_response(self, response: bytes | RaftCacheError) -> None:
+        if isinstance(response, RaftCacheError):
             return
         try:
-            reports = unwrap(answer)["replicas"]
+            reports = unwrap(response)["replicas"]
         except (RaftCacheError, KeyError):
             return
         left = {
             replica
-            for replica, shard in self.staying.items()
+            for replica, shard in self.unconfirmed.items()
             for report in reports
             if report["shard"] == shard and self._has_left(replica, report)
         }
@@ -86,7 +86,7 @@ class Departures:
             self._on_left()
 
     def _has_left(self, replica_id: ReplicaId, report: dict[str, Any]) -> bool:
-        replica = self._places.replicas.get(replica_id)
+        replica = self._registry.replicas.get(replica_id)
         known = replica.raft.commit if replica is not None else 0
         needed = max(known, report["configured"])
         members = {*report["voters"], *report["voters_outgoing"], *report["learners"]}

@@ -30,7 +30,7 @@ PATCHES_KEPT: Final = 512
 EPOCH: Final = struct.Struct("<Q")
 
 
-class Document(Protocol):
+class VersionedDocument(Protocol):
     """Immutable. Its epoch grows by one with each change."""
 
     @property
@@ -38,7 +38,7 @@ class Document(Protocol):
     def encode(self) -> bytes: ...
 
 
-class StoredDocument:
+class DocumentStore:
     """Makes the operations on the keys of one document."""
 
     def __init__(self, key: bytes) -> None:
@@ -58,7 +58,7 @@ class StoredDocument:
     def epoch_of(self, patch_key: bytes) -> int:
         return int(patch_key.rpartition(b"/")[2])
 
-    def write_patch(self, patch: bytes, outcome: Document, *, has_base: bool) -> Transaction:
+    def write_patch(self, patch: bytes, outcome: VersionedDocument, *, has_base: bool) -> Transaction:
         """Succeeds if the catalog has the epoch before that of `outcome`."""
         epoch = outcome.epoch
         values = {self._key: b"", self._patch_key(epoch): patch}
@@ -67,9 +67,9 @@ class StoredDocument:
         writes: list[KeyOperation] = [Put(key, value, namespace=SYSTEM_NAMESPACE) for key, value in values.items()]
         if epoch > PATCHES_KEPT:
             writes.append(Delete(self._patch_key(epoch - PATCHES_KEPT), namespace=SYSTEM_NAMESPACE))
-        return Transaction((self._is_at(epoch - 1),), tuple(writes), namespace=SYSTEM_NAMESPACE)
+        return Transaction((self._epoch_equals(epoch - 1),), tuple(writes), namespace=SYSTEM_NAMESPACE)
 
-    def _is_at(self, epoch: int) -> Condition:
+    def _epoch_equals(self, epoch: int) -> Condition:
         return Condition(self._key, ConditionKind.VERSION, Comparison.EQUAL, number=epoch)
 
     def _patch_key(self, epoch: int) -> bytes:

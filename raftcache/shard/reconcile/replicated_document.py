@@ -11,7 +11,7 @@ Rules of this file:
 - a node that missed a push asks a random node every two seconds;
 - a copy may be old. Whoever must know what is wanted now reads the catalog: `update` with a function that changes nothing.
 
-The directory is such a document. Another one needs a `DocumentKind` and a `Copy`.
+The directory is such a document. Another one needs a `DocumentKind` and a `DocumentCache`.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,11 +21,11 @@ from typing import Generic, Protocol, TypeVar
 
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD, NodeId, Slot
-from raftcache.shard.env import OnReply, Surroundings
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.reconcile.document_store import EPOCH, Document, StoredDocument
+from raftcache.shard.env import Env, OnReply
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.reconcile.document_store import EPOCH, DocumentStore, VersionedDocument
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.request import OneReply, ReplySink, Request
+from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Get, GetResult, Operation, Scan, ScanResult, TransactionResult
@@ -34,7 +34,7 @@ UPDATE_TIMEOUT_NS = 5_000 * MS
 """For one read or write of the document: the catalog may be electing."""
 UPDATE_ATTEMPTS_MAX = 10
 """Of a compare-and-swap; each lost race means that somebody else's change went through."""
-ASK_EVERY_TICKS = 20
+PULL_EVERY_TICKS = 20
 """A node that missed a push asks after 2 s at the latest."""
 PUSH_TIMEOUT_NS = 2_000 * MS
 RECENT_PATCHES_MAX = 64
@@ -45,25 +45,25 @@ PATCH_BYTES_MAX = 1 << 20
 _PATCH = b"\n"
 """Stands before each patch of a message, after the epoch of the last one. No document begins with it, no patch contains it."""
 
-Read = Callable[[Get | Scan, Callable[[object], None]], None]
+ReadCatalog = Callable[[Get | Scan, Callable[[object], None]], None]
 """Reads the catalog, and calls back with the result or the error."""
 OnRead = Callable[[RaftCacheError | None], None]
 
 
-def pack(document: Document) -> bytes:
+def pack_document(document: VersionedDocument) -> bytes:
     """The whole document as nodes send it to each other: its epoch, then its encoding."""
     return EPOCH.pack(document.epoch) + document.encode()
 
 
-def unpack(payload: bytes) -> tuple[bytes, int]:
+def unpack_document(payload: bytes) -> tuple[bytes, int]:
     """The encoding, and the epoch. Raises: `struct.error`."""
     return payload[EPOCH.size :], EPOCH.unpack_from(payload)[0]
 
 
-D = TypeVar("D", bound=Document)
+D = TypeVar("D", bound=VersionedDocument)
 
 
-class Copy(Protocol[D]):
+class DocumentCache(Protocol[D]):
     """This node's copy of the document."""
 
     @property
@@ -100,28 +100,28 @@ class DocumentKind:
     """The kind of request that brings a new document."""
 
 
-class SharedDocument(Generic[D]):
+class ReplicatedDocument(Generic[D]):
     """See the module. One per document and node; everything runs on the loop."""
 
     def __init__(
         self,
         kind: DocumentKind,
-        copy: Copy[D],
-        surroundings: Surroundings,
-        places: Places,
+        copy: DocumentCache[D],
+        env: Env,
+        registry: ReplicaRegistry,
         submit: Callable[[Sequence[Request], ReplySink], None],
     ) -> None:
         self._kind = kind
-        self._copy = copy
-        self._surroundings = surroundings
-        self._places = places
+        self._cache = copy
+        self._env = env
+        self._registry = registry
         self._submit_to = submit
         self._ticks = 0
         self._pushed_epoch = 0
-        self._stored = StoredDocument(kind.key)
+        self._store = DocumentStore(kind.key)
         self._has_base = False
         """The catalog is known to hold a base and patches."""
-        self._recent: list[bytes] = []
+        self._recent_patches: list[bytes] = []
         """The patches that led to `_recent_epoch`, oldest first, without a gap."""
         self._recent_epoch = 0
 
@@ -160,7 +160,7 @@ class SharedDocument(Generic[D]):
             if error is not None:
                 fail(error)
                 return
-            current = self._copy.newest
+            current = self._cache.newest
             try:
                 changed = transform(current)
             except RaftCacheError as refusal:
@@ -179,14 +179,14 @@ class SharedDocument(Generic[D]):
             else:
                 done(outcome)
 
-        self._renew(self._submit, on_read, epoch_min=self._copy.newest.epoch)
+        self._refresh(self._submit, on_read, epoch_min=self._cache.newest.epoch)
 
     def _write(self, current: D, changed: D, done: Callable[[D | RaftCacheError | None], None]) -> None:
         """`done` gets None where somebody else was faster."""
-        epoch, patch = current.epoch + 1, self._copy.patch_between(current, changed)
+        epoch, patch = current.epoch + 1, self._cache.patch_between(current, changed)
         # This node goes on with what the others will decode, not with `changed`.
-        outcome = self._copy.patched(current, patch, epoch)
-        operation = self._stored.write_patch(patch, outcome, has_base=self._has_base)
+        outcome = self._cache.patched(current, patch, epoch)
+        operation = self._store.write_patch(patch, outcome, has_base=self._has_base)
 
         def on_result(result: object) -> None:
             if isinstance(result, RaftCacheError):
@@ -200,13 +200,13 @@ class SharedDocument(Generic[D]):
         self._submit(operation, on_result)
 
     def _submit(self, operation: Operation, on_result: Callable[[object], None]) -> None:
-        deadline_ns = self._surroundings.clock.monotonic_ns() + UPDATE_TIMEOUT_NS
+        deadline_ns = self._env.clock.monotonic_ns() + UPDATE_TIMEOUT_NS
         request = Request(None, operation, Slot(-1), deadline_ns, shard=CATALOG_SHARD)
-        self._submit_to([request], OneReply(lambda reply: on_result(reply.result)))
+        self._submit_to([request], CallbackSink(lambda reply: on_result(reply.result)))
 
     # --- Reading it ---------------------------------------------------------------------------------------------------
 
-    def _renew(self, read: Read, done: OnRead, *, epoch_min: int = 0) -> None:
+    def _refresh(self, read: ReadCatalog, done: OnRead, *, epoch_min: int = 0) -> None:
         """Makes the copy at least as new as the catalog is now. Fails if the catalog has less than `epoch_min`: a copy that is
         ahead of a later linearizable read did not come from this catalog, and must not count as confirmed."""
 
@@ -218,23 +218,23 @@ class SharedDocument(Generic[D]):
             elif result.entry is None:
                 done(None)
             elif result.entry.value:
-                done(_refusal_of(partial(self._take_whole, result.entry.value, result.entry.version)))
+                done(_error_raised_by(partial(self._apply_full_document, result.entry.value, result.entry.version)))
             else:
                 self._has_base = True
                 self._catch_up(read, result.entry.version, done, from_base=False)
 
-        read(self._stored.read_head(), on_head)
+        read(self._store.read_head(), on_head)
 
-    def _catch_up(self, read: Read, epoch: int, done: OnRead, *, from_base: bool) -> None:
+    def _catch_up(self, read: ReadCatalog, epoch: int, done: OnRead, *, from_base: bool) -> None:
         """Reads the patches up to `epoch`, page by page, and the base where they do not reach back to the copy."""
-        known = self._copy.newest.epoch
+        known = self._cache.newest.epoch
         if known >= epoch:
             done(None)
             return
 
         def on_result(result: object) -> None:
-            error = _refusal_of(partial(self._take_stored, result))
-            stuck = self._copy.newest.epoch == known
+            error = _error_raised_by(partial(self._apply_read_result, result))
+            stuck = self._cache.newest.epoch == known
             if error is not None:
                 done(error)
             elif stuck and from_base:
@@ -242,48 +242,48 @@ class SharedDocument(Generic[D]):
             else:
                 self._catch_up(read, epoch, done, from_base=stuck)
 
-        read(self._stored.read_base() if from_base else self._stored.read_patches(after=known, until=epoch), on_result)
+        read(self._store.read_base() if from_base else self._store.read_patches(after=known, until=epoch), on_result)
 
-    def _take_stored(self, result: object) -> None:
+    def _apply_read_result(self, result: object) -> None:
         if isinstance(result, ScanResult):
             if result.entries:
-                last_epoch = self._stored.epoch_of(result.entries[-1].key)
-                self._take_patches([entry.value for entry in result.entries], last_epoch)
+                last_epoch = self._store.epoch_of(result.entries[-1].key)
+                self._apply_patches([entry.value for entry in result.entries], last_epoch)
         elif isinstance(result, GetResult) and result.entry is not None:
-            self._take_whole(*unpack(result.entry.value))
+            self._apply_full_document(*unpack_document(result.entry.value))
         else:
             raise _as_error(result)
 
-    def _take_whole(self, data: bytes, epoch: int) -> None:
-        if epoch > self._copy.newest.epoch:
-            self._copy.adopt(self._copy.decode(data, epoch))
+    def _apply_full_document(self, data: bytes, epoch: int) -> None:
+        if epoch > self._cache.newest.epoch:
+            self._cache.adopt(self._cache.decode(data, epoch))
 
-    def _take_patches(self, patches: list[bytes], last_epoch: int) -> None:
+    def _apply_patches(self, patches: list[bytes], last_epoch: int) -> None:
         """Applies those that are new here, unless one is missing before them."""
-        document = self._copy.newest
+        document = self._cache.newest
         behind = last_epoch - document.epoch
         if 0 < behind <= len(patches):
             for patch in patches[-behind:]:
-                document = self._copy.patched(document, patch, document.epoch + 1)
+                document = self._cache.patched(document, patch, document.epoch + 1)
             self._adopt(document, patches[-behind:])
 
     def _adopt(self, document: D, patches: list[bytes]) -> None:
-        if document.epoch > self._copy.newest.epoch:
-            earlier = self._recent if self._recent_epoch + len(patches) == document.epoch else []
-            self._recent, self._recent_epoch = (earlier + patches)[-RECENT_PATCHES_MAX:], document.epoch
-            self._copy.adopt(document)
+        if document.epoch > self._cache.newest.epoch:
+            earlier = self._recent_patches if self._recent_epoch + len(patches) == document.epoch else []
+            self._recent_patches, self._recent_epoch = (earlier + patches)[-RECENT_PATCHES_MAX:], document.epoch
+            self._cache.adopt(document)
 
     # --- Spreading it -------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
         """The catalog's leader pushes what is new; the others ask now and then."""
         self._ticks += 1
-        catalog = self._places.local(CATALOG_SHARD)
-        if catalog is not None and catalog.leads:
-            if self._pushed_epoch < self._copy.newest.epoch:
+        catalog = self._registry.local(CATALOG_SHARD)
+        if catalog is not None and catalog.is_leader:
+            if self._pushed_epoch < self._cache.newest.epoch:
                 self._push()
-        elif self._ticks % ASK_EVERY_TICKS == 0:
-            self._ask()
+        elif self._ticks % PULL_EVERY_TICKS == 0:
+            self._pull()
 
     def on_applied(self, catalog: Replica) -> None:
         """The catalog's own replica is the first to see a new document: it has just applied it."""
@@ -295,56 +295,56 @@ class SharedDocument(Generic[D]):
                 # This node keeps what it understood last.
                 self._report(error)
 
-        self._renew(lambda operation, on_result: on_result(machine.read(operation, SHARD_WIDE)), done)
+        self._refresh(lambda operation, on_result: on_result(machine.read(operation, SHARD_WIDE)), done)
 
     def on_asked(self, payload: bytes) -> bytes:
         """Another node tells the epoch of its copy: answer with what it lacks. Raises: `struct.error`."""
-        return self._since(EPOCH.unpack(payload)[0])
+        return self._changes_since(EPOCH.unpack(payload)[0])
 
     def on_pushed(self, payload: bytes) -> bytes:
         """A document or patches from another node; old ones are ignored. Where the patches do not reach back to the copy, the
-        answer is its epoch. Raises: see `Copy.decode`."""
+        answer is its epoch. Raises: see `DocumentCache.decode`."""
         if len(payload) <= EPOCH.size:
             return b""
-        data, epoch = unpack(payload)
+        data, epoch = unpack_document(payload)
         if not data.startswith(_PATCH):
-            self._take_whole(data, epoch)
+            self._apply_full_document(data, epoch)
             return b""
-        self._take_patches(data.split(_PATCH)[1:], epoch)
-        return EPOCH.pack(self._copy.newest.epoch) if self._copy.newest.epoch < epoch else b""
+        self._apply_patches(data.split(_PATCH)[1:], epoch)
+        return EPOCH.pack(self._cache.newest.epoch) if self._cache.newest.epoch < epoch else b""
 
-    def _since(self, epoch: int) -> bytes:
+    def _changes_since(self, epoch: int) -> bytes:
         """The message for a node that has this epoch; empty if it lacks nothing."""
-        newest = self._copy.newest
+        newest = self._cache.newest
         behind = newest.epoch - epoch
         if behind <= 0:
             return b""
-        if self._recent_epoch == newest.epoch and behind <= len(self._recent):
-            patches = _PATCH.join(self._recent[-behind:])
+        if self._recent_epoch == newest.epoch and behind <= len(self._recent_patches):
+            patches = _PATCH.join(self._recent_patches[-behind:])
             if len(patches) <= PATCH_BYTES_MAX:
                 return EPOCH.pack(newest.epoch) + _PATCH + patches
-        return pack(newest)
+        return pack_document(newest)
 
     def _push(self) -> None:
-        epoch = self._copy.newest.epoch
+        epoch = self._cache.newest.epoch
         # A new leader does not know what the last one pushed. Nodes that lack more than the recent patches say so.
-        payload = self._since(max(self._pushed_epoch, epoch - max(1, len(self._recent))))
+        payload = self._changes_since(max(self._pushed_epoch, epoch - max(1, len(self._recent_patches))))
         self._pushed_epoch = epoch
-        for node in sorted(self._places.directory.nodes):
-            if node != self._places.node:
-                self._request(node, self._kind.pushed, payload, partial(self._on_push_answered, node))
+        for node in sorted(self._registry.metadata.nodes):
+            if node != self._registry.node:
+                self._request(node, self._kind.pushed, payload, partial(self._on_push_response, node))
 
-    def _on_push_answered(self, node: NodeId, answer: bytes | RaftCacheError) -> None:
+    def _on_push_response(self, node: NodeId, answer: bytes | RaftCacheError) -> None:
         if isinstance(answer, bytes) and len(answer) == EPOCH.size:
             self._request(node, self._kind.pushed, self.on_asked(answer), lambda _: None)
 
-    def _ask(self) -> None:
-        others = [node for node in self._places.nodes() if node != self._places.node]
+    def _pull(self) -> None:
+        others = [node for node in self._registry.nodes() if node != self._registry.node]
         if others:
-            node = self._surroundings.random.choice(others)
-            self._request(node, self._kind.asked, EPOCH.pack(self._copy.newest.epoch), self._on_told)
+            node = self._env.random.choice(others)
+            self._request(node, self._kind.asked, EPOCH.pack(self._cache.newest.epoch), self._on_pulled)
 
-    def _on_told(self, payload: bytes | RaftCacheError) -> None:
+    def _on_pulled(self, payload: bytes | RaftCacheError) -> None:
         if isinstance(payload, RaftCacheError):
             return
         try:
@@ -354,12 +354,12 @@ class SharedDocument(Generic[D]):
             self._report(error)
 
     def _request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply) -> None:
-        deadline_ns = self._surroundings.clock.monotonic_ns() + PUSH_TIMEOUT_NS
-        self._surroundings.network.request(node, kind, payload, on_reply, deadline_ns)
+        deadline_ns = self._env.clock.monotonic_ns() + PUSH_TIMEOUT_NS
+        self._env.network.request(node, kind, payload, on_reply, deadline_ns)
 
     def _report(self, error: Exception) -> None:
-        self._surroundings.observer.event(
-            "bad_request_from_node", from_node=self._places.node, error=str(error) or repr(error)
+        self._env.observer.event(
+            "bad_request_from_node", from_node=self._registry.node, error=str(error) or repr(error)
         )
 
 
@@ -367,7 +367,7 @@ def _as_error(result: object) -> RaftCacheError:
     return result if isinstance(result, RaftCacheError) else Unavailable(f"the catalog answered a read by {result}")
 
 
-def _refusal_of(action: Callable[[], None]) -> RaftCacheError | None:
+def _error_raised_by(action: Callable[[], None]) -> RaftCacheError | None:
     try:
         action()
     except RaftCacheError as error:

@@ -23,17 +23,17 @@ from typing import Final
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import members_of
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.raft_groups.space_guard import starved
-from raftcache.shard.repair.slot_diff import DifferingSlots
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.space_guard import is_disk_starved
+from raftcache.shard.repair.slot_diff import SlotDiff
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.answers import Respond
 from raftcache.shard.rpc.kinds import KIND_COMPARE, KIND_DIFFERS
 from raftcache.shard.settings import MS
-from raftcache.shard.state.checkpoints import Checkpointing
-from raftcache.statemachine.machine import Machine
+from raftcache.shard.state.checkpoints import Checkpointer
+from raftcache.statemachine.machine import StateMachine
 
 COMPARE_EVERY_TICKS = 50
 """Every 5 s, if the log has grown: half a millisecond of CPU time per replica, and two small messages."""
@@ -45,7 +45,7 @@ _QUESTION = struct.Struct("<QQQQ")
 _STATE = struct.Struct("<QQQQQ16s")
 """Index, revision, clock, records, sessions, hash."""
 _TABLES_BYTES: Final = 24
-"""The size of `Machine.table_hashes`, which follow `_STATE` in an answer."""
+"""The size of `StateMachine.table_hashes`, which follow `_STATE` in an answer."""
 _PARTS: Final = {
     "revision": (8, 16),
     "clock": (16, 24),
@@ -61,32 +61,32 @@ _VERDICT = struct.Struct("<QQQ?")
 """Shard, replica, index, and whether a majority disagrees with the replica (otherwise nobody knows who is right)."""
 
 
-class Defect(Exception):
+class ReplicaDiverged(Exception):
     """This replica applies the log differently from the others."""
 
 
-class Comparison:
+class ConsistencyCheck:
     """See the module. One per node; everything runs on the loop."""
 
     def __init__(
-        self, surroundings: Surroundings, places: Places, lifecycle: Lifecycle, checkpointing: Checkpointing
+        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, checkpointer: Checkpointer
     ) -> None:
-        self._surroundings = surroundings
-        self._observer = surroundings.observer
-        self._places = places
+        self._env = env
+        self._observer = env.observer
+        self._registry = registry
         self._lifecycle = lifecycle
-        self._checkpointing = checkpointing
+        self._checkpointer = checkpointer
         self._ticks = 0
-        self.slots = DifferingSlots(surroundings, places)
+        self.slot_diff = SlotDiff(env, registry)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
         """By shard led here: members whose states differ, while no majority says which is right."""
-        self._compared: dict[ShardId, Index] = {}
+        self._all_agreed_at: dict[ShardId, Index] = {}
         """By shard led here: the last index at which all members agreed."""
-        self._right: dict[ReplicaId, Index] = {}
+        self._matched_majority_at: dict[ReplicaId, Index] = {}
         """The last index at which a replica of such a shard had the state of the majority."""
-        self._replaced: dict[ReplicaId, Index] = {}
+        self._rebuilt_at: dict[ReplicaId, Index] = {}
         """Replicas of this node that differed from a majority at this index, and have not agreed since."""
-        self._recounted: dict[ReplicaId, Index] = {}
+        self._verified_at: dict[ReplicaId, Index] = {}
         """Replicas of this node that verified their own state at this index, and have not agreed since."""
 
     # --- The leader's part --------------------------------------------------------------------------------------------
@@ -94,18 +94,18 @@ class Comparison:
     def tick(self) -> None:
         """Begins a round for the shards whose turn it is."""
         self._ticks += 1
-        for replica in self._places.in_turn(self._ticks, COMPARE_EVERY_TICKS):
-            if replica.leads:
-                self._ask(replica)
+        for replica in self._registry.round_robin(self._ticks, COMPARE_EVERY_TICKS):
+            if replica.is_leader:
+                self._begin_round(replica)
             else:
                 # The present leader finds out for itself.
                 self.undecided.pop(replica.shard, None)
 
-    def _ask(self, replica: Replica) -> None:
+    def _begin_round(self, replica: Replica) -> None:
         """Names the last index of the log: no member can have applied more before the question arrives."""
         shard, index = replica.shard, replica.raft.last_index
         members = members_of(replica.raft.configuration)
-        if self._compared.get(shard) == index or len(members) < 2:
+        if self._all_agreed_at.get(shard) == index or len(members) < 2:
             return
         states: dict[ReplicaId, bytes] = {}
         missing = set(members)
@@ -115,29 +115,29 @@ class Comparison:
             missing.discard(member)
             if isinstance(answer, bytes) and len(answer) == size and _STATE.unpack_from(answer)[0] == index:
                 states[member] = answer
-            if not missing and self._places.replicas.get(replica.replica_id) is replica and replica.leads:
-                self._judge(replica, index, states)
+            if not missing and self._registry.replicas.get(replica.replica_id) is replica and replica.is_leader:
+                self._compare(replica, index, states)
 
-        deadline_ns = self._surroundings.clock.monotonic_ns() + COMPARE_TIMEOUT_NS
+        deadline_ns = self._env.clock.monotonic_ns() + COMPARE_TIMEOUT_NS
         for member in members:
-            node, on_reply = self._places.node_of(member), partial(answered, member)
-            question = _QUESTION.pack(shard, member, index, self._right.get(member, 0))
+            node, on_reply = self._registry.node_of(member), partial(answered, member)
+            question = _QUESTION.pack(shard, member, index, self._matched_majority_at.get(member, 0))
             if member == replica.replica_id:
-                self.on_asked(self._places.node, question, on_reply)
+                self.on_asked(self._registry.node, question, on_reply)
             elif node is None:
                 on_reply(b"")
             else:
-                self._surroundings.network.request(node, KIND_COMPARE, question, on_reply, deadline_ns)
+                self._env.network.request(node, KIND_COMPARE, question, on_reply, deadline_ns)
 
-    def _judge(self, replica: Replica, index: Index, states: dict[ReplicaId, bytes]) -> None:
+    def _compare(self, replica: Replica, index: Index, states: dict[ReplicaId, bytes]) -> None:
         configuration = replica.raft.configuration
         right = state_of_majority(states, configuration.voters)
         if right is not None:
-            self._right |= {member: index for member, state in states.items() if state == right}
+            self._matched_majority_at |= {member: index for member, state in states.items() if state == right}
         self.undecided.pop(replica.shard, None)
         if len(set(states.values())) < 2:
             if len(states) == len(members_of(configuration)):
-                self._compared[replica.shard] = index
+                self._all_agreed_at[replica.shard] = index
                 self._observer.event("replicas_agree", shard=replica.shard, index=index)
             return
         differing = sorted(member for member, state in states.items() if state != right)
@@ -152,17 +152,17 @@ class Comparison:
             certain=right is not None,
             parts=parts,
         )
-        deadline_ns = self._surroundings.clock.monotonic_ns() + COMPARE_TIMEOUT_NS
+        deadline_ns = self._env.clock.monotonic_ns() + COMPARE_TIMEOUT_NS
         if "records" in parts:
-            self.slots.report(replica.shard, index, sorted(states), deadline_ns)
+            self.slot_diff.report(replica.shard, index, sorted(states), deadline_ns)
         # This replica last: the verdict may end its leadership.
         for member in sorted(differing, key=lambda member: member == replica.replica_id):
             verdict = _VERDICT.pack(replica.shard, member, index, right is not None)
-            node = self._places.node_of(member)
+            node = self._registry.node_of(member)
             if member == replica.replica_id:
-                self.on_differs(self._places.node, verdict, lambda _: None)
+                self.on_differs(self._registry.node, verdict, lambda _: None)
             elif node is not None:
-                self._surroundings.network.request(node, KIND_DIFFERS, verdict, lambda _: None, deadline_ns)
+                self._env.network.request(node, KIND_DIFFERS, verdict, lambda _: None, deadline_ns)
 
     # --- Everybody's part ---------------------------------------------------------------------------------------------
 
@@ -170,51 +170,51 @@ class Comparison:
         """Answers with the replica's state at the named index, as soon as that is applied."""
         del from_node
         shard, replica_id, index, right = _QUESTION.unpack(payload)
-        replica = self._places.replicas.get(replica_id)
+        replica = self._registry.replicas.get(replica_id)
         if replica is None or replica.shard != shard or replica.machine is None or replica.stopped:
             respond(b"")
             return
-        for suspects in (self._replaced, self._recounted):
+        for suspects in (self._rebuilt_at, self._verified_at):
             if right > suspects.get(replica_id, right):
                 del suspects[replica_id]
         if replica.machine.applied_index < index:
             # Not from within apply: the answer may end this replica.
-            call_soon = self._surroundings.scheduler.call_soon
+            call_soon = self._env.scheduler.call_soon
             replica.compare_at = index, lambda machine: call_soon(partial(respond, self._answer(machine)))
         elif replica.machine.mid_entry:
             respond(b"")  # It is past the index, and half an entry is the state at no index.
         else:
             respond(self._answer(replica.machine))
 
-    def _answer(self, machine: Machine) -> bytes:
-        self.slots.keep(machine)
+    def _answer(self, machine: StateMachine) -> bytes:
+        self.slot_diff.save_hashes(machine)
         return _state(machine) + machine.table_hashes()
 
     def on_differs(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """The leader says that a replica of this node differs from others."""
         shard, replica_id, index, certain = _VERDICT.unpack(payload)
         respond(b"")
-        replica = self._places.replicas.get(replica_id)
+        replica = self._registry.replicas.get(replica_id)
         if replica is None or replica.machine is None or replica.stopped:
             return
-        if self._places.known_leader(shard) != from_node:
+        if self._registry.known_leader(shard) != from_node:
             return
         if not certain:
             # If there is no room for a checkpoint now, the leader will ask again.
-            busy = self._checkpointing.running or starved(self._surroundings)
-            if replica_id not in self._recounted and not busy:
-                self._recounted[replica_id] = index
-                self._checkpointing.begin(replica)
-        elif replica_id in self._replaced:
+            busy = self._checkpointer.running or is_disk_starved(self._env)
+            if replica_id not in self._verified_at and not busy:
+                self._verified_at[replica_id] = index
+                self._checkpointer.begin(replica)
+        elif replica_id in self._rebuilt_at:
             self._lifecycle.stop(
                 replica,
-                Defect(
+                ReplicaDiverged(
                     f"at index {index} its state differs again from that of the majority, though it was fetched from there: "
                     "this is a bug, not damage, or releases that do not work together; report it with the logs of all nodes"
                 ),
             )
         else:
-            self._replaced[replica_id] = index
+            self._rebuilt_at[replica_id] = index
             self._lifecycle.rebuild(replica, f"at index {index} it differs from that of the majority", from_peers=True)
 
 
@@ -224,7 +224,7 @@ def state_of_majority(states: dict[ReplicaId, bytes], voters: tuple[ReplicaId, .
     return next((state for state, count in counts.items() if 2 * count > len(voters)), None)
 
 
-def _state(machine: Machine) -> bytes:
+def _state(machine: StateMachine) -> bytes:
     return _STATE.pack(
         machine.applied_index,
         machine.revision,

@@ -5,17 +5,17 @@ A damaged segment is *vacated*: the entries that are still needed are written ag
 file is deleted once no replica is in limbo. For an entry that cannot be read any more:
 
     at or below the checkpoint      the log is compacted
-    applied                         a checkpoint is taken first (`Checkpointing`); the replica serves and leads meanwhile
-    not applied                     the replica reopens with its log cut there, and gets the rest back (`Limbo`)
+    applied                         a checkpoint is taken first (`Checkpointer`); the replica serves and leads meanwhile
+    not applied                     the replica reopens with its log cut there, and gets the rest back (`LogRefill`)
 
 Rules of this file:
 - one step of vacating per tick, between two syncs, and only while the disk has room.
 """
 
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.log_writer import NodeLog
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.log_writer import LogWriter
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.storage.wal.segment_check import SegmentCheck
 from raftcache.storage.wal.wal import ReplicaWrite
@@ -24,43 +24,43 @@ from raftcache.storage.wal.wal import ReplicaWrite
 class LogRepair:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, log: NodeLog, lifecycle: Lifecycle) -> None:
+    def __init__(self, env: Env, registry: ReplicaRegistry, log: LogWriter, lifecycle: ReplicaLifecycle) -> None:
         self.problem = ""
         """The newest damage, until all of it is gone from the log; for the status."""
-        self._observer = surroundings.observer
-        self._places = places
+        self._observer = env.observer
+        self._registry = registry
         self._log = log
         self._wal = log.wal
         self._lifecycle = lifecycle
 
     def start(self) -> None:
         """Reports what recovery has found."""
-        self._report_copies(self._wal.repaired)
-        self._report()
+        self._report_repaired_hard_state(self._wal.repaired)
+        self._report_damage()
 
-    def found(self, check: SegmentCheck) -> bool:
+    def on_segment_checked(self, check: SegmentCheck) -> bool:
         """Repairs what a finished check has found. False if that is nothing, or of a segment that was to go anyway."""
         known = len(self._wal.damage)
         if check.damage is not None:
-            self._wal.condemn(check.number, check.damage)
+            self._wal.mark_damaged(check.number, check.damage)
         return len(self._wal.damage) > known
 
     def tick(self) -> None:
         """Takes the next step of each repair."""
         wal = self._wal
-        wal.condemn_unreadable()
-        self._report()
-        if wal.vacating:
-            for replica in self._places.replicas.values():
+        wal.mark_unreadable_damaged()
+        self._report_damage()
+        if wal.evacuating:
+            for replica in self._registry.replicas.values():
                 if replica.log.unreadable:
-                    self._do_without(replica)
-            if not self._log.full and not self._log.starved:
-                self._log.between_syncs("vacate", wal.vacate)
+                    self._drop_unreadable_entry(replica)
+            if not self._log.full_reason and not self._log.starved_reason:
+                self._log.between_syncs("vacate", wal.evacuate)
         elif self.problem:
             self.problem = ""
             self._observer.event("log_repaired")
 
-    def _do_without(self, replica: Replica) -> None:
+    def _drop_unreadable_entry(self, replica: Replica) -> None:
         """Gets rid of the entry that cannot be read."""
         index, applied, newest = replica.log.unreadable, replica.raft.applied, replica.log.snapshot()
         if index > applied:
@@ -68,12 +68,12 @@ class LogRepair:
         elif newest is not None and index <= newest.index <= applied and not replica.stopped:
             self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=newest.index))
 
-    def _report(self) -> None:
+    def _report_damage(self) -> None:
         for damage in self._wal.damage:
             self.problem = f"its log is being repaired: {damage}"
             self._observer.event("log_damaged", file=damage.path, reason=str(damage))
         self._wal.damage.clear()
 
-    def _report_copies(self, paths: list[str]) -> None:
+    def _report_repaired_hard_state(self, paths: list[str]) -> None:
         for path in paths:
             self._observer.event("log_damaged", file=path, reason="this copy of the hard state was written again")

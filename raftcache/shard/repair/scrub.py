@@ -22,14 +22,14 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import Corruption
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.lifecycle import Lifecycle
-from raftcache.shard.raft_groups.log_writer import NodeLog
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.log_writer import LogWriter
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.repair.log_repair import LogRepair
 from raftcache.shard.replica.replica import Replica
-from raftcache.statemachine.scrub import Audit
-from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.statemachine.scrub import LiveStateCheck
+from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.state.checkpoint_check import CheckpointCheck
 from raftcache.storage.state.store import StateLost
 from raftcache.storage.wal.segment_check import SegmentCheck
@@ -49,25 +49,25 @@ PASS_BYTES_MIN: Final = 64 << 20
 NOTICE_NS: Final = 24 * 3600 * NS_PER_SECOND
 """How long `raftcache status` mentions a finding."""
 
-Pause = Callable[[Callable[[], None]], None]
+ScheduleStep = Callable[[Callable[[], None]], None]
 """Calls its argument on the loop when the pass may go on."""
 
 
-class Scrub:
+class Scrubber:
     """See the module. One per node."""
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        places: Places,
-        log: NodeLog,
-        lifecycle: Lifecycle,
+        env: Env,
+        registry: ReplicaRegistry,
+        log: LogWriter,
+        lifecycle: ReplicaLifecycle,
         log_repair: LogRepair,
-        files: KeptFiles,
+        files: SmallFiles,
     ) -> None:
-        settings = surroundings.settings
-        self._clock, self._scheduler, self._observer = surroundings.clock, surroundings.scheduler, surroundings.observer
-        self._replicas = places.replicas
+        settings = env.settings
+        self._clock, self._scheduler, self._observer = env.clock, env.scheduler, env.observer
+        self._replicas = registry.replicas
         self._log = log
         self._lifecycle = lifecycle
         self._log_repair = log_repair
@@ -86,7 +86,7 @@ class Scrub:
         """Grants the next bytes."""
         self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
         if not self._running:
-            self._go_on()
+            self._continue()
 
     def close(self) -> None:
         """No further step begins."""
@@ -100,25 +100,25 @@ class Scrub:
             f"check its disk: the scrub has found damage ({self._findings} since the start; its log names the files)"
         ]
 
-    def _go_on(self) -> None:
+    def _continue(self) -> None:
         self._running = self._credit_bytes > 0 and not self._closed
         if self._running:
             pause = next(self._steps)
-            pause(self._go_on)
+            pause(self._continue)
 
-    def _passes(self) -> Iterator[Pause]:
+    def _passes(self) -> Iterator[ScheduleStep]:
         while True:
             began_ns, findings = self._clock.monotonic_ns(), self._findings
             self._read_bytes = self._counted_bytes = 0
-            yield from self._small_files()
+            yield from self._check_small_files()
             for replica_id in list(self._replicas):
                 if replica_id in self._replicas:
-                    yield from self._checkpoint(self._replicas[replica_id])
-            for check in self._log.wal.checks():
-                yield from self._segment(check)
+                    yield from self._check_checkpoint(self._replicas[replica_id])
+            for check in self._log.wal.segment_checks():
+                yield from self._check_segment(check)
             for replica_id in list(self._replicas):
                 if replica_id in self._replicas:
-                    yield from self._live_records(self._replicas[replica_id])
+                    yield from self._check_live_records(self._replicas[replica_id])
             seconds = round((self._clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
             self._observer.event(
                 "scrub_finished", bytes=self._read_bytes, seconds=seconds, damaged=self._findings - findings
@@ -128,73 +128,75 @@ class Scrub:
 
     # --- What is read -------------------------------------------------------------------------------------------------
 
-    def _small_files(self) -> Iterator[Pause]:
-        mended: list[str] = []
+    def _check_small_files(self) -> Iterator[ScheduleStep]:
+        repaired: list[str] = []
         suspects: list[str] = []
-        yield partial(self._log.alone, "scrub", partial(_collect, self._log.wal.mend_hard_state, mended))
+        yield partial(
+            self._log.between_syncs_in_thread, "scrub", partial(_collect, self._log.wal.repair_hard_state, repaired)
+        )
         yield partial(self._scheduler.run_blocking, partial(_collect, self._files.suspects, suspects))
         for path in suspects:
             try:
-                if self._files.mend(path):
-                    mended.append(path)
+                if self._files.repair(path):
+                    repaired.append(path)
             except OSError as error:
                 self._report(path, f"it cannot be written again: {error}")
-        for path in mended:
+        for path in repaired:
             self._report(path, "it is not what was written; it is written again from memory")
 
-    def _checkpoint(self, replica: Replica) -> Iterator[Pause]:
+    def _check_checkpoint(self, replica: Replica) -> Iterator[ScheduleStep]:
         check = replica.state.check_newest()
         if check is None:
             return
         self._charge(FILE_BYTES)
         while not check.done:
             yield self._read_piece(check)
-            self._pay(records=1, size=self._piece_bytes)
-        if self._serves(replica) and replica.state.refuse_damaged(check):
-            replica.wake()
+            self._account_read(records=1, size=self._piece_bytes)
+        if self._is_running(replica) and replica.state.refuse_damaged(check):
+            replica.unquiesce()
             self._count_finding()
 
-    def _segment(self, check: SegmentCheck) -> Iterator[Pause]:
+    def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
         while not check.done:
             before = check.batches
             yield self._read_piece(check)
-            self._pay(records=check.batches - before, size=self._piece_bytes)
-        if self._log_repair.found(check):
+            self._account_read(records=check.batches - before, size=self._piece_bytes)
+        if self._log_repair.on_segment_checked(check):
             self._count_finding()
 
-    def _live_records(self, replica: Replica) -> Iterator[Pause]:
+    def _check_live_records(self, replica: Replica) -> Iterator[ScheduleStep]:
         machine = replica.machine
         if machine is None:
             return
         self._charge(FILE_BYTES)
-        audit = Audit(machine.table)
-        while not audit.done and self._serves(replica) and replica.machine is machine:
+        audit = LiveStateCheck(machine.table)
+        while not audit.done and self._is_running(replica) and replica.machine is machine:
             try:
-                self._audit_some(audit)
+                self._check_some_records(audit)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 if isinstance(error, (Corruption, StateLost)):
                     self._report(f"{replica.state.directory}/live", error.message)
                 self._lifecycle.on_error(replica, error)
             yield self._scheduler.call_soon
 
-    def _audit_some(self, audit: Audit) -> None:
+    def _check_some_records(self, audit: LiveStateCheck) -> None:
         now_ns = self._clock.monotonic_ns
         began_ns = now_ns()
         records, size = audit.step(lambda: now_ns() - began_ns >= STEP_NS)
-        self._pay(records=records, size=size, took_ns=now_ns() - began_ns)
+        self._account_read(records=records, size=size, took_ns=now_ns() - began_ns)
 
-    def _read_piece(self, check: CheckpointCheck | SegmentCheck) -> Pause:
+    def _read_piece(self, check: CheckpointCheck | SegmentCheck) -> ScheduleStep:
         def work() -> None:
             self._piece_bytes = check.step(PIECE_BYTES)
 
         return partial(self._scheduler.run_blocking, work)
 
-    def _serves(self, replica: Replica) -> bool:
+    def _is_running(self, replica: Replica) -> bool:
         return not replica.stopped and self._replicas.get(replica.replica_id) is replica
 
     # --- Accounts -----------------------------------------------------------------------------------------------------
 
-    def _pay(self, *, records: int, size: int, took_ns: int = 0) -> None:
+    def _account_read(self, *, records: int, size: int, took_ns: int = 0) -> None:
         self._read_bytes += size
         self._charge(max(size, max(1, records) * RECORD_BYTES_MIN, took_ns // NS_PER_BYTE))
 

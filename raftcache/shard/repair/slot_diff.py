@@ -8,10 +8,10 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ReplicaId, ShardId
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.kinds import KIND_SLOT_HASHES
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.state_hash import PAGE_SLOTS
 
@@ -24,22 +24,22 @@ _HASHES = struct.Struct(f"<{SLOT_COUNT}I")
 """The low 32 bits of each."""
 
 
-class DifferingSlots:
+class SlotDiff:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places) -> None:
-        self._surroundings = surroundings
-        self._places = places
-        self._kept: dict[ShardId, tuple[Index, dict[int, list[int]]]] = {}
+    def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
+        self._env = env
+        self._registry = registry
+        self._saved_hashes: dict[ShardId, tuple[Index, dict[int, list[int]]]] = {}
 
-    def keep(self, machine: Machine) -> None:
+    def save_hashes(self, machine: StateMachine) -> None:
         """This state is being compared."""
-        self._kept[machine.shard] = machine.applied_index, machine.table.hashes.short_hashes()
+        self._saved_hashes[machine.shard] = machine.applied_index, machine.table.hashes.short_hashes()
 
     def on_asked(self, payload: bytes) -> bytes:
         """The answer to `KIND_SLOT_HASHES`; empty if they are not kept."""
         shard, index = _QUESTION.unpack(payload)
-        kept = self._kept.get(shard)
+        kept = self._saved_hashes.get(shard)
         if kept is None or kept[0] != index:
             return b""
         hashes = [0] * SLOT_COUNT
@@ -56,14 +56,14 @@ class DifferingSlots:
                 answers.append(_HASHES.unpack(answer))
                 if len(answers) == len(members):
                     slots = [slot for slot, hashes in enumerate(zip(*answers, strict=True)) if len(set(hashes)) > 1]
-                    self._surroundings.observer.event(
+                    self._env.observer.event(
                         "slots_differ", shard=shard, index=index, count=len(slots), slots=slots[:SLOTS_NAMED_MAX]
                     )
 
         question = _QUESTION.pack(shard, index)
         for member in members:
-            node = self._places.node_of(member)
-            if node == self._places.node:
+            node = self._registry.node_of(member)
+            if node == self._registry.node:
                 answered(self.on_asked(question))
             elif node is not None:
-                self._surroundings.network.request(node, KIND_SLOT_HASHES, question, answered, deadline_ns)
+                self._env.network.request(node, KIND_SLOT_HASHES, question, answered, deadline_ns)

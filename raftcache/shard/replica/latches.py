@@ -1,6 +1,6 @@
 """Lets an optimistic transaction win against plain writes that keep changing its keys.
 
-    a write with a `Hold` is proposed ─► writes to the keys wait ─► the next write with that `Hold` passes them, and ends it
+    a write with a `Latch` is proposed ─► writes to the keys wait ─► the next write with that `Latch` passes them, and ends it
 
 Once the first is answered, all earlier writes are applied, so the keys stay as the transaction reads them.
 
@@ -12,32 +12,32 @@ Rules of this file:
 
 from raftcache.clock import Clock
 from raftcache.ids import Slot
-from raftcache.shard.request import Hold, Request
+from raftcache.shard.request import Latch, Request
 from raftcache.statemachine.operations import PutMany, Renew
 
 
-class Holds:
+class Latches:
     """See the module. One per replica."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.by_slot: dict[Slot, Hold] = {}
+        self.by_slot: dict[Slot, Latch] = {}
 
-    def on_proposed(self, slot: Slot, hold: Hold) -> None:
+    def on_proposed(self, slot: Slot, latch: Latch) -> None:
         """Begins the hold, or ends it."""
-        if self.by_slot.pop(slot, None) is not hold:
-            self.by_slot[slot] = hold
+        if self.by_slot.pop(slot, None) is not latch:
+            self.by_slot[slot] = latch
 
-    def passes(self, request: Request) -> bool:
+    def may_overtake(self, request: Request) -> bool:
         """Whether the write goes before those that wait. A transaction's read may need a `Renew`."""
-        if request.hold is not None:
-            return self.by_slot.get(request.slot) is request.hold
+        if request.latch is not None:
+            return self.by_slot.get(request.slot) is request.latch
         return type(request.operation) is Renew
 
-    def stops(self, request: Request) -> bool:
+    def blocks(self, request: Request) -> bool:
         """Whether the write must wait."""
         now_ns, operation = self._clock.monotonic_ns(), request.operation
-        self.by_slot = {slot: hold for slot, hold in self.by_slot.items() if hold.deadline_ns > now_ns}
+        self.by_slot = {slot: latch for slot, latch in self.by_slot.items() if latch.deadline_ns > now_ns}
         if isinstance(operation, PutMany):
-            return any(not hold.keys.isdisjoint(operation.keys) for hold in self.by_slot.values())
-        return request.slot in self.by_slot and not self.passes(request)
+            return any(not latch.keys.isdisjoint(operation.keys) for latch in self.by_slot.values())
+        return request.slot in self.by_slot and not self.may_overtake(request)

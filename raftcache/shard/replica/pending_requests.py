@@ -23,7 +23,7 @@ from typing import Final
 
 from raftcache.errors import DeadlineExpired, NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, WrongShard
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId
-from raftcache.shard.env import Surroundings
+from raftcache.shard.env import Env
 from raftcache.shard.request import Consistency, Reply, ReplySink, Request
 from raftcache.statemachine.operations import Result
 
@@ -31,18 +31,18 @@ NO_SHARD: Final = ShardId(-1)
 NO_INDEX: Final = Index(0)
 
 
-class Requests:
+class PendingRequests:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, wake: Callable[[], None]) -> None:
-        """`wake` asks for another turn of the engine."""
-        self._clock = surroundings.clock
-        self._observer = surroundings.observer
-        self._wake = wake
+    def __init__(self, env: Env, schedule_turn: Callable[[], None]) -> None:
+        """`schedule_turn` asks for another turn of the engine."""
+        self._clock = env.clock
+        self._observer = env.observer
+        self._schedule_turn = schedule_turn
         self._sinks: dict[Request, ReplySink] = {}
         """The requests in the order of their arrival, each with the sink of its answer."""
         self._outbox: dict[ReplySink, list[Reply]] = {}
-        self.returned: list[tuple[ShardId, Request]] = []
+        self.to_retry: list[tuple[ShardId, Request]] = []
         """Requests that the router is to try again, each with the shard that refused it."""
         self.bytes = 0
         """Memory that the requests take, roughly."""
@@ -52,19 +52,19 @@ class Requests:
     def __len__(self) -> int:
         return len(self._sinks)
 
-    def take(self, request: Request, sink: ReplySink) -> None:
+    def add(self, request: Request, sink: ReplySink) -> None:
         """Registers a request. `sink` gets exactly one answer, at the latest one tick after the deadline."""
-        assert not request.answered, f"a request is submitted twice: {request}"
+        assert not request.replied, f"a request is submitted twice: {request}"
         self._sinks[request] = sink
-        self.bytes += request.cost
+        self.bytes += request.cost_bytes
 
-    def at(self, replica: ReplicaId) -> list[Request]:
+    def at_replica(self, replica: ReplicaId) -> list[Request]:
         """The requests that wait at a replica of this node, in the order of their arrival."""
         return [request for request in self._sinks if request.replica == replica]
 
     # --- How a request ends -------------------------------------------------------------------------------------------
 
-    def answer(
+    def reply(
         self,
         request: Request,
         result: Result | RaftCacheError,
@@ -77,8 +77,8 @@ class Requests:
         sink = self._sinks.pop(request, None)
         if sink is None:
             return
-        request.answered = True
-        self.bytes -= request.cost
+        request.replied = True
+        self.bytes -= request.cost_bytes
         reply = Reply(request.token, result, shard, index, age_ms, steps)
         replies = self._outbox.get(sink)
         if replies is None:
@@ -86,10 +86,10 @@ class Requests:
         else:
             replies.append(reply)
 
-    def end(self, request: Request, refusal: RaftCacheError, shard: ShardId = NO_SHARD) -> None:
+    def fail(self, request: Request, refusal: RaftCacheError, shard: ShardId = NO_SHARD) -> None:
         """The request ends without a result; see the module for what its caller is told."""
-        if request.begun and request.operation.writes():
-            self.answer(
+        if request.started and request.operation.writes():
+            self.reply(
                 request, OutcomeUnknown(f"{refusal.message}; the write was in flight and may still take effect"), shard
             )
         else:
@@ -99,15 +99,15 @@ class Requests:
         """The request certainly had no effect. If the shard's next leader may accept it, it is tried again; else it is refused."""
         if (
             isinstance(refusal, (NotLeader, Unavailable, WrongShard))
-            and not (request.answered or request.here_only or request.ordered or self.closed)
-            and request.give_up_ns > self._clock.monotonic_ns()
+            and not (request.replied or request.local_only or request.ordered or self.closed)
+            and request.retry_until_ns > self._clock.monotonic_ns()
         ):
-            request.replica, request.begun, request.shard_time_ms = NO_REPLICA, False, 0
+            request.replica, request.started, request.shard_time_ms = NO_REPLICA, False, 0
             request.consistency = Consistency.LINEARIZABLE
-            self.returned.append((shard, request))
-            self._wake()
+            self.to_retry.append((shard, request))
+            self._schedule_turn()
         else:
-            self.answer(request, refusal, shard)
+            self.reply(request, refusal, shard)
 
     def expire(self, now_ns: int) -> bool:
         """Ends requests whose deadline has passed; whether there were any. Called with each tick.
@@ -118,16 +118,16 @@ class Requests:
         late = [request for request in self._sinks if request.deadline_ns <= now_ns]
         for request in late:
             where = (
-                "before there was an answer" if request.begun or request.replica else "while its shard had no leader"
+                "before there was an answer" if request.started or request.replica else "while its shard had no leader"
             )
-            self.end(request, DeadlineExpired(f"the deadline passed {where}"))
+            self.fail(request, DeadlineExpired(f"the deadline passed {where}"))
         return bool(late)
 
     def close(self) -> None:
         """Answers all requests, and hands the answers out."""
         self.closed = True
         for request in list(self._sinks):
-            self.end(request, Unavailable("the node is shutting down"))
+            self.fail(request, Unavailable("the node is shutting down"))
         while self._outbox:
             self.flush()
 
@@ -143,4 +143,4 @@ class Requests:
                 self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
         if self._outbox:
             # Who asks again at once, and is refused again, gets that in the next turn: else this one might never end.
-            self._wake()
+            self._schedule_turn()

@@ -20,13 +20,13 @@ from raftcache.errors import NotLeader, Overloaded, Unavailable
 from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import ReadState
-from raftcache.shard.env import Surroundings
-from raftcache.shard.replica.pending_requests import Requests
-from raftcache.shard.replica.shard_clock import ShardTime
-from raftcache.shard.replica.staleness import LEVEL_CONTEXT, Freshness
+from raftcache.shard.env import Env
+from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.replica.shard_clock import ShardClock
+from raftcache.shard.replica.staleness import STALENESS_CONTEXT, Staleness
 from raftcache.shard.request import Consistency, Request
-from raftcache.shard.routing.forwarding import not_read
-from raftcache.statemachine.machine import Machine
+from raftcache.shard.routing.forwarding import response_full_error
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.model.ttl import needs_renewal
 from raftcache.statemachine.operations import Failure, Get, GetResult, Result, ScanResult, result_bytes
@@ -37,32 +37,32 @@ READ_BYTES_PER_TURN: Final = 4 << 20
 replies only at the end of a turn. Reading this much takes some milliseconds."""
 
 
-class Reads:
+class PendingReads:
     """See the module. One per replica."""
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        requests: Requests,
+        env: Env,
+        requests: PendingRequests,
         raft: Raft,
         shard: ShardId,
-        freshness: Freshness,
-        time: ShardTime,
-        remembered: Index,
+        staleness: Staleness,
+        time: ShardClock,
+        committed_at_start: Index,
     ) -> None:
-        """`remembered`: the last index that is known to be committed before the start; the last of the log if none is."""
-        self.unplaced = False
+        """`committed_at_start`: the last index that is known to be committed before the start; the last of the log if none is."""
+        self.needs_reroute = False
         """The Raft core refused a round because it knows no leader. The queue belongs to the next leader."""
-        self._rounds_max = surroundings.settings.read_rounds_in_flight_max
-        self._clock = surroundings.clock
-        self._observer = surroundings.observer
-        self._requests = requests
+        self._rounds_max = env.settings.read_rounds_in_flight_max
+        self._clock = env.clock
+        self._observer = env.observer
+        self._pending = requests
         self._raft = raft
         self._shard = shard
-        self._freshness = freshness
-        self._time = time
-        self._remembered = remembered
-        self.held: dict[tuple[int, bytes] | None, list[Request]] = {}
+        self._staleness = staleness
+        self._shard_clock = time
+        self._committed_at_start = committed_at_start
+        self.deferred: dict[tuple[int, bytes] | None, list[Request]] = {}
         """Reads that need a log entry, by the namespace and key that it must renew; None: any entry, for its time."""
         self._queue: list[Request] = []
         """Reads for the next round."""
@@ -72,36 +72,36 @@ class Reads:
         """Reads that wait until their read index is applied; ascending."""
         self._readable: deque[Request] = deque()
         """Reads that can be done now."""
-        self._next_context = LEVEL_CONTEXT + 1
-        self._timed_round: tuple[int, int] = (LEVEL_CONTEXT, 0)
+        self._next_context = STALENESS_CONTEXT + 1
+        self._timed_round: tuple[int, int] = (STALENESS_CONTEXT, 0)
         """Context and start of one round in flight. Only one at a time is timed."""
 
     def __bool__(self) -> bool:
         """Whether there are reads without an answer."""
-        return bool(self._queue or self._rounds or self._confirmed or self._readable or self.held)
+        return bool(self._queue or self._rounds or self._confirmed or self._readable or self.deferred)
 
     # --- To the read index --------------------------------------------------------------------------------------------
 
-    def offer(self, request: Request) -> None:
-        """Queues a linearizable read; the next `ask` takes it up."""
+    def enqueue(self, request: Request) -> None:
+        """Queues a linearizable read; the next `start_round` takes it up."""
         self._queue.append(request)
 
-    def offer_stale(self, request: Request) -> None:
+    def enqueue_stale(self, request: Request) -> None:
         """Queues a stale read."""
         self._readable.append(request)
 
     @property
-    def queued(self) -> bool:
+    def has_queued(self) -> bool:
         """Whether there are reads for another round."""
         return bool(self._queue)
 
-    def may_ask(self) -> bool:
+    def can_start_round(self) -> bool:
         """Whether there are reads for another round, and fewer rounds than allowed in flight."""
         return bool(self._queue) and len(self._rounds) < self._rounds_max
 
-    def ask(self, now_ns: int, *, by_lease: bool) -> None:
+    def start_round(self, now_ns: int, *, by_lease: bool) -> None:
         """Begins one round for all queued reads. `by_lease`: the round may ask nobody while the leader's lease holds."""
-        if not self.may_ask():
+        if not self.can_start_round():
             return
         context = self._next_context
         self._next_context += 1
@@ -109,29 +109,29 @@ class Reads:
             # Not `now_ns`: the clock must be read after the last of them has come.
             self._raft.read_index(context, lease_at_ns=self._clock.monotonic_ns() if by_lease else 0)
         except Overloaded as refusal:
-            for request in self.release():
-                self._requests.refuse(request, refusal, self._shard)
+            for request in self.take_queued():
+                self._pending.refuse(request, refusal, self._shard)
         except (NotLeader, Unavailable):
-            self.unplaced = True
+            self.needs_reroute = True
         else:
             if self._timed_round[0] not in self._rounds:
                 self._timed_round = (context, now_ns)
             self._rounds[context], self._queue = self._queue, []
 
-    def dropped(self, contexts: list[int]) -> None:
+    def on_rounds_dropped(self, contexts: list[int]) -> None:
         """These rounds will not be confirmed."""
         for context in contexts:
-            if context == LEVEL_CONTEXT:
-                self._freshness.dropped()
+            if context == STALENESS_CONTEXT:
+                self._staleness.on_read_index_dropped()
             for request in self._rounds.pop(context, ()):
                 lost = NotLeader(f"shard {self._shard}: leadership was lost before the read was confirmed")
-                self._requests.refuse(request, lost, self._shard)
+                self._pending.refuse(request, lost, self._shard)
 
-    def confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
+    def on_rounds_confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
         """These rounds have their read index."""
         for read_state in read_states:
-            if read_state.context == LEVEL_CONTEXT:
-                self._freshness.confirmed(read_state.index)
+            if read_state.context == STALENESS_CONTEXT:
+                self._staleness.on_read_index(read_state.index)
             elif read_state.context == self._timed_round[0]:
                 self._observer.confirmed(now_ns - self._timed_round[1])
             reads = self._rounds.pop(read_state.context, None)
@@ -140,7 +140,7 @@ class Reads:
 
     # --- To the answer ------------------------------------------------------------------------------------------------
 
-    def applied(self, through: Index) -> None:
+    def on_applied(self, through: Index) -> None:
         """The log is applied up to `through`."""
         while self._confirmed and self._confirmed[0][0] <= through:
             self._readable.extend(self._confirmed.popleft()[1])
@@ -149,11 +149,11 @@ class Reads:
         """The entry is applied for which these reads were held."""
         self._readable.extend(reads)
 
-    def may_serve(self) -> bool:
+    def can_serve(self) -> bool:
         """Whether `serve` has something to do."""
         return bool(self._readable)
 
-    def serve(self, machine: Machine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
+    def serve(self, machine: StateMachine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
         """Answers the reads that are ready until `budget` is spent or they have used `share_bytes`. A read counts with
         the bytes that it returns, or with those whose checksums it verified if that is more.
 
@@ -162,46 +162,46 @@ class Reads:
         table = machine.table
         while self._readable and share_bytes > 0 and not budget.spent():
             request = self._readable.popleft()
-            if request.answered:
+            if request.replied:
                 continue
-            if request.room is None or request.room.is_left:
-                request.begun = True
+            if request.response_budget is None or request.response_budget.has_space:
+                request.started = True
                 before_bytes = table.work_bytes
                 size = self._read(request, machine, now_ns)
                 size = max(size, table.work_bytes - before_bytes)
                 budget.charge(size)
                 share_bytes -= size
             else:
-                self._requests.refuse(request, not_read(), self._shard)
+                self._pending.refuse(request, response_full_error(), self._shard)
 
-    def _read(self, request: Request, machine: Machine, now_ns: int) -> int:
+    def _read(self, request: Request, machine: StateMachine, now_ns: int) -> int:
         """Does one read; returns how many bytes it brought. Raises: `Corruption`, `StateLost`."""
         operation = request.operation
-        now_ms = (request.shard_time_ms or self._time.now_ms(now_ns)) if machine.expiring else 0
+        now_ms = (request.shard_time_ms or self._shard_clock.now_ms(now_ns)) if machine.expiring else 0
         result = machine.read(operation, request.slot, now_ms)
         size = result_bytes(result)
         stale = request.consistency is Consistency.STALE
-        age_ms = self._freshness.age_ms(now_ns) if stale else 0
+        age_ms = self._staleness.age_ms(now_ns) if stale else 0
         if isinstance(result, Failure):
             refusal = error_of(result.reason, result.message, definite=True)
-            self._requests.refuse(request, refusal, self._shard)
-        elif stale and self._may_lack(result):
-            self._cannot_tell(request)
+            self._pending.refuse(request, refusal, self._shard)
+        elif stale and self._may_miss_writes(result):
+            self._refuse_unknown(request)
         elif stale and type(operation) is Get and 0 < operation.max_age_ms < age_ms:
-            self._leave_to_leader(request, f"this replica may be {age_ms} ms behind")
-        elif not (machine.expiring and self._puts_off(request, result, machine, now_ms)):
+            self._redirect_to_leader(request, f"this replica may be {age_ms} ms behind")
+        elif not (machine.expiring and self._maybe_defer(request, result, machine, now_ms)):
             if type(operation) is Get and type(result) is GetResult:
                 machine.namespaces.count_get(operation.namespace, hit=result.entry is not None)
-            if request.room is not None:
-                request.room.bytes_left -= size
-            self._requests.answer(request, result, self._shard, machine.applied_index, age_ms, machine.pauses)
+            if request.response_budget is not None:
+                request.response_budget.bytes_left -= size
+            self._pending.reply(request, result, self._shard, machine.applied_index, age_ms, machine.pauses)
         return size
 
-    def _puts_off(self, request: Request, result: Result, machine: Machine, now_ms: int) -> bool:
+    def _maybe_defer(self, request: Request, result: Result, machine: StateMachine, now_ms: int) -> bool:
         """Holds the read, or sends it on, if it needs a log entry; whether it does."""
         operation, renewal = request.operation, None
         # Only the leader knows how much is left: a follower's estimate lags by as long as its last entry took to reach it.
-        knows_time = self._time.settled_term == self._raft.term
+        knows_time = self._shard_clock.synced_term == self._raft.term
         if (
             type(operation) is Get
             and type(result) is GetResult
@@ -211,31 +211,31 @@ class Reads:
             renewal = operation.namespace, operation.key
         if request.consistency is Consistency.STALE:
             if renewal is not None:
-                self._leave_to_leader(request, "the key's sliding TTL may need renewal")
+                self._redirect_to_leader(request, "the key's sliding TTL may need renewal")
             return renewal is not None
         if knows_time:
             if renewal is None and not machine.hid_early:
                 return False
             request.shard_time_ms = now_ms
-        self.held.setdefault(renewal, []).append(request)
+        self.deferred.setdefault(renewal, []).append(request)
         return True
 
-    def _leave_to_leader(self, request: Request, why: str) -> None:
+    def _redirect_to_leader(self, request: Request, why: str) -> None:
         """The router asks the leader instead."""
-        self._requests.refuse(request, Unavailable(f"shard {self._shard}: {why}; ask its leader"), self._shard)
+        self._pending.refuse(request, Unavailable(f"shard {self._shard}: {why}; ask its leader"), self._shard)
 
-    def _may_lack(self, result: Result) -> bool:
+    def _may_miss_writes(self, result: Result) -> bool:
         """Whether a stale read may miss acknowledged writes, because this replica has heard from no leader since its start.
 
         A key that it has is good for an answer. A scan is, once everything that was known before the start is applied.
         """
-        if self._freshness.level_ns is not None:
+        if self._staleness.caught_up_ns is not None:
             return False
         if isinstance(result, ScanResult):
-            return self._raft.applied < self._remembered
+            return self._raft.applied < self._committed_at_start
         return isinstance(result, GetResult) and result.entry is None
 
-    def _cannot_tell(self, request: Request) -> None:
+    def _refuse_unknown(self, request: Request) -> None:
         unknown = Unavailable(
             f"this node has heard from no leader of shard {self._shard} since it started: what it does not have may exist all "
             "the same",
@@ -243,28 +243,28 @@ class Reads:
         )
         if self._raft.leader == NO_REPLICA:
             # Nobody to ask: who reads like this wants to know at once.
-            self._requests.answer(request, unknown, self._shard)
+            self._pending.reply(request, unknown, self._shard)
         else:
-            self._requests.refuse(request, unknown, self._shard)
+            self._pending.refuse(request, unknown, self._shard)
 
     # --- What ends otherwise ------------------------------------------------------------------------------------------
 
-    def release(self) -> list[Request]:
+    def take_queued(self) -> list[Request]:
         """Returns the reads that wait for a round, and forgets them."""
-        released = [request for request in self._queue if not request.answered]
+        released = [request for request in self._queue if not request.replied]
         self._queue = []
-        self.unplaced = False
+        self.needs_reroute = False
         return released
 
-    def drop_answered(self) -> None:
+    def drop_replied(self) -> None:
         """Forgets answered requests."""
         for reads in (
             self._queue,
             *self._rounds.values(),
-            *self.held.values(),
+            *self.deferred.values(),
             *(reads for _, reads in self._confirmed),
         ):
-            reads[:] = [request for request in reads if not request.answered]
+            reads[:] = [request for request in reads if not request.replied]
 
     def clear(self) -> None:
         """Forgets all requests."""
@@ -272,4 +272,4 @@ class Reads:
         self._rounds.clear()
         self._confirmed.clear()
         self._readable.clear()
-        self.held.clear()
+        self.deferred.clear()

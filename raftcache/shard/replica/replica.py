@@ -16,16 +16,16 @@ from collections.abc import Callable
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import Entry, EntryKind, Ready, Role, data_bytes_of
-from raftcache.shard.env import Surroundings
-from raftcache.shard.replica.pending_requests import Requests
-from raftcache.shard.replica.reads import Reads
-from raftcache.shard.replica.shard_clock import ShardTime
-from raftcache.shard.replica.staleness import Freshness
+from raftcache.raft.messages import EntryKind, LogEntry, Ready, Role, data_bytes_of
+from raftcache.shard.env import Env
+from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.replica.reads import PendingReads
+from raftcache.shard.replica.shard_clock import ShardClock
+from raftcache.shard.replica.staleness import Staleness
 from raftcache.shard.replica.tracing import EntryTraces
-from raftcache.shard.replica.writes import Writes
+from raftcache.shard.replica.writes import PendingWrites
 from raftcache.shard.request import Request
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import PutManyResult, Result
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES
 from raftcache.storage.state.store import StateStore
@@ -46,13 +46,13 @@ class Replica:
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        requests: Requests,
+        env: Env,
+        requests: PendingRequests,
         *,
         raft: Raft,
         log: ReplicaLog,
         state: StateStore,
-        machine: Machine | None,
+        machine: StateMachine | None,
     ) -> None:
         self.shard = log.shard
         self.replica_id = log.replica
@@ -66,19 +66,19 @@ class Replica:
         self.full = self.short = ""
         """Why this replica, as leader, takes no writes that add to its state: there is no room here, or at no majority."""
         self.jammed = False
-        """As leader it takes no deletes either: no majority has room even for them. Set by `Majorities`."""
+        """As leader it takes no deletes either: no majority has room even for them. Set by `PeerHealthMonitor`."""
         self.state_bytes = 0
         """What the live state takes, as last measured."""
-        settings = surroundings.settings
-        self.freshness = Freshness(raft, settings.tick_ns * settings.election_timeout_ticks)
+        settings = env.settings
+        self.staleness = Staleness(raft, settings.tick_ns * settings.election_timeout_ticks)
         self.checkpoint_log_bytes = 0
         """Bytes of log entries applied since the newest checkpoint; see `WORK_PER_LOG_BYTE`."""
-        self.unapplied: deque[Entry] = deque()
+        self.unapplied: deque[LogEntry] = deque()
         """Committed entries that the Raft core has handed out. The first one may be applied in part."""
         self.unapplied_bytes = 0
         """Bytes of the data of `unapplied`."""
         self.flush_waits = False
-        """Set by `StateUpkeep` while a flush waits for the end of an entry. The turn then ends with that entry."""
+        """Set by `Flusher` while a flush waits for the end of an entry. The turn then ends with that entry."""
         self._step_bytes = max(1, settings.apply_bytes_per_turn // STEPS_PER_TURN)
         self._entry_work_bytes = 0
         """The work that the first entry of `unapplied` has caused so far."""
@@ -95,63 +95,63 @@ class Replica:
         """Since when it has its present role."""
         self.sent_home_ns = 0
         """When its leadership was last handed to the preferred replica."""
-        self.hand_overs: tuple[Term, dict[ReplicaId, int]] = (Term(0), {})
+        self.leader_transfers: tuple[Term, dict[ReplicaId, int]] = (Term(0), {})
         """In this term, how often each voter was told to take over. If the replica still leads, it was in vain."""
         self.leader_changes = 0
         self.elections = 0
         """Campaigns of this replica; pre-votes do not count."""
         self.commands_applied = 0
-        self.requests_offered = 0
+        self.requests_received = 0
         """Reads and writes that came to this replica: its load."""
         self.rebuilding = False
         """Stopped only until its state is rebuilt from checkpoint and log."""
         self.refetching = False
         """... and its checkpoints are as wrong as that: from a snapshot of its leader."""
-        self.compare_at: tuple[Index, Callable[[Machine], None]] = (Index(0), lambda machine: None)
+        self.compare_at: tuple[Index, Callable[[StateMachine], None]] = (Index(0), lambda machine: None)
         """Whom to show the state when exactly this much is applied."""
         self.idle_ticks = 0
-        self.on_wake: Callable[[], None] | None = None
-        """Set by `Sleep` while the replica sleeps."""
-        tracer = surroundings.tracer
+        self.on_unquiesce: Callable[[], None] | None = None
+        """Set by `Quiescer` while the replica sleeps."""
+        tracer = env.tracer
         self.traces = EntryTraces(tracer, self.shard) if tracer.active else None
-        self.time = ShardTime(0 if machine is None else machine.clock_ms, surroundings.clock.monotonic_ns())
-        self.writes = Writes(surroundings, requests, raft, self.shard, self.time, self.traces)
+        self.clock = ShardClock(0 if machine is None else machine.clock_ms, env.clock.monotonic_ns())
+        self.writes = PendingWrites(env, requests, raft, self.shard, self.clock, self.traces)
         remembered = log.committed or log.last_index()
-        self.reads = Reads(surroundings, requests, raft, self.shard, self.freshness, self.time, remembered)
-        self._requests = requests
+        self.reads = PendingReads(env, requests, raft, self.shard, self.staleness, self.clock, remembered)
+        self._pending = requests
 
-    def count_on(self, earlier: "Replica") -> None:
+    def inherit_counters(self, earlier: "Replica") -> None:
         """Takes the place of an object that was given up: counters never go back while the process lives."""
         self.leader_changes, self.elections = earlier.leader_changes, earlier.elections
         self.commands_applied, self.writes.failed = earlier.commands_applied, earlier.writes.failed
-        self.time.told, self.requests_offered = earlier.time.told, earlier.requests_offered
+        self.clock.last_leader_time, self.requests_received = earlier.clock.last_leader_time, earlier.requests_received
 
     @property
-    def replaying(self) -> bool:
+    def is_replaying(self) -> bool:
         """Whether its state is far behind its log, after a crash or a move. As leader it would keep clients waiting."""
         return self.raft.commit - self.raft.applied > UNAPPLIED_ENTRIES_MAX
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self.raft.role is Role.LEADER and not self.stopped
 
     @property
-    def knows_time(self) -> bool:
+    def is_clock_synced(self) -> bool:
         """Whether it leads, and has settled the shard's time with the voters."""
-        return self.leads and self.time.settled_term == self.raft.term
+        return self.is_leader and self.clock.synced_term == self.raft.term
 
     # --- Sleep --------------------------------------------------------------------------------------------------------
 
     @property
-    def asleep(self) -> bool:
-        return self.on_wake is not None
+    def is_quiesced(self) -> bool:
+        return self.on_unquiesce is not None
 
-    def wake(self) -> None:
+    def unquiesce(self) -> None:
         """It has something to do: its sleep ends, or is put off."""
         self.idle_ticks = 0
-        on_wake = self.on_wake
+        on_wake = self.on_unquiesce
         if on_wake is not None:
-            self.on_wake = None
+            self.on_unquiesce = None
             on_wake()
 
     def is_idle(self) -> bool:
@@ -159,29 +159,35 @@ class Replica:
         machine = self.machine
         if machine is None or self.stopped or not self.raft.is_idle() or self.writes or self.reads:
             return False
-        if self.freshness.doubts or self.full or self.log.unreadable or self.log.snapshot() is None or self.unapplied:
+        if (
+            self.staleness.unsure_after_pause
+            or self.full
+            or self.log.unreadable
+            or self.log.snapshot() is None
+            or self.unapplied
+        ):
             return False
         loaded = self.room_bytes > 0 and machine.checks_all_misses and machine.expiries.complete
-        return loaded and not machine.table.slot_orders and not machine.namespaces.leftovers()
+        return loaded and not machine.table.slot_indexes and not machine.namespaces.dropped_with_keys()
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
-    def offer(self, requests: list[Request]) -> None:
+    def enqueue(self, requests: list[Request]) -> None:
         """Queues requests for the leader; the next `propose` and `reads.ask` take them up."""
-        self.requests_offered += len(requests)
+        self.requests_received += len(requests)
         for request in requests:
             request.replica = self.replica_id
             if request.operation.writes():
-                self.writes.offer(request)
+                self.writes.enqueue(request)
             else:
-                self.reads.offer(request)
+                self.reads.enqueue(request)
 
-    def offer_stale(self, reads: list[Request]) -> None:
+    def enqueue_stale(self, reads: list[Request]) -> None:
         """Queues stale reads."""
-        self.requests_offered += len(reads)
+        self.requests_received += len(reads)
         for request in reads:
             request.replica = self.replica_id
-            self.reads.offer_stale(request)
+            self.reads.enqueue_stale(request)
 
     def propose(self, now_ns: int) -> None:
         """Proposes the queued writes."""
@@ -195,57 +201,57 @@ class Replica:
         if self.machine is not None:
             self.reads.serve(self.machine, now_ns, budget, share_bytes)
 
-    def busy(self) -> bool:
+    def can_make_progress(self) -> bool:
         """Whether the next turn has something to propose or to ask."""
-        return self.writes.may_propose() or self.reads.may_ask()
+        return self.writes.can_propose() or self.reads.can_start_round()
 
     @property
-    def unplaced(self) -> bool:
+    def needs_reroute(self) -> bool:
         """Whether the Raft core refuses the queued requests, because it knows no leader or hands over."""
-        return self.writes.unplaced or self.reads.unplaced
+        return self.writes.needs_reroute or self.reads.needs_reroute
 
-    def release_unproposed(self) -> list[Request]:
+    def take_queued(self) -> list[Request]:
         """Returns the queued requests, for another leader."""
-        if not (self.writes.queued or self.reads.queued or self.unplaced):
+        if not (self.writes.has_queued or self.reads.has_queued or self.needs_reroute):
             # Followers are asked in every turn.
             return []
-        released = self.writes.release() + self.reads.release()
+        released = self.writes.take_queued() + self.reads.take_queued()
         for request in released:
             request.replica = NO_REPLICA
         return released
 
-    def drop_answered(self) -> None:
+    def drop_replied(self) -> None:
         """Forgets answered requests, so that queues do not grow while nothing moves."""
-        self.writes.drop_answered()
-        self.reads.drop_answered()
+        self.writes.drop_replied()
+        self.reads.drop_replied()
 
-    def abandon(self, refusal: RaftCacheError) -> None:
+    def fail_requests(self, refusal: RaftCacheError) -> None:
         """Ends all requests of this replica: its state is gone or being replaced."""
-        self.wake()
-        for request in self._requests.at(self.replica_id):
-            if request.begun and self.stopped and not self.rebuilding:
+        self.unquiesce()
+        for request in self._pending.at_replica(self.replica_id):
+            if request.started and self.stopped and not self.rebuilding:
                 # A bug stopped this replica, and this request may have caused it: tried again elsewhere, it could stop them all.
-                self._requests.end(request, RaftCacheError(refusal.message), self.shard)
+                self._pending.fail(request, RaftCacheError(refusal.message), self.shard)
             else:
-                self._requests.end(request, refusal, self.shard)
+                self._pending.fail(request, refusal, self.shard)
         self.writes.clear()
         self.reads.clear()
 
     # --- What the core hands out --------------------------------------------------------------------------------------
 
-    def take(self, ready: Ready, now_ns: int) -> None:
+    def on_ready(self, ready: Ready, now_ns: int) -> None:
         """Queues the committed entries of `ready` for `apply`, and passes its confirmed and dropped read indexes to the
         waiting reads.
         """
         if ready.committed:
-            self.writes.committed(ready.committed[-1].index, now_ns)
+            self.writes.on_committed(ready.committed[-1].index, now_ns)
             self.unapplied.extend(ready.committed)
             self.unapplied_bytes += data_bytes_of(ready.committed)
         if ready.reads_dropped:
-            self.reads.dropped(ready.reads_dropped)
+            self.reads.on_rounds_dropped(ready.reads_dropped)
         if ready.read_states:
-            self.reads.confirmed(ready.read_states, now_ns)
-            self._note_applied()
+            self.reads.on_rounds_confirmed(ready.read_states, now_ns)
+            self._on_applied()
 
     def apply(self, now_ns: int, budget: WorkBudget) -> None:
         """Applies queued entries until `budget` is spent. It always does at least one step, which is an entry or a part
@@ -259,16 +265,16 @@ class Replica:
             self._apply_step(machine, budget)
             if not self.unapplied or budget.spent():
                 break
-        self.time.applied(machine.clock_ms, now_ns)
+        self.clock.on_applied(machine.clock_ms, now_ns)
         if machine.applied_index > self.raft.applied:
             self.log.committed = machine.applied_index
             self.raft.applied_to(machine.applied_index)
-            self._note_applied()
+            self._on_applied()
 
-    def _apply_step(self, machine: Machine, budget: WorkBudget) -> None:
+    def _apply_step(self, machine: StateMachine, budget: WorkBudget) -> None:
         entry, before_bytes = self.unapplied[0], machine.table.work_bytes
         results: list[Result] = []
-        span = self.traces.applying(entry.index) if self.traces is not None else None
+        span = self.traces.start_apply(entry.index) if self.traces is not None else None
         if machine.mid_entry:
             results = machine.resume(self._step_bytes)
         elif entry.kind is EntryKind.COMMANDS:
@@ -291,13 +297,13 @@ class Replica:
                 self.compare_at[1](machine)
             if self.flush_waits:
                 budget.exhaust()
-        self.writes.applied(entry, results, complete=complete)
+        self.writes.on_applied(entry, results, complete=complete)
         if span is not None and self.traces is not None:
             span.end()
             if complete:
-                self.traces.answered(entry.index)
+                self.traces.finish(entry.index)
 
-    def replace_machine(self, machine: Machine) -> None:
+    def replace_machine(self, machine: StateMachine) -> None:
         """Switches to a state machine that was restored from a snapshot, and drops the queued entries, which the
         snapshot includes.
         """
@@ -305,15 +311,15 @@ class Replica:
         self.unapplied.clear()
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
 
-    def _note_applied(self) -> None:
-        self.reads.applied(self.raft.applied)
-        self._note_level()
+    def _on_applied(self) -> None:
+        self.reads.on_applied(self.raft.applied)
+        self._update_staleness()
 
-    def heard(self, commit: Index, term: Term, now_ns: int) -> None:
-        """See `Freshness.heard`."""
-        self.freshness.heard(commit, term, now_ns)
-        self._note_level()
+    def on_leader_commit(self, commit: Index, term: Term, now_ns: int) -> None:
+        """See `Staleness.on_leader_commit`."""
+        self.staleness.on_leader_commit(commit, term, now_ns)
+        self._update_staleness()
 
-    def _note_level(self) -> None:
+    def _update_staleness(self) -> None:
         if self.machine is not None:
-            self.freshness.applied(self.machine.applied_index, self.machine.applied_term)
+            self.staleness.on_applied(self.machine.applied_index, self.machine.applied_term)

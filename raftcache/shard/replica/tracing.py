@@ -1,6 +1,6 @@
 """The spans of requests and of the entries that carry them; built only when tracing is on.
 
-    gateway ──────────────────────────────────────────► reply        (one per request, `TracedSubmit`)
+    gateway ──────────────────────────────────────────► reply        (one per request, `TracingSubmitter`)
        └─ propose ──────────────────────────────► applied            (child, one per write)
                   replicate: append ──► commit    apply: ──►          (per entry, linked to its recorded requests)
                   fsync: write + fdatasync                            (per batch of the node, linked likewise)
@@ -13,8 +13,8 @@ from collections.abc import Iterable, Sequence
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ShardId
-from raftcache.raft.messages import Entry
-from raftcache.shard.request import Reply, ReplySink, Request, Submit
+from raftcache.raft.messages import LogEntry
+from raftcache.shard.request import Reply, ReplySink, Request, Submitter
 from raftcache.telemetry.names import SPAN_APPLY, SPAN_FORWARDED, SPAN_GATEWAY, SPAN_PROPOSE, SPAN_REPLICATE
 from raftcache.telemetry.tracing import Span, Tracer
 
@@ -28,7 +28,7 @@ class EntryTraces:
         self._open: dict[Index, tuple[Span, list[Span]]] = {}
         """Index -> the entry's replicate span, and a propose span for each recorded request in it."""
 
-    def proposed(self, index: Index, requests: Iterable[Request]) -> None:
+    def on_proposed(self, index: Index, requests: Iterable[Request]) -> None:
         """The requests were appended at `index`. Keeps nothing if none of them is recorded."""
         proposes = []
         for request in requests:
@@ -43,11 +43,11 @@ class EntryTraces:
             replicate.set("index", index)
             self._open[index] = (replicate, proposes)
 
-    def recorded(self, entries: Sequence[Entry]) -> list[Span]:
+    def propose_spans(self, entries: Sequence[LogEntry]) -> list[Span]:
         """The spans of the recorded requests in these entries."""
         return [span for entry in entries if entry.index in self._open for span in self._open[entry.index][1]]
 
-    def applying(self, index: Index) -> Span | None:
+    def start_apply(self, index: Index) -> Span | None:
         """The entry is committed. Returns the span of its apply, if a request in it is recorded."""
         found = self._open.get(index)
         if found is None:
@@ -59,7 +59,7 @@ class EntryTraces:
         apply.set("index", index)
         return apply
 
-    def answered(self, index: Index) -> None:
+    def finish(self, index: Index) -> None:
         """The requests of the entry have their replies."""
         found = self._open.pop(index, None)
         if found is not None:
@@ -67,10 +67,10 @@ class EntryTraces:
                 span.end()
 
 
-class TracedSubmit:
+class TracingSubmitter:
     """Puts a span around each request on its way to the node, as a child of its `traceparent`. Only in place when tracing is on."""
 
-    def __init__(self, node: Submit, tracer: Tracer, *, forwarded: bool = False) -> None:
+    def __init__(self, node: Submitter, tracer: Tracer, *, forwarded: bool = False) -> None:
         """Wraps `node`. With `forwarded`, the requests come from another node, and only those that carry a trace
         context get a span.
         """
@@ -79,7 +79,7 @@ class TracedSubmit:
         self._tracer = tracer
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """See `shard.request.Submit`."""
+        """See `shard.request.Submitter`."""
         spans: dict[int, Span] = {}
         for request in requests:
             if self._forwarded and not request.traceparent:

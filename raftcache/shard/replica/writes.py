@@ -16,16 +16,16 @@ from typing import Final
 from raftcache.errors import InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable
 from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import Entry, Role
-from raftcache.shard.env import Surroundings
-from raftcache.shard.replica.batch_results import deal_out
-from raftcache.shard.replica.latches import Holds
-from raftcache.shard.replica.pending_requests import Requests
-from raftcache.shard.replica.shard_clock import ShardTime
+from raftcache.raft.messages import LogEntry, Role
+from raftcache.shard.env import Env
+from raftcache.shard.replica.batch_results import match_results
+from raftcache.shard.replica.latches import Latches
+from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.tracing import EntryTraces
 from raftcache.shard.request import Request
-from raftcache.statemachine.codec import PutRun, encode_batch, run_of
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -46,37 +46,37 @@ entries short, because the next entry waits for them. Replies leave with each st
 NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 
 
-class Writes:
+class PendingWrites:
     """See the module. One per replica."""
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        requests: Requests,
+        env: Env,
+        requests: PendingRequests,
         raft: Raft,
         shard: ShardId,
-        time: ShardTime,
+        time: ShardClock,
         traces: EntryTraces | None,
     ) -> None:
-        self.unplaced = False
+        self.needs_reroute = False
         """The Raft core refused a proposal because it does not lead or hands over. The queue belongs to the next leader."""
         self.evictions_only = False
         """Eviction has fallen behind: all other writes wait."""
         self.failed = 0
         """Writes that were refused when they were proposed, or whose entry was replaced. A metric."""
-        self._settings = surroundings.settings
-        self._observer = surroundings.observer
-        self._requests = requests
+        self._settings = env.settings
+        self._observer = env.observer
+        self._pending = requests
         self._raft = raft
         self._shard = shard
         self._traces = traces
         self._queue: deque[Request] = deque()
-        self._holds = Holds(surroundings.clock)
+        self._latches = Latches(env.clock)
         self._proposed: dict[tuple[Index, Term], list[Request]] = {}
         """Batches in flight, by the index and term of their entry."""
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
         """Index, term and start of one entry in flight. Only one at a time is timed, so that the others cost nothing."""
-        self._time = time
+        self._shard_clock = time
 
     def __len__(self) -> int:
         """Writes that have no answer yet, proposed or not."""
@@ -84,11 +84,11 @@ class Writes:
 
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
-    def offer(self, request: Request) -> None:
+    def enqueue(self, request: Request) -> None:
         """Queues a write; the next `propose` takes it up. Evictions pass the others."""
         if type(request.operation) is Evict:
             self._queue.appendleft(request)
-        elif self._holds.by_slot and self._holds.passes(request):
+        elif self._latches.by_slot and self._latches.may_overtake(request):
             place = 0
             while place < len(self._queue) and type(self._queue[place].operation) is Evict:
                 place += 1
@@ -97,41 +97,41 @@ class Writes:
             self._queue.append(request)
 
     @property
-    def queued(self) -> bool:
+    def has_queued(self) -> bool:
         """Whether there are writes to propose."""
         return bool(self._queue)
 
-    def may_propose(self) -> bool:
+    def can_propose(self) -> bool:
         """Whether there are writes to propose, and fewer batches than allowed in flight. Batches of older terms do not count."""
         current, limit = self._raft.term, self._settings.batches_in_flight_max
-        if self._time.settled_term != current and self._raft.role is Role.LEADER:
+        if self._shard_clock.synced_term != current and self._raft.role is Role.LEADER:
             return False
         return self._has_next() and (
             len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
         )
 
     def _has_next(self) -> bool:
-        if self._holds.by_slot and self._queue and self._holds.stops(self._queue[0]):
+        if self._latches.by_slot and self._queue and self._latches.blocks(self._queue[0]):
             return False
         return bool(self._queue) and (not self.evictions_only or type(self._queue[0].operation) is Evict)
 
-    def propose(self, machine: Machine, now_ns: int) -> None:
+    def propose(self, machine: StateMachine, now_ns: int) -> None:
         """Proposes the queue, with as many commands in each log entry as fit."""
-        while self.may_propose():
+        while self.can_propose():
             batch, commands = self._next_batch(machine)
             if not batch:
                 return
             try:
-                time_of_day = self._time.time_of_day(now_ns)
-                data = encode_batch(commands, proposed_ms=self._time.now_ms(now_ns), time_of_day=time_of_day)
+                time_of_day = self._shard_clock.time_of_day(now_ns)
+                data = encode_batch(commands, proposed_ms=self._shard_clock.now_ms(now_ns), time_of_day=time_of_day)
                 term, index = self._raft.propose(data)
             except Overloaded as refusal:
                 self._refuse(batch, refusal)
                 continue
             except (NotLeader, Unavailable):
                 # Nothing was appended: all of it, in order, may go to the next leader.
-                self._put_back(batch)
-                self.unplaced = True
+                self._requeue(batch)
+                self.needs_reroute = True
                 return
             except ValueError:
                 self._refuse_unencodable(batch)
@@ -140,9 +140,9 @@ class Writes:
             if self._timed_entry[1] != term:
                 self._timed_entry = (index, term, now_ns)
             if self._traces is not None:
-                self._traces.proposed(index, batch)
+                self._traces.on_proposed(index, batch)
 
-    def _next_batch(self, machine: Machine) -> tuple[list[Request], list[Command | PutRun]]:
+    def _next_batch(self, machine: StateMachine) -> tuple[list[Request], list[Command | PutRun]]:
         """Takes the requests and commands of one log entry from the queue."""
         settings = self._settings
         batch: list[Request] = []
@@ -154,21 +154,21 @@ class Writes:
             if returned >= REPLY_BYTES_PER_ENTRY:
                 break
             request = self._queue.popleft()
-            if request.answered:
+            if request.replied:
                 continue
             # From here on: if a bug stops the replica now, this write may be the cause, and must not reach the next leader.
-            request.begun = True
+            request.started = True
             operation = request.operation
             assert operation.writes(), "reads are never proposed"
             if type(operation) is not Put or request.stamp is not None or not operation.is_plain():
                 lone = puts = None
-                if request.hold is not None:
-                    self._holds.on_proposed(request.slot, request.hold)
+                if request.latch is not None:
+                    self._latches.on_proposed(request.slot, request.latch)
                 if type(operation) is OpenSession:
                     opened += 1
                     _close_sessions(machine, batch, commands, opening=opened)
                 if request.stamp is not None and type(operation) is PutMany:
-                    commands.append(run_of(operation, request.stamp))
+                    commands.append(put_run_of(operation, request.stamp))
                 else:
                     commands.append(Command(operation, request.slot, request.stamp))
             elif puts is not None and puts.ttl_ms == operation.ttl_ms and puts.namespace == operation.namespace:
@@ -182,8 +182,8 @@ class Writes:
                 lone, puts = operation, None
                 commands.append(Command(operation, request.slot))
             batch.append(request)
-            size += request.cost
-            returned += request.reply_cost
+            size += request.cost_bytes
+            returned += request.reply_cost_bytes
         if batch:
             _close_sessions(machine, batch, commands, opening=0)
         return batch, commands
@@ -199,28 +199,28 @@ class Writes:
             try:
                 encode_batch([Command(request.operation, request.slot, request.stamp)], proposed_ms=0)
             except ValueError as error:
-                self._requests.refuse(request, InvalidRequest(f"the command cannot be encoded: {error}"), self._shard)
+                self._pending.refuse(request, InvalidRequest(f"the command cannot be encoded: {error}"), self._shard)
             else:
                 good.append(request)
         assert len(good) < len(batch), f"each of {len(batch)} commands can be encoded, and all together cannot"
-        self._put_back(good)
+        self._requeue(good)
 
-    def _put_back(self, batch: list[Request]) -> None:
+    def _requeue(self, batch: list[Request]) -> None:
         """Queues requests of which nothing was appended, in front of the others and in order."""
         for request in batch:
-            request.begun = False
+            request.started = False
         self._queue.extendleft(reversed(batch))
 
     # --- From the log to the answers ----------------------------------------------------------------------------------
 
-    def proposed_in(self, entries: list[Entry]) -> list[list[Request]]:
+    def batches_in(self, entries: list[LogEntry]) -> list[list[Request]]:
         """The batches that these entries carry, of those proposed here."""
         if not self._proposed:
             return []
         found = [self._proposed.get((entry.index, entry.term)) for entry in entries]
         return [batch for batch in found if batch is not None]
 
-    def committed(self, through: Index, now_ns: int) -> None:
+    def on_committed(self, through: Index, now_ns: int) -> None:
         """The log is committed up to `through`. Measures how long the timed entry took."""
         index, term, began_ns = self._timed_entry
         if term and through >= index:
@@ -229,7 +229,7 @@ class Writes:
                 self._observer.replicated(now_ns - began_ns)
             self._timed_entry = NOTHING_TIMED
 
-    def applied(self, entry: Entry, results: list[Result], *, complete: bool) -> None:
+    def on_applied(self, entry: LogEntry, results: list[Result], *, complete: bool) -> None:
         """Answers the pending writes whose `results` have just come from applying `entry`, or a part of it. `complete`
         says that the entry is now fully applied.
 
@@ -237,12 +237,12 @@ class Writes:
         """
         if not self._proposed:
             return
-        requests, shard = self._requests, self._shard
+        requests, shard = self._pending, self._shard
         batch = self._proposed.get((entry.index, entry.term))
         if batch is not None:
             outcomes: Sequence[Result | Unavailable] = results
             if not complete or len(results) != len(batch) or any(type(result) is PutManyResult for result in results):
-                outcomes = deal_out(results, batch, shard)
+                outcomes = match_results(results, batch, shard)
             if complete:
                 del self._proposed[entry.index, entry.term]
             else:
@@ -251,7 +251,7 @@ class Writes:
                 if isinstance(result, Failure):
                     requests.refuse(request, error_of(result.reason, result.message, definite=True), shard)
                 else:
-                    requests.answer(request, result, shard, entry.index)
+                    requests.reply(request, result, shard, entry.index)
         for place in [place for place in self._proposed if place[0] == entry.index and place[1] != entry.term]:
             lost = NotLeader(f"shard {shard}: leadership was lost and the write was replaced; it had no effect")
             self._refuse(self._proposed.pop(place), lost)
@@ -259,28 +259,28 @@ class Writes:
     def _refuse(self, batch: list[Request], refusal: RaftCacheError) -> None:
         self.failed += len(batch)
         for request in batch:
-            self._requests.refuse(request, refusal, self._shard)
+            self._pending.refuse(request, refusal, self._shard)
 
     # --- What ends otherwise ------------------------------------------------------------------------------------------
 
-    def release(self) -> list[Request]:
+    def take_queued(self) -> list[Request]:
         """Returns the writes that were never proposed, and forgets them."""
-        released = [request for request in self._queue if not request.answered]
+        released = [request for request in self._queue if not request.replied]
         self._queue.clear()
-        self.unplaced = False
+        self.needs_reroute = False
         return released
 
-    def give_up(self, through: Index, why: str) -> None:
+    def fail_proposals(self, through: Index, why: str) -> None:
         """Ends the proposals up to `through`: this replica will not see their outcome, or not soon."""
         for place in [place for place in self._proposed if place[0] <= through]:
             for request in self._proposed.pop(place):
-                self._requests.end(request, Unavailable(why), self._shard)
+                self._pending.fail(request, Unavailable(why), self._shard)
 
-    def drop_answered(self) -> None:
+    def drop_replied(self) -> None:
         """Forgets answered requests."""
-        self._queue = deque([request for request in self._queue if not request.answered])
+        self._queue = deque([request for request in self._queue if not request.replied])
         for place, batch in list(self._proposed.items()):
-            if place[1] != self._raft.term and all(request.answered for request in batch):
+            if place[1] != self._raft.term and all(request.replied for request in batch):
                 # Its index may lie beyond the log's new end, and never come.
                 del self._proposed[place]
 
@@ -290,9 +290,11 @@ class Writes:
         self._proposed.clear()
 
 
-def _close_sessions(machine: Machine, batch: list[Request], commands: list[Command | PutRun], *, opening: int) -> None:
-    """Adds commands that close sessions, to make room for others (`Sessions.to_close`). Nobody waits for their results."""
+def _close_sessions(
+    machine: StateMachine, batch: list[Request], commands: list[Command | PutRun], *, opening: int
+) -> None:
+    """Adds commands that close sessions, to make room for others (`SessionTable.to_close`). Nobody waits for their results."""
     for session in machine.sessions_to_close(opening=opening):
         close = CloseSession(session)
-        batch.append(Request(None, close, SHARD_WIDE, 0, answered=True))
+        batch.append(Request(None, close, SHARD_WIDE, 0, replied=True))
         commands.append(Command(close, SHARD_WIDE))

@@ -4,7 +4,7 @@ Rules of this file:
 - operations and results have the encoding of `statemachine.codec`: a forwarded write is encoded once, for the wire and for the log;
 - deadlines travel as the time that is left, never as a clock reading;
 - a payload of replies has a size limit, which only reads obey: the result of a write cannot be asked for again. A read that does not
-  fit is answered with `AGAIN`, and mostly not even done (`AnswerRoom`). At least one read fits, so asking again comes to an end;
+  fit is answered with `RETRY_READ`, and mostly not even done (`ResponseBudget`). At least one read fits, so asking again comes to an end;
   but no read is done for a node that does not take its answers, and that node asks again with its next tick;
 - a payload must parse to its last byte, else `ValueError`; a newer format raises `UnsupportedVersion`.
 """
@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.ids import Index, ShardId, Slot
-from raftcache.shard.request import AnswerRoom, Consistency, Reply, Request
+from raftcache.shard.request import Consistency, Reply, Request, ResponseBudget
 from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
@@ -26,9 +26,9 @@ REPLY_BYTES_MAX = 4 << 20
 WRITE_REPLY_BYTES_MAX = 64 << 20
 """Beyond it the results of one payload are replaced by errors. A sender asks for half of it at most, but cannot know the size of the
 result that a session has kept for a repeated write."""
-AGAIN = {"again": "payload"}
+RETRY_READ = {"again": "payload"}
 """Metadata of the refusal of a read whose reply did not fit; the sender asks again, at once where others did fit."""
-_HEAD = struct.Struct("<BII")  # format, shard, count
+_HEADER = struct.Struct("<BII")  # format, shard, count
 _REQUEST = struct.Struct("<BiII")  # flags, slot, milliseconds left, operation bytes
 _STAMP = struct.Struct("<QQQ")
 _TRACEPARENT = struct.Struct("55s")
@@ -44,7 +44,7 @@ _MS = 1_000_000
 
 def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> bytes:
     """One payload with all `requests`, which all belong to `shard`."""
-    parts = [_HEAD.pack(FORMAT, shard, len(requests))]
+    parts = [_HEADER.pack(FORMAT, shard, len(requests))]
     for request in requests:
         body = encode_operation(request.operation)
         flags = _STALE if request.consistency is Consistency.STALE else 0
@@ -66,22 +66,22 @@ def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> byt
     return b"".join(parts)
 
 
-def not_read() -> Unavailable:
+def response_full_error() -> Unavailable:
     """The answer to a read for which there is no room."""
-    return Unavailable("the replies did not fit into one message between nodes", metadata=AGAIN)
+    return Unavailable("the replies did not fit into one message between nodes", metadata=RETRY_READ)
 
 
 def decode_requests(
-    payload: bytes, now_ns: int, crowded: Callable[[], bool] = lambda: False
+    payload: bytes, now_ns: int, is_congested: Callable[[], bool] = lambda: False
 ) -> tuple[ShardId, list[Request]]:
-    """The requests, marked as forwarded; each `token` is its position in the list. `crowded` as in `AnswerRoom`.
+    """The requests, marked as forwarded; each `token` is its position in the list. `is_congested` as in `ResponseBudget`.
 
     Raises: `ValueError`, `UnsupportedVersion`.
     """
-    shard_number, count = _read_head(payload)
+    shard_number, count = _read_header(payload)
     shard = ShardId(shard_number)
-    at = _HEAD.size
-    room = AnswerRoom(REPLY_BYTES_MAX, crowded)
+    at = _HEADER.size
+    budget = ResponseBudget(REPLY_BYTES_MAX, is_congested)
     requests = []
     try:
         for position in range(count):
@@ -111,8 +111,8 @@ def decode_requests(
                     shard=shard if whole_shard else None,
                     stamp=stamp,
                     consistency=Consistency.STALE if flags & _STALE else Consistency.LINEARIZABLE,
-                    here_only=True,
-                    room=room,
+                    local_only=True,
+                    response_budget=budget,
                     traceparent=traceparent,
                 )
             )
@@ -129,14 +129,14 @@ def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> b
     bodies = [encode_outcome(reply.result) for reply in ordered]
     size = sum(map(len, bodies))
     if size > bytes_max:
-        again = encode_outcome(not_read())
+        again = encode_outcome(response_full_error())
         reads = [at for at, reply in enumerate(ordered) if isinstance(reply.result, (GetResult, ScanResult))]
         for at in reversed(reads[1:]):
             if size <= bytes_max:
                 break
             size += len(again) - len(bodies[at])
             bodies[at] = again
-    parts = [_HEAD.pack(FORMAT, shard, len(replies))]
+    parts = [_HEADER.pack(FORMAT, shard, len(replies))]
     for reply, body in zip(ordered, bodies, strict=True):
         parts.append(_REPLY.pack(reply.index, min(reply.age_ms, 0xFFFFFFFF), len(body)))
         parts.append(body)
@@ -145,10 +145,10 @@ def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> b
 
 def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
     """The replies to `requests`, each under its request's own token. Raises: `ValueError`, `UnsupportedVersion`."""
-    shard_number, count = _read_head(payload)
+    shard_number, count = _read_header(payload)
     if count != len(requests):
         raise ValueError(f"{count} replies to {len(requests)} requests")
-    at = _HEAD.size
+    at = _HEADER.size
     replies = []
     try:
         for request in requests:
@@ -164,23 +164,23 @@ def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
     return replies
 
 
-def refuse_requests(payload: bytes, refusal: RaftCacheError) -> bytes:
+def encode_refusals(payload: bytes, refusal: RaftCacheError) -> bytes:
     """The replies of a node that takes none of them. Raises: `ValueError`, `UnsupportedVersion`."""
     shard, requests = decode_requests(payload, 0)
     return encode_replies(shard, [Reply(request.token, refusal) for request in requests], bytes_max=REPLY_BYTES_MAX)
 
 
-class AnswerSink:
+class ForwardedReplySink:
     """Collects the replies to the requests of one payload, and answers it when the last reply is there."""
 
     def __init__(
-        self, shard: ShardId, expected: int, respond: Callable[[bytes], None], collected: Callable[[int], None]
+        self, shard: ShardId, expected: int, respond: Callable[[bytes], None], on_buffered: Callable[[int], None]
     ) -> None:
-        """`collected` is told how many bytes are held here, and, with a minus, that they are not any more."""
+        """`on_buffered` is told how many bytes are held here, and, with a minus, that they are not any more."""
         self._shard = shard
         self._expected = expected
         self._respond = respond
-        self._collected = collected
+        self._on_buffered = on_buffered
         self._replies: list[Reply] = []
         self._bytes = 0
 
@@ -189,20 +189,20 @@ class AnswerSink:
         for reply in replies:
             if not isinstance(reply.result, RaftCacheError):
                 if self._bytes + size > WRITE_REPLY_BYTES_MAX and value_bytes(reply.result):
-                    reply.result = _left_out(reply.result)
+                    reply.result = _result_too_large_error(reply.result)
                 else:
                     size += result_bytes(reply.result)
         self._replies.extend(replies)
         assert len(self._replies) <= self._expected, f"{len(self._replies)} replies to {self._expected} requests"
         if len(self._replies) < self._expected:
             self._bytes += size
-            self._collected(size)
+            self._on_buffered(size)
             return
-        self._collected(-self._bytes)
+        self._on_buffered(-self._bytes)
         self._respond(encode_replies(self._shard, self._replies, bytes_max=REPLY_BYTES_MAX))
 
 
-def _left_out(result: Result) -> RaftCacheError:
+def _result_too_large_error(result: Result) -> RaftCacheError:
     return OutcomeUnknown(f"the result, of {value_bytes(result)} bytes, did not fit into one message between nodes")
 
 
@@ -211,10 +211,10 @@ def _position(reply: Reply) -> int:
     return reply.token
 
 
-def _read_head(payload: bytes) -> tuple[int, int]:
-    if len(payload) < _HEAD.size:
+def _read_header(payload: bytes) -> tuple[int, int]:
+    if len(payload) < _HEADER.size:
         raise ValueError(f"a forwarded list of {len(payload)} bytes is shorter than its head")
-    version, shard, count = _HEAD.unpack_from(payload)
+    version, shard, count = _HEADER.unpack_from(payload)
     if version > FORMAT:
         raise UnsupportedVersion(
             f"another node forwards in format {version}, this release reads up to {FORMAT}: finish the upgrade"

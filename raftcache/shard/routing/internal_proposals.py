@@ -13,11 +13,11 @@ from typing import Final
 
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.ids import ShardId
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.ready_queue import Agenda
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.replica.pending_requests import Requests
-from raftcache.shard.request import OneReply, Reply, Request
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.replica.pending_requests import PendingRequests
+from raftcache.shard.request import CallbackSink, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Operation, Result
 
@@ -25,15 +25,15 @@ IN_FLIGHT_MAX: Final = 4096
 """Of all leaders on this node: four for each of 1,024 shards. Whoever has more to do waits for results."""
 
 
-class OwnProposals:
+class InternalProposals:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, agenda: Agenda, requests: Requests) -> None:
-        self._clock = surroundings.clock
-        self._timeout_ns = surroundings.settings.patience_ns
-        self._places = places
-        self._agenda = agenda
-        self._requests = requests
+    def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, requests: PendingRequests) -> None:
+        self._clock = env.clock
+        self._timeout_ns = env.settings.leader_timeout_ns
+        self._registry = registry
+        self._ready_queue = ready_queue
+        self._pending = requests
         self._in_flight = 0
 
     def propose(self, shard: ShardId, operation: Operation, done: Callable[[Result | RaftCacheError], None]) -> None:
@@ -42,25 +42,25 @@ class OwnProposals:
         `NotLeader`, `Overloaded` (`IN_FLIGHT_MAX`): nothing was proposed. `OutcomeUnknown`: look at the state before trying again.
         A node that is shutting down proposes nothing, and calls nobody.
         """
-        if self._requests.closed:
+        if self._pending.closed:
             return
 
-        def answered(reply: Reply) -> None:
+        def on_reply(reply: Reply) -> None:
             self._in_flight -= 1
             done(reply.result)
 
         deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
-        request = Request(None, operation, SHARD_WIDE, deadline_ns, shard=shard, here_only=True)
-        request.cost = operation.request_bytes()
-        self._requests.take(request, OneReply(answered))
+        request = Request(None, operation, SHARD_WIDE, deadline_ns, shard=shard, local_only=True)
+        request.cost_bytes = operation.request_bytes()
+        self._pending.add(request, CallbackSink(on_reply))
         self._in_flight += 1
-        replica = self._places.local(shard)
-        if replica is None or not replica.leads:
-            self._requests.refuse(request, self._places.not_leader(shard), shard)
+        replica = self._registry.local(shard)
+        if replica is None or not replica.is_leader:
+            self._pending.refuse(request, self._registry.not_leader_error(shard), shard)
         elif self._in_flight > IN_FLIGHT_MAX:
             refusal = Overloaded(f"{IN_FLIGHT_MAX} proposals of leaders on this node are in flight")
-            self._requests.refuse(request, refusal, shard)
+            self._pending.refuse(request, refusal, shard)
         else:
-            replica.offer([request])
-            self._agenda.touch(replica)
-        self._agenda.wake()
+            replica.enqueue([request])
+            self._ready_queue.add(replica)
+        self._ready_queue.schedule_turn()

@@ -1,6 +1,6 @@
 """Requests between nodes: who answers them, and how.
 
-Each kind (`kinds`) has one `OnRequest`: in `Engine.answers`, or in the table of `Host` if a node without a cluster answers it, too.
+Each kind (`kinds`) has one `OnRequest`: in `Engine.answers`, or in the table of `Node` if a node without a cluster answers it, too.
 Some answer with bytes of their own, where no bytes mean "nothing to say". The others answer with JSON: the document that was asked
 for, or a refusal with everything that an error says.
 """

@@ -15,7 +15,7 @@ KIND_TRANSFER = 5
 KIND_LEADER = 6
 """Who leads this shard? Answered by a node id; 0: unknown."""
 KIND_WILLING = 7
-"""Do you want to lead, and can the replica with this id (0: none)? Answered by a `Standing`."""
+"""Do you want to lead, and can the replica with this id (0: none)? Answered by a `PeerHealth`."""
 KIND_COMPARE = 8
 """What is your state at this index of the log? Answered when the index is applied (`consistency_check`)."""
 KIND_DIFFERS = 9
@@ -58,7 +58,7 @@ KIND_LEADING = 56
 """How many shards do you lead? Answered by nothing until the node knows the op with this id (`job_runner`)."""
 KIND_LOAD = 60
 """How busy, full and well are you, and the shards that you lead? JSON; see `load_reports`."""
-KIND_PULSE = 68
+KIND_HEARTBEAT = 68
 """These groups sleep, and I still lead them. See `coalesced_heartbeats`."""
 KIND_EVENTS = 76
 """Which events of your journal match this `EventFilter`? JSON."""

@@ -16,12 +16,12 @@ from typing import Any, Final
 
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import ShardId
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.answers import wrap_error
 from raftcache.shard.settings import MS
-from raftcache.shard.state.flusher import StateUpkeep
+from raftcache.shard.state.flusher import Flusher
 from raftcache.storage.backup.state_copy import BackupCopy
 
 BACKUPS_MAX: Final = 2
@@ -38,50 +38,50 @@ DATA: Final = b"\0"
 
 
 @dataclass(slots=True, eq=False)
-class Held:
+class HeldCopy:
     """One copy, from the first request for it."""
 
     replica: Replica
     index_min: int
-    asked_ns: int
+    requested_ns: int
     taken_ns: int = 0
     """When its state was fixed. Also the copy's id."""
     outcome: BackupCopy | RaftCacheError | None = None
 
 
-class Backups:
+class BackupCopies:
     """See the module. One per node; everything runs on the loop."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, upkeep: StateUpkeep) -> None:
+    def __init__(self, env: Env, registry: ReplicaRegistry, flusher: Flusher) -> None:
         self.sent_bytes = 0
-        self._surroundings = surroundings
-        self._clock = surroundings.clock
-        self._places = places
-        self._upkeep = upkeep
-        self._held: dict[tuple[int, ShardId], Held] = {}
+        self._env = env
+        self._clock = env.clock
+        self._registry = registry
+        self._flusher = flusher
+        self._held: dict[tuple[int, ShardId], HeldCopy] = {}
         """By backup and shard."""
-        self._heard_ns: dict[int, int] = {}
+        self._last_request_ns: dict[int, int] = {}
         """When each backup asked last."""
-        self._copying: Held | None = None
+        self._copying: HeldCopy | None = None
         self._copy_due_ns = 0
 
     def tick(self) -> None:
         """Forgets what nobody reads, and begins the next copy."""
-        for backup, heard_ns in list(self._heard_ns.items()):
+        for backup, heard_ns in list(self._last_request_ns.items()):
             if self._clock.monotonic_ns() - heard_ns > KEEP_NS:
                 self._release(backup)
-        if self._held and self._room_bytes() < 0:
+        if self._held and self._spare_disk_bytes() < 0:
             for held in self._held.values():
                 self._fail(held, "the disk is nearly full")
         if self._copying is not None and self._clock.monotonic_ns() > self._copy_due_ns:
             for held in self._held.values():
                 if held.outcome is None:
                     self._fail(held, "the disk is stuck, or too slow")
-        self._go_on()
+        self._begin_next_copy()
 
     def close(self) -> None:
         """Frees all copies."""
-        for backup in list(self._heard_ns):
+        for backup in list(self._last_request_ns):
             self._release(backup)
 
     def notices(self) -> list[str]:
@@ -97,14 +97,14 @@ class Backups:
         backup, shard = asked["backup"], asked["shard"]
         held = self._held.get((backup, shard))
         if held is None:
-            replica = self._places.local(shard)
+            replica = self._registry.local(shard)
             if replica is None:
                 raise PreconditionFailed(f"shard {shard} has no replica on this node")
-            held = self._held[backup, shard] = Held(replica, asked["index_min"], now_ns)
-        self._heard_ns[backup] = now_ns
-        if len(self._heard_ns) > BACKUPS_MAX:
-            self._release(min(self._heard_ns, key=lambda each: self._heard_ns[each]))
-        self._go_on()
+            held = self._held[backup, shard] = HeldCopy(replica, asked["index_min"], now_ns)
+        self._last_request_ns[backup] = now_ns
+        if len(self._last_request_ns) > BACKUPS_MAX:
+            self._release(min(self._last_request_ns, key=lambda each: self._last_request_ns[each]))
+        self._begin_next_copy()
         if isinstance(held.outcome, RaftCacheError):
             self._release(backup, shard)
             raise held.outcome
@@ -119,7 +119,7 @@ class Backups:
         held = self._held.get((backup, shard))
         if held is None or held.outcome is None or held.taken_ns != asked["copy"]:
             return wrap_error(PreconditionFailed(f"this node holds the copy of shard {shard} no longer"))
-        self._heard_ns[backup] = self._clock.monotonic_ns()
+        self._last_request_ns[backup] = self._clock.monotonic_ns()
         if isinstance(held.outcome, RaftCacheError):
             return wrap_error(held.outcome)
         try:
@@ -142,29 +142,29 @@ class Backups:
             if isinstance(outcome, BackupCopy):
                 outcome.close()
         if all(other != backup for other, _ in self._held):
-            self._heard_ns.pop(backup, None)
+            self._last_request_ns.pop(backup, None)
 
     # --- Copying ------------------------------------------------------------------------------------------------------
 
-    def _go_on(self) -> None:
+    def _begin_next_copy(self) -> None:
         for held in self._held.values():
             if self._copying is not None or held.outcome is not None:
                 continue
             replica = held.replica
-            if not self._runs(replica):
+            if not self._is_running(replica):
                 self._fail(held, "its replica here is not running")
-            elif self._room_bytes() < replica.state_bytes:
+            elif self._spare_disk_bytes() < replica.state_bytes:
                 self._fail(held, f"it needs {replica.state_bytes} bytes, beyond twice storage.disk_free_bytes_min")
             elif replica.raft.applied >= held.index_min:
                 self._copying = held
                 self._copy_due_ns = self._clock.monotonic_ns() + COPY_NS + replica.state_bytes * COPY_NS_PER_BYTE
-                self._upkeep.flush(replica, partial(self._copy, held))
-            elif self._clock.monotonic_ns() - held.asked_ns > CATCH_UP_NS:
+                self._flusher.flush(replica, partial(self._on_flushed, held))
+            elif self._clock.monotonic_ns() - held.requested_ns > CATCH_UP_NS:
                 self._fail(held, "its replica here lags behind the leader")
 
-    def _copy(self, held: Held) -> None:
+    def _on_flushed(self, held: HeldCopy) -> None:
         machine = held.replica.machine
-        flushed = machine.flushed if machine is not None and self._runs(held.replica) else None
+        flushed = machine.flushed if machine is not None and self._is_running(held.replica) else None
         if flushed is None or flushed.index < held.index_min:
             # The flush has failed, or was a checkpoint's that began too early. The next tick looks again.
             self._copying = None
@@ -172,30 +172,30 @@ class Backups:
         held.taken_ns = self._clock.monotonic_ns()
         held.replica.state.begin_backup_copy(partial(self._on_copied, held, flushed.index))
 
-    def _on_copied(self, held: Held, index: int, outcome: BackupCopy | str) -> None:
+    def _on_copied(self, held: HeldCopy, index: int, outcome: BackupCopy | str) -> None:
         self._copying = None
         if isinstance(outcome, str):
             self._fail(held, outcome)
         elif held.outcome is None and held in self._held.values():
             held.outcome = outcome
-            self._surroundings.observer.event("backup_copy_taken", shard=held.replica.shard, index=index)
+            self._env.observer.event("backup_copy_taken", shard=held.replica.shard, index=index)
         else:
             outcome.close()
-        self._go_on()
+        self._begin_next_copy()
 
-    def _fail(self, held: Held, reason: str) -> RaftCacheError:
+    def _fail(self, held: HeldCopy, reason: str) -> RaftCacheError:
         """Gives a copy up. Returns what its reader is told."""
         if isinstance(held.outcome, RaftCacheError):
             return held.outcome
         if held.outcome is not None:
             held.outcome.close()
-        self._surroundings.observer.event("backup_copy_failed", shard=held.replica.shard, reason=reason)
+        self._env.observer.event("backup_copy_failed", shard=held.replica.shard, reason=reason)
         held.outcome = refusal = PreconditionFailed(f"shard {held.replica.shard} cannot be copied: {reason}")
         return refusal
 
-    def _runs(self, replica: Replica) -> bool:
-        return replica.machine is not None and not replica.stopped and self._places.local(replica.shard) is replica
+    def _is_running(self, replica: Replica) -> bool:
+        return replica.machine is not None and not replica.stopped and self._registry.local(replica.shard) is replica
 
-    def _room_bytes(self) -> int:
+    def _spare_disk_bytes(self) -> int:
         """What copies may still take. They give way well before the node refuses writes."""
-        return self._surroundings.disk_free() - 2 * self._surroundings.settings.disk_free_bytes_min
+        return self._env.disk_free() - 2 * self._env.settings.disk_free_bytes_min

@@ -17,9 +17,9 @@ from typing import Final
 from raftcache.clock import Clock
 from raftcache.errors import Compacted, RaftCacheError
 from raftcache.ids import ShardId
-from raftcache.shard.watch.history import Histories, Page, data_bytes_of
-from raftcache.shard.watch.history_fetch import HistoryExchange
-from raftcache.shard.watch.watcher import Cohort, Cursor, Events, Watcher
+from raftcache.shard.watch.history import HistoryPage, WatchHistories, change_bytes
+from raftcache.shard.watch.history_fetch import HistoryFetcher
+from raftcache.shard.watch.watcher import CursorCohort, WatchCursor, Watcher, WatchEvents
 from raftcache.statemachine.model.watch_position import SlotRanges
 
 FETCHES_MAX: Final = 4
@@ -28,7 +28,7 @@ WATCHER_COST: Final = 64
 """Work is counted in changes that are looked at, some 2.5 us each. A message to one watcher counts as so many."""
 
 
-class Feed:
+class ShardFeed:
     """See the module. One per shard while somebody here watches it."""
 
     def __init__(
@@ -36,120 +36,120 @@ class Feed:
         shard: ShardId,
         ranges: SlotRanges,
         clock: Clock,
-        histories: Histories,
-        exchange: HistoryExchange,
-        wake: Callable[["Feed"], None],
+        histories: WatchHistories,
+        fetcher: HistoryFetcher,
+        wake: Callable[["ShardFeed"], None],
     ) -> None:
         """`wake` has `work` run."""
         self.shard = shard
         self.ranges = ranges
         self.watchers: dict[Watcher, None] = {}
-        self.unconfirmed: dict[Cursor, None] = {}
+        self.unconfirmed: dict[WatchCursor, None] = {}
         """For the next question to the leader."""
         self.confirming = False
-        self.joining: list[Cursor] = []
+        self.joining: list[WatchCursor] = []
         self.working = False
-        self.newest = 0
+        self.newest_revision = 0
         """The highest revision that the shard is known to have reached."""
         self._clock = clock
         self._histories = histories
-        self._exchange = exchange
+        self._fetcher = fetcher
         self._wake = wake
-        self._level_ns = clock.monotonic_ns()
+        self._caught_up_ns = clock.monotonic_ns()
         """When its source last knew that it lacked no write."""
-        self._cohorts: dict[int, Cohort] = {}
+        self._cohorts: dict[int, CursorCohort] = {}
         """By revision."""
-        self._asked: dict[int, Page | RaftCacheError | None] = {}
+        self._fetches: dict[int, HistoryPage | RaftCacheError | None] = {}
         """What other nodes have answered, by the revision that they were asked for; None: nothing yet."""
 
     def tick(self, now_ns: int) -> bool:
         """Asks again where nobody answered. Returns whether the feed can still vouch for its silence."""
         if self._histories.current(self.shard, self.ranges) is not None:
-            self._level_ns = max(self._level_ns, now_ns - self._histories.age_ns(self.shard))
-            self._exchange.want_commits(self.shard)
+            self._caught_up_ns = max(self._caught_up_ns, now_ns - self._histories.age_ns(self.shard))
+            self._fetcher.request_commit_push(self.shard)
         elif not (self._cohorts or self.working):
             # Its watchers wait for their confirmation or for room, so it has asked nobody.
-            self._level_ns = now_ns
-        for after, answer in list(self._asked.items()):
+            self._caught_up_ns = now_ns
+        for after, answer in list(self._fetches.items()):
             if isinstance(answer, RaftCacheError) and not isinstance(answer, Compacted):
-                del self._asked[after]
+                del self._fetches[after]
         self._wake(self)
-        return now_ns - self._level_ns <= self._histories.silence_ns
+        return now_ns - self._caught_up_ns <= self._histories.silence_ns
 
     def work(self, end: Callable[[Watcher, RaftCacheError], None]) -> Iterator[int]:
         """Serves cohorts until there is nothing more for them. Yields what each step cost."""
         while True:
             while self.joining:
                 cursor = self.joining.pop()
-                if not cursor.watcher.over:
-                    self._cohorts.setdefault(cursor.revision, Cohort(cursor.revision)).add(cursor)
+                if not cursor.watcher.ended:
+                    self._cohorts.setdefault(cursor.revision, CursorCohort(cursor.revision)).add(cursor)
                 yield 1
             self._cohorts = {revision: cohort for revision, cohort in self._cohorts.items() if cohort.size}
-            found = self._read()
+            found = self._ready_pages()
             if not found:
                 self.working = False
                 return
             for after, page in found.items():
-                if isinstance(page, Page):
-                    for part in page.parts():
+                if isinstance(page, HistoryPage):
+                    for part in page.split():
                         yield from self._deliver(part)
                 elif after in self._cohorts:
                     for cursor in self._cohorts[after].cursors():
                         end(cursor.watcher, page)
                         yield WATCHER_COST
 
-    def _read(self) -> dict[int, Page | Compacted]:
+    def _ready_pages(self) -> dict[int, HistoryPage | Compacted]:
         """What there is to deliver, by the revision that it follows."""
-        found: dict[int, Page | Compacted] = {}
+        found: dict[int, HistoryPage | Compacted] = {}
         history = self._histories.current(self.shard, self.ranges)
         if history is not None:
-            self.newest = max(self.newest, history.revision)
+            self.newest_revision = max(self.newest_revision, history.revision)
         behind = [revision for revision in self._cohorts if history is None or revision < history.revision]
         for after in sorted({max(behind), min(behind)}) if behind else []:
             if history is not None and after >= history.floor:
                 found[after] = history.page(after)
-            elif after not in self._asked and len(self._asked) < FETCHES_MAX:
+            elif after not in self._fetches and len(self._fetches) < FETCHES_MAX:
                 self._fetch(after, gone_here=history is not None)
-        for after, answer in list(self._asked.items()):
-            if isinstance(answer, (Page, Compacted)):
+        for after, answer in list(self._fetches.items()):
+            if isinstance(answer, (HistoryPage, Compacted)):
                 found.setdefault(after, answer)
-                del self._asked[after]
+                del self._fetches[after]
         return found
 
     def _fetch(self, after: int, *, gone_here: bool) -> None:
-        def done(answer: Page | RaftCacheError, age_ns: int) -> None:
-            self._asked[after] = answer
-            if isinstance(answer, Page):
-                self._level_ns = max(self._level_ns, self._clock.monotonic_ns() - age_ns)
-                self.newest = max(self.newest, answer.through)
+        def done(answer: HistoryPage | RaftCacheError, age_ns: int) -> None:
+            self._fetches[after] = answer
+            if isinstance(answer, HistoryPage):
+                self._caught_up_ns = max(self._caught_up_ns, self._clock.monotonic_ns() - age_ns)
+                self.newest_revision = max(self.newest_revision, answer.through)
             elif isinstance(answer, Compacted):
-                self.newest = max(self.newest, int(answer.metadata["revision"]))
+                self.newest_revision = max(self.newest_revision, int(answer.metadata["revision"]))
             self._wake(self)
 
-        self._asked[after] = None
-        self._exchange.fetch(self.shard, self.ranges, after, done, gone_here=gone_here)
+        self._fetches[after] = None
+        self._fetcher.fetch(self.shard, self.ranges, after, done, compacted_here=gone_here)
 
-    def _deliver(self, page: Page) -> Iterator[int]:
+    def _deliver(self, page: HistoryPage) -> Iterator[int]:
         for revision in [revision for revision in self._cohorts if page.after <= revision < page.through]:
             cohort = self._cohorts.pop(revision)
-            for audiences, changes in cohort.sort_out(page.changes):
-                for audience in audiences:
-                    events = Events(self.shard, [change for change in changes if audience.selection.matches(change)])
+            for groups, changes in cohort.group_by_prefix(page.changes):
+                for group in groups:
+                    events = WatchEvents(self.shard, [change for change in changes if group.selection.matches(change)])
                     yield len(changes)
                     # Each watcher gets a copy of the events. A KiB costs about as much as looking at a change.
-                    cost = WATCHER_COST + (sum([data_bytes_of(change) for change in events.changes]) >> 10)
-                    for cursor in list(audience.cursors) if events.changes else []:
+                    cost = WATCHER_COST + (sum([change_bytes(change) for change in events.changes]) >> 10)
+                    for cursor in list(group.cursors) if events.changes else []:
                         if cursor.cohort is cohort:
-                            self._tell(cursor, cursor.unseen(events), page.through)
+                            self._send_events(cursor, cursor.after_start(events), page.through)
                             yield cost
             cohort.revision = page.through
             self._merge(cohort)
             yield WATCHER_COST + len(page.changes)
 
-    def _tell(self, cursor: Cursor, events: Events, through: int) -> None:
+    def _send_events(self, cursor: WatchCursor, events: WatchEvents, through: int) -> None:
         watcher = cursor.watcher
-        if not watcher.sink.has_room():
-            cursor.leave()
+        if not watcher.sink.accepts_events():
+            cursor.leave_cohort()
             if not watcher.paused:
                 watcher.paused_ns = self._clock.monotonic_ns()
             watcher.paused.append(cursor)
@@ -157,7 +157,7 @@ class Feed:
             cursor.revision = through
             watcher.sink.changed(events, watcher.position())
 
-    def _merge(self, cohort: Cohort) -> None:
+    def _merge(self, cohort: CursorCohort) -> None:
         other = self._cohorts.get(cohort.revision)
         if other is not None:
             if other.size > cohort.size:

@@ -18,17 +18,17 @@ from typing import Final
 
 from raftcache.errors import Compacted, RaftCacheError, Unavailable
 from raftcache.ids import NodeId, ShardId
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.registry import Places
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.rpc.answers import Respond
 from raftcache.shard.rpc.kinds import KIND_HISTORY, KIND_WATCHED
-from raftcache.shard.watch.history import Histories, Page
+from raftcache.shard.watch.history import HistoryPage, WatchHistories
 from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
-WATCHED_TICKS: Final = 30
+PUSH_COMMITS_TICKS: Final = 30
 """For how long a leader pushes commits when asked to. It is asked three times as often."""
-PAGES_PER_ANSWER: Final = 8
+PAGES_PER_RESPONSE: Final = 8
 """A node falls behind a shard that writes more than this in a round trip: some 2,000 overwrites of 100 bytes."""
 
 _QUESTION: Final = struct.Struct("<IQQQ")
@@ -38,12 +38,12 @@ _CHANGE: Final = struct.Struct("<BIQIII")
 _SHARD: Final = struct.Struct("<I")
 _GONE: Final = struct.Struct("<Q")
 
-OnPage = Callable[[Page | RaftCacheError, int], None]
+OnPage = Callable[[HistoryPage | RaftCacheError, int], None]
 """Takes a page and its replica's age in nanoseconds; or `Compacted`, or `Unavailable`."""
 
 
 @dataclass(slots=True)
-class _Fetch:
+class _PageFetch:
     """One page on its way here."""
 
     shard: ShardId
@@ -52,91 +52,96 @@ class _Fetch:
     done: OnPage
     nodes: list[NodeId]
     """Still to be asked, in this order."""
-    gone: bool
+    compacted: bool
     """Whether some replica no longer has the page."""
-    newest: int = 0
+    newest_revision: int = 0
     """The highest revision of those replicas."""
     through: int = 0
     data: bytes = b""
 
 
-class HistoryExchange:
+class HistoryFetcher:
     """See the module. One per node."""
 
-    def __init__(self, surroundings: Surroundings, places: Places, histories: Histories) -> None:
-        self._settings, self._network, self._clock = surroundings.settings, surroundings.network, surroundings.clock
-        self._places = places
+    def __init__(self, env: Env, registry: ReplicaRegistry, histories: WatchHistories) -> None:
+        self._settings, self._network, self._clock = env.settings, env.network, env.clock
+        self._registry = registry
         self._histories = histories
         self._ticks = 0
         self._waiting: dict[ShardId, list[tuple[bytes, Respond]]] = {}
         """Questions without news."""
-        self._failed: dict[NodeId, int] = {}
+        self._failed_at_tick: dict[NodeId, int] = {}
         """The tick at which a node last was of no help."""
-        self._told: dict[ShardId, tuple[NodeId | None, int]] = {}
+        self._push_requested: dict[ShardId, tuple[NodeId | None, int]] = {}
         """Which leader was asked to push commits, and at which tick."""
-        self._watched: dict[ShardId, int] = {}
+        self._push_until_tick: dict[ShardId, int] = {}
         """Up to which tick the replica here pushes them."""
 
     def tick(self) -> None:
         """Answers the questions that wait, and ends pushing for followers that no longer ask."""
         self._ticks += 1
         for shard in list(self._waiting):
-            self.release(shard)
-        for shard, until in list(self._watched.items()):
+            self.respond_to_waiting(shard)
+        for shard, until in list(self._push_until_tick.items()):
             if until < self._ticks:
-                del self._watched[shard]
+                del self._push_until_tick[shard]
                 self._push_commits(shard, self._settings.push_commits)
 
     # --- Asking -------------------------------------------------------------------------------------------------------
 
-    def fetch(self, shard: ShardId, ranges: SlotRanges, after: int, done: OnPage, *, gone_here: bool) -> None:
+    def fetch(self, shard: ShardId, ranges: SlotRanges, after: int, done: OnPage, *, compacted_here: bool) -> None:
         """Asks the shard's other replicas for the page after a revision, one by one until one has it."""
-        listed = self._places.directory.shards.get(shard)
-        nodes = [] if listed is None else [each.node for each in listed.replicas if each.node != self._places.node]
-        leader = self._places.leader_node(shard)
-        nodes.sort(key=lambda node: (not self._network.connected(node), self._failed.get(node, 0), node == leader))
-        self._ask(_Fetch(shard, ranges, after, done, nodes, gone_here))
+        listed = self._registry.metadata.shards.get(shard)
+        nodes = [] if listed is None else [each.node for each in listed.replicas if each.node != self._registry.node]
+        leader = self._registry.remote_leader(shard)
+        nodes.sort(
+            key=lambda node: (not self._network.connected(node), self._failed_at_tick.get(node, 0), node == leader)
+        )
+        self._request_piece(_PageFetch(shard, ranges, after, done, nodes, compacted_here))
 
-    def _ask(self, fetch: _Fetch) -> None:
+    def _request_piece(self, fetch: _PageFetch) -> None:
         if not fetch.nodes:
             fetch.done(
-                _compacted(fetch) if fetch.gone else Unavailable(f"no replica of shard {fetch.shard} answers"), 0
+                _compacted_error(fetch)
+                if fetch.compacted
+                else Unavailable(f"no replica of shard {fetch.shard} answers"),
+                0,
             )
             return
         question = _QUESTION.pack(fetch.shard, fetch.after, fetch.through, len(fetch.data))
         question += b"".join([_RANGE.pack(lo, hi) for lo, hi in fetch.ranges])
         deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
         self._network.request(
-            fetch.nodes[0], KIND_HISTORY, question, lambda answer: self._on_answer(fetch, answer), deadline_ns
+            fetch.nodes[0], KIND_HISTORY, question, lambda answer: self._on_piece(fetch, answer), deadline_ns
         )
 
-    def _on_answer(self, fetch: _Fetch, answer: bytes | RaftCacheError) -> None:
+    def _on_piece(self, fetch: _PageFetch, answer: bytes | RaftCacheError) -> None:
         if isinstance(answer, RaftCacheError) or len(answer) < _ANSWER.size:
-            self._failed[fetch.nodes.pop(0)] = self._ticks
+            self._failed_at_tick[fetch.nodes.pop(0)] = self._ticks
             if isinstance(answer, bytes) and len(answer) == _GONE.size:
-                fetch.gone, fetch.newest = True, max(fetch.newest, _GONE.unpack(answer)[0])
+                fetch.compacted, fetch.newest_revision = True, max(fetch.newest_revision, _GONE.unpack(answer)[0])
             fetch.through, fetch.data = 0, b""
         else:
             fetch.through, age_ns, size = _ANSWER.unpack_from(answer)
             fetch.data += answer[_ANSWER.size :]
             if len(fetch.data) >= size:
-                fetch.done(Page(fetch.after, fetch.through, _decode(fetch.data)), age_ns)
+                fetch.done(HistoryPage(fetch.after, fetch.through, _decode(fetch.data)), age_ns)
                 return
-        self._ask(fetch)
+        self._request_piece(fetch)
 
     # --- Answering ----------------------------------------------------------------------------------------------------
 
     def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """Answers `KIND_HISTORY`. Raises: `struct.error`."""
-        self._answer(payload, respond, may_wait=True)
+        self._respond(payload, respond, may_wait=True)
 
-    def release(self, shard: ShardId) -> None:
+    def respond_to_waiting(self, shard: ShardId) -> None:
         """Answers the questions that wait for news of this shard."""
         if shard in self._waiting:
             for question, respond in self._waiting.pop(shard):
-                self._answer(question, respond, may_wait=False)
+                self._respond(question, respond, may_wait=False)
 
-    def _answer(self, question: bytes, respond: Respond, *, may_wait: bool) -> None:
+    def _respond(self, question: bytes, respond: Respond, *, may_wait: bool) -> None:
         shard, after, through, offset = _QUESTION.unpack_from(question)
         history = self._histories.current(shard, tuple(_RANGE.iter_unpack(question[_QUESTION.size :])))
         if history is None or history.revision < through:
@@ -144,43 +149,43 @@ class HistoryExchange:
         elif after < history.floor:
             respond(_GONE.pack(history.revision))
         elif may_wait and after >= history.revision:
-            self.want_commits(shard)
+            self.request_commit_push(shard)
             self._waiting.setdefault(shard, []).append((question, respond))
         else:
-            page = history.page(after, through_max=through, pages=PAGES_PER_ANSWER)
+            page = history.page(after, through_max=through, pages=PAGES_PER_RESPONSE)
             data = _encode(page.changes)
             head = _ANSWER.pack(page.through, self._histories.age_ns(shard), len(data))
             respond(head + data[offset : offset + self._settings.frame_bytes_max // 2])
 
     # --- Commits without delay ----------------------------------------------------------------------------------------
 
-    def want_commits(self, shard: ShardId) -> None:
+    def request_commit_push(self, shard: ShardId) -> None:
         """Somebody waits for the changes of the replica here."""
-        leader = self._places.leader_node(shard)
-        told, at = self._told.get(shard, (None, 0))
-        if leader is not None and (leader != told or self._ticks - at >= WATCHED_TICKS // 3):
-            self._told[shard] = leader, self._ticks
+        leader = self._registry.remote_leader(shard)
+        told, at = self._push_requested.get(shard, (None, 0))
+        if leader is not None and (leader != told or self._ticks - at >= PUSH_COMMITS_TICKS // 3):
+            self._push_requested[shard] = leader, self._ticks
             deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
             self._network.request(leader, KIND_WATCHED, _SHARD.pack(shard), lambda answer: None, deadline_ns)
 
     def on_watched(self, payload: bytes) -> bytes:
         """Answers `KIND_WATCHED`. Raises: `struct.error`."""
         (shard,) = _SHARD.unpack(payload)
-        self._watched[shard] = self._ticks + WATCHED_TICKS
+        self._push_until_tick[shard] = self._ticks + PUSH_COMMITS_TICKS
         self._push_commits(shard, True)
         return b""
 
     def _push_commits(self, shard: ShardId, push: bool) -> None:
-        replica = self._places.local(shard)
+        replica = self._registry.local(shard)
         if replica is not None:
             replica.raft.config = replace(replica.raft.config, push_commits=push)
 
 
-def _compacted(fetch: _Fetch) -> Compacted:
+def _compacted_error(fetch: _PageFetch) -> Compacted:
     return Compacted(
         f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept (storage.watch_history_bytes): "
         "list the keys again, then watch from the position that comes with this error",
-        metadata={"shard": str(fetch.shard), "revision": str(max(fetch.newest, fetch.after))},
+        metadata={"shard": str(fetch.shard), "revision": str(max(fetch.newest_revision, fetch.after))},
     )
 
 

@@ -16,18 +16,18 @@ from typing import Final
 
 from raftcache.errors import Compacted, NamespaceNotFound, Overloaded, RaftCacheError, Unavailable
 from raftcache.ids import ShardId
-from raftcache.shard.env import Surroundings
-from raftcache.shard.raft_groups.ready_queue import Agenda
-from raftcache.shard.raft_groups.registry import Places
-from raftcache.shard.request import OneReply, Reply, ReplySink, Request
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.ready_queue import ReadyQueue
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.request import CallbackSink, Reply, ReplySink, Request
 from raftcache.shard.settings import MS
-from raftcache.shard.watch.feed import WATCHER_COST, Feed
-from raftcache.shard.watch.history import Histories
-from raftcache.shard.watch.history_fetch import HistoryExchange
+from raftcache.shard.watch.feed import WATCHER_COST, ShardFeed
+from raftcache.shard.watch.history import WatchHistories
+from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.supervised_sink import SupervisedSink
-from raftcache.shard.watch.watcher import Cursor, Selection, Watcher, WatchSink
+from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchFilter, WatchSink
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
-from raftcache.statemachine.model.watch_position import Position, SlotRanges, bad_position
+from raftcache.statemachine.model.watch_position import SlotRanges, WatchPosition, bad_position_error
 from raftcache.statemachine.operations import Scan, ScanResult
 from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
@@ -45,41 +45,41 @@ PAUSE_NS_MAX: Final = 10_000 * MS
 """A watcher that takes nothing for so long is ended: well beyond the pauses of a garbage collector or a network."""
 
 
-class Watches:
+class WatchHub:
     """See the module. One per node; everything runs on the loop."""
 
     def __init__(
         self,
-        surroundings: Surroundings,
-        places: Places,
-        agenda: Agenda,
+        env: Env,
+        registry: ReplicaRegistry,
+        ready_queue: ReadyQueue,
         submit: Callable[[Sequence[Request], ReplySink], None],
     ) -> None:
-        self.histories = Histories(surroundings, places)
-        self.exchange = HistoryExchange(surroundings, places, self.histories)
+        self.histories = WatchHistories(env, registry)
+        self.fetcher = HistoryFetcher(env, registry, self.histories)
         self.watchers: dict[Watcher, None] = {}
         self.too_slow = self.compacted = 0
         """Watchers that were ended for these reasons."""
-        self._clock = surroundings.clock
-        self._observer = surroundings.observer
-        self._patience_ns = surroundings.settings.patience_ns
-        self._places = places
-        self._agenda = agenda
+        self._clock = env.clock
+        self._observer = env.observer
+        self._timeout_ns = env.settings.leader_timeout_ns
+        self._registry = registry
+        self._ready_queue = ready_queue
         self._submit = submit
         self._cursors = 0
-        self._cursors_max = surroundings.settings.watch_cursors_max
+        self._cursors_max = env.settings.watch_cursors_max
         self._budget = TimeBudget(self._clock, BUDGET_NS)
-        self._feeds: dict[ShardId, Feed] = {}
+        self._feeds: dict[ShardId, ShardFeed] = {}
         self._work: deque[Iterator[int]] = deque()
         """Each yields what its steps cost."""
-        self._tending = False
+        self._checking = False
         self._namespaces_epoch = 0
         """Of the list that the watchers were last compared with."""
 
     # --- What a front asks --------------------------------------------------------------------------------------------
 
     def open(
-        self, selection: Selection, sink: WatchSink, *, position: str = "", progress_ms: int = 0, held: int = 0
+        self, selection: WatchFilter, sink: WatchSink, *, position: str = "", progress_ms: int = 0, held: int = 0
     ) -> Watcher:
         """Creates and returns a watcher that starts after `position`, or now if that is empty. `sink` is first called
         in a later event loop iteration.
@@ -89,24 +89,24 @@ class Watches:
 
         Raises: `InvalidRequest` for a bad position; `Overloaded` if too few cursors are free; `Unavailable`.
         """
-        directory = self._places.directory
+        directory = self._registry.metadata
         slots = self._slots_of(selection)
         if self._cursors + len(slots) + held // 4 > self._cursors_max:
             raise Overloaded(
                 f"this node serves {self._cursors_max} watchers, counted once per shard, and one stream gets four fifths of those "
                 "that are free: use another node"
             )
-        start = Position.decode(position) if position else Position(directory.cluster, [(0, SLOT_COUNT, 0)])
+        start = WatchPosition.decode(position) if position else WatchPosition(directory.cluster, [(0, SLOT_COUNT, 0)])
         if start.cluster != directory.cluster:
-            raise bad_position("comes from another cluster")
+            raise bad_position_error("comes from another cluster")
         if position and start.namespace != selection.namespace:
-            raise bad_position("comes from another namespace, or from a dropped one of this name")
+            raise bad_position_error("comes from another namespace, or from a dropped one of this name")
         watcher = Watcher(selection, sink, directory.cluster, progress_ns=progress_ms * MS)
         watcher.sink = SupervisedSink(sink, partial(self._on_sink_error, watcher))
         for shard, ranges in slots.items():
             if shard in self._feeds and self._has_moved(self._feeds[shard]):
-                raise _moved(shard)
-            watcher.cursors.append(Cursor(watcher, shard, start.within(ranges), from_now=not position))
+                raise _slots_moved_error(shard)
+            watcher.cursors.append(WatchCursor(watcher, shard, start.within(ranges), from_now=not position))
         watcher.unconfirmed = len(slots)
         self._cursors += len(slots)
         self.watchers[watcher] = None
@@ -114,7 +114,7 @@ class Watches:
             feed = self._feed_of(cursor.shard)
             feed.watchers[watcher] = None
             feed.unconfirmed[cursor] = None
-            self._ask_revision(feed)
+            self._read_revision(feed)
         return watcher
 
     def resume(self, watcher: Watcher) -> None:
@@ -135,24 +135,24 @@ class Watches:
         for watcher in watchers[:AT_ONCE_MAX]:
             act(watcher)
         if len(watchers) > AT_ONCE_MAX:
-            self._begin(later())
+            self._queue_work(later())
 
     def end(self, watcher: Watcher, error: RaftCacheError | None = None) -> None:
         """Tells the sink, and forgets the watcher. May be called again."""
-        if watcher.over:
+        if watcher.ended:
             return
-        watcher.over = True
+        watcher.ended = True
         del self.watchers[watcher]
         self._cursors -= len(watcher.cursors)
         if isinstance(error, Compacted):
             self.compacted += 1
         for cursor in watcher.cursors:
             feed = self._feeds[cursor.shard]
-            cursor.leave()
+            cursor.leave_cohort()
             feed.unconfirmed.pop(cursor, None)
             if isinstance(error, Compacted):
                 # A list that is read from now on includes everything up to here.
-                cursor.revision = feed.newest
+                cursor.revision = feed.newest_revision
             del feed.watchers[watcher]
             if not feed.watchers:
                 del self._feeds[cursor.shard]
@@ -163,7 +163,9 @@ class Watches:
     def _on_sink_error(self, watcher: Watcher, error: Exception) -> None:
         """Reports the bug, and ends the watcher as soon as the step that called its sink is over."""
         self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
-        self._begin(self._end_all([watcher], RaftCacheError("a bug in this node has ended the watcher; see its log")))
+        self._queue_work(
+            self._end_all([watcher], RaftCacheError("a bug in this node has ended the watcher; see its log"))
+        )
 
     def _end_all(self, watchers: list[Watcher], error: RaftCacheError) -> Iterator[int]:
         for watcher in watchers:
@@ -172,44 +174,46 @@ class Watches:
 
     # --- To the confirmation ------------------------------------------------------------------------------------------
 
-    def _slots_of(self, selection: Selection) -> dict[ShardId, SlotRanges]:
+    def _slots_of(self, selection: WatchFilter) -> dict[ShardId, SlotRanges]:
         """Where its keys may lie. Raises: `Unavailable`."""
         if selection.is_one_key():
             slot = slot_of(selection.lo)
-            if self._places.owner(slot) >= 0:
-                return {self._places.owner(slot): ((slot, slot + 1),)}
+            if self._registry.owner(slot) >= 0:
+                return {self._registry.owner(slot): ((slot, slot + 1),)}
         else:
-            shards = self._places.directory.shards.values()
+            shards = self._registry.metadata.shards.values()
             if sum([hi - lo for shard in shards for lo, hi in shard.ranges]) == SLOT_COUNT:
                 return {shard.shard: shard.ranges for shard in shards if shard.ranges}
         raise Unavailable("some slots have no shard, by the newest directory that this node has")
 
-    def _feed_of(self, shard: ShardId) -> Feed:
+    def _feed_of(self, shard: ShardId) -> ShardFeed:
         if shard not in self._feeds:
-            ranges = self._places.directory.shards[shard].ranges
-            self._feeds[shard] = Feed(shard, ranges, self._clock, self.histories, self.exchange, self._wake)
-            self.exchange.want_commits(shard)
+            ranges = self._registry.metadata.shards[shard].ranges
+            self._feeds[shard] = ShardFeed(shard, ranges, self._clock, self.histories, self.fetcher, self._wake)
+            self.fetcher.request_commit_push(shard)
         return self._feeds[shard]
 
-    def _ask_revision(self, feed: Feed) -> None:
+    def _read_revision(self, feed: ShardFeed) -> None:
         if feed.confirming or not feed.unconfirmed:
             return
         cursors = list(feed.unconfirmed)
         feed.unconfirmed, feed.confirming = {}, True
-        deadline_ns = self._clock.monotonic_ns() + self._patience_ns
+        deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
         request = Request(None, Scan(b"", b"\0", limit=1, bytes_max=1), SHARD_WIDE, deadline_ns, shard=feed.shard)
-        self._submit([request], OneReply(lambda reply: self._begin(self._confirm(feed, cursors, reply))))
+        self._submit([request], CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, reply))))
 
-    def _confirm(self, feed: Feed, cursors: list[Cursor], reply: Reply) -> Iterator[int]:
+    def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
         result = reply.result
         for cursor in cursors:
             watcher = cursor.watcher
             if not isinstance(result, ScanResult):
                 self.end(watcher, Unavailable(f"shard {feed.shard} does not tell its revision: {result}"))
             elif cursor.start_max > result.revision:
-                self.end(watcher, bad_position(f"lies ahead of shard {feed.shard}, which is at {result.revision}"))
-            elif not watcher.over:
-                feed.newest = max(feed.newest, result.revision)
+                self.end(
+                    watcher, bad_position_error(f"lies ahead of shard {feed.shard}, which is at {result.revision}")
+                )
+            elif not watcher.ended:
+                feed.newest_revision = max(feed.newest_revision, result.revision)
                 if cursor.from_now:
                     cursor.revision = result.revision
                 watcher.unconfirmed -= 1
@@ -217,7 +221,7 @@ class Watches:
                     self._create(watcher)
             yield WATCHER_COST
         feed.confirming = False
-        self._ask_revision(feed)
+        self._read_revision(feed)
 
     def _create(self, watcher: Watcher) -> None:
         for cursor in watcher.cursors:
@@ -225,7 +229,7 @@ class Watches:
         watcher.progress_due_ns = self._clock.monotonic_ns() + watcher.progress_ns
         watcher.sink.created(watcher.position())
 
-    def _join(self, cursor: Cursor) -> None:
+    def _join(self, cursor: WatchCursor) -> None:
         feed = self._feeds[cursor.shard]
         feed.joining.append(cursor)
         self._wake(feed)
@@ -238,9 +242,9 @@ class Watches:
         while self.histories.grown:
             shard, applied = self.histories.grown.popitem()
             budget += applied * COST_PER_APPLIED
-            self.exchange.release(shard)
+            self.fetcher.respond_to_waiting(shard)
             if shard in self._feeds:
-                self._enlist(self._feeds[shard])
+                self._queue_feed(self._feeds[shard])
         if self._work:
             self._budget.restart()
         while self._work and spent < budget and not (spent and self._budget.spent()):
@@ -251,21 +255,21 @@ class Watches:
                 spent += cost
         if self._work:
             self._work.rotate(-1)
-            self._agenda.wake()
+            self._ready_queue.schedule_turn()
         self.histories.trim()
 
     def tick(self) -> None:
         """Sends progress marks, and ends the watchers that cannot be served."""
-        self.exchange.tick()
-        if self.watchers and not self._tending:
-            self._tending = True
-            self._begin(self._tend())
+        self.fetcher.tick()
+        if self.watchers and not self._checking:
+            self._checking = True
+            self._queue_work(self._check_watchers())
 
-    def _tend(self) -> Iterator[int]:
-        if self._places.removed:
+    def _check_watchers(self) -> Iterator[int]:
+        if self._registry.removed:
             removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
             yield from self._end_all(list(self.watchers), removed)
-        listed = self._places.directory.namespaces
+        listed = self._registry.metadata.namespaces
         if listed.epoch != self._namespaces_epoch:
             self._namespaces_epoch = listed.epoch
             numbers = {namespace.number for namespace in listed.by_name.values()}
@@ -276,7 +280,7 @@ class Watches:
             moved = self._has_moved(feed)
             if moved or not feed.tick(self._clock.monotonic_ns()):
                 for watcher in list(feed.watchers):
-                    self.end(watcher, _moved(feed.shard) if moved else _silent(feed.shard))
+                    self.end(watcher, _slots_moved_error(feed.shard) if moved else _no_leader_error(feed.shard))
                     yield WATCHER_COST
         now_ns = self._clock.monotonic_ns()
         for watcher in [each for each in self.watchers if each.paused or each.progress_ns]:
@@ -284,36 +288,36 @@ class Watches:
                 self.too_slow += 1
                 self.end(watcher, Overloaded("the watcher does not read its events: resume from its position"))
                 yield WATCHER_COST
-            elif watcher.progress_ns and 0 < watcher.progress_due_ns <= now_ns and not watcher.over:
+            elif watcher.progress_ns and 0 < watcher.progress_due_ns <= now_ns and not watcher.ended:
                 watcher.progress_due_ns = now_ns + watcher.progress_ns
-                if watcher.sink.has_room():
+                if watcher.sink.accepts_events():
                     watcher.sink.progressed(watcher.position())
                     yield WATCHER_COST
-        self._tending = False
+        self._checking = False
 
-    def _has_moved(self, feed: Feed) -> bool:
-        listed = self._places.directory.shards.get(feed.shard)
+    def _has_moved(self, feed: ShardFeed) -> bool:
+        listed = self._registry.metadata.shards.get(feed.shard)
         return listed is None or listed.ranges != feed.ranges
 
-    def _enlist(self, feed: Feed) -> None:
+    def _queue_feed(self, feed: ShardFeed) -> None:
         if not feed.working:
             feed.working = True
             self._work.append(feed.work(self.end))
 
-    def _wake(self, feed: Feed) -> None:
-        self._enlist(feed)
-        self._agenda.wake()
+    def _wake(self, feed: ShardFeed) -> None:
+        self._queue_feed(feed)
+        self._ready_queue.schedule_turn()
 
-    def _begin(self, work: Iterator[int]) -> None:
+    def _queue_work(self, work: Iterator[int]) -> None:
         self._work.append(work)
-        self._agenda.wake()
+        self._ready_queue.schedule_turn()
 
 
-def _moved(shard: ShardId) -> Unavailable:
+def _slots_moved_error(shard: ShardId) -> Unavailable:
     return Unavailable(f"shard {shard} has other slots now: resume from the position", metadata={"shard": str(shard)})
 
 
-def _silent(shard: ShardId) -> Unavailable:
+def _no_leader_error(shard: ShardId) -> Unavailable:
     return Unavailable(
         f"this node has heard no leader of shard {shard} for an election timeout: resume from the position, on any node",
         metadata={"shard": str(shard)},

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from raftcache.errors import RaftCacheError
-from raftcache.shard.watch.watcher import Events, WatchSink
+from raftcache.shard.watch.watcher import WatchEvents, WatchSink
 
 
 class SupervisedSink:
@@ -18,9 +18,9 @@ class SupervisedSink:
         self._on_error = on_error
         self._failed = False
 
-    def has_room(self) -> bool:
+    def accepts_events(self) -> bool:
         try:
-            return not self._failed and self._sink.has_room()
+            return not self._failed and self._sink.accepts_events()
         except Exception as error:  # noqa: BLE001 - the supervisor of sinks
             self._fail(error)
             return False
@@ -31,7 +31,7 @@ class SupervisedSink:
         except Exception as error:  # noqa: BLE001 - the supervisor of sinks
             self._fail(error)
 
-    def changed(self, events: Events, position: str) -> None:
+    def changed(self, events: WatchEvents, position: str) -> None:
         try:
             self._sink.changed(events, position)
         except Exception as error:  # noqa: BLE001 - the supervisor of sinks

@@ -15,12 +15,12 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.model.watch_position import Position, Span
+from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 
 @dataclass(slots=True, frozen=True)
-class Selection:
+class WatchFilter:
     """Which changes a watcher is told: those of the keys in `[lo, hi)`."""
 
     lo: bytes
@@ -28,16 +28,16 @@ class Selection:
     namespace: int = DEFAULT_NAMESPACE
     kinds: tuple[ChangeKind, ...] = ()
     """Empty: all."""
-    previous: bool = False
+    with_previous: bool = False
     """Whether events say what was there before."""
-    everywhere: bool = False
+    all_namespaces: bool = False
     """In all namespaces, also future ones."""
 
     def is_one_key(self) -> bool:
         """Whether `lo` is the only key."""
         return self.hi is not None and self.hi == self.lo + b"\0"
 
-    def stem(self) -> bytes:
+    def common_prefix(self) -> bytes:
         """What all its keys begin with."""
         lo, hi = self.lo, self.hi or b""
         shared = 0
@@ -49,7 +49,7 @@ class Selection:
     def matches(self, change: Change) -> bool:
         """Whether the watcher is told of it."""
         return (
-            (change.namespace == self.namespace or self.everywhere)
+            (change.namespace == self.namespace or self.all_namespaces)
             and self.lo <= change.key
             and (self.hi is None or change.key < self.hi)
             and (not self.kinds or change.kind in self.kinds)
@@ -57,7 +57,7 @@ class Selection:
 
 
 @dataclass(slots=True)
-class Events:
+class WatchEvents:
     """Whole revisions of one shard, for all watchers with one selection."""
 
     shard: ShardId
@@ -71,12 +71,12 @@ class Events:
 class WatchSink(Protocol):
     """Where one watcher's news go. Each comes with the position from which to resume after it."""
 
-    def has_room(self) -> bool:
-        """Whether it takes events. After a no, its owner calls `Watches.resume` when it does."""
+    def accepts_events(self) -> bool:
+        """Whether it takes events. After a no, its owner calls `WatchHub.resume` when it does."""
         ...
 
     def created(self, position: str) -> None: ...
-    def changed(self, events: Events, position: str) -> None: ...
+    def changed(self, events: WatchEvents, position: str) -> None: ...
     def progressed(self, position: str) -> None: ...
     def ended(self, error: RaftCacheError | None, position: str) -> None:
         """The last call. Before `created` the position is empty."""
@@ -86,35 +86,37 @@ class WatchSink(Protocol):
 class Watcher:
     """See the module."""
 
-    def __init__(self, selection: Selection, sink: WatchSink, cluster: int, *, progress_ns: int) -> None:
+    def __init__(self, selection: WatchFilter, sink: WatchSink, cluster: int, *, progress_ns: int) -> None:
         self.selection = selection
-        self.stem = selection.stem()
+        self.prefix = selection.common_prefix()
         self.sink = sink
         self.cluster = cluster
-        self.cursors: list[Cursor] = []
+        self.cursors: list[WatchCursor] = []
         self.unconfirmed = 0
         """Cursors that wait for their shard's present revision."""
-        self.paused: list[Cursor] = []
+        self.paused: list[WatchCursor] = []
         """Cursors that wait for room in the sink."""
         self.paused_ns = 0
         """Since when."""
         self.progress_ns = progress_ns
         """Between two progress marks; 0: none."""
         self.progress_due_ns = 0
-        self.over = False
+        self.ended = False
 
     def position(self) -> str:
         """The sink has been given everything up to here."""
         if self.unconfirmed:
             return ""
-        spans = [(lo, hi, max(start, cursor.reached())) for cursor in self.cursors for lo, hi, start in cursor.spans]
-        return Position(self.cluster, spans, self.selection.namespace).encode()
+        spans = [
+            (lo, hi, max(start, cursor.current_revision())) for cursor in self.cursors for lo, hi, start in cursor.spans
+        ]
+        return WatchPosition(self.cluster, spans, self.selection.namespace).encode()
 
 
-class Cursor:
+class WatchCursor:
     """One watcher's place in one shard."""
 
-    def __init__(self, watcher: Watcher, shard: ShardId, spans: list[Span], *, from_now: bool) -> None:
+    def __init__(self, watcher: Watcher, shard: ShardId, spans: list[RevisionSpan], *, from_now: bool) -> None:
         self.watcher = watcher
         self.shard = shard
         self.spans = spans
@@ -123,13 +125,13 @@ class Cursor:
         self.start_max = max([start for _, _, start in spans])
         self.revision = min([start for _, _, start in spans])
         """Up to which it has been served, unless its cohort is further."""
-        self.cohort: Cohort | None = None
+        self.cohort: CursorCohort | None = None
 
-    def reached(self) -> int:
+    def current_revision(self) -> int:
         """The revision up to which it has been served."""
         return self.revision if self.cohort is None else max(self.revision, self.cohort.revision)
 
-    def unseen(self, events: Events) -> Events:
+    def after_start(self, events: WatchEvents) -> WatchEvents:
         """The events without those from before its beginning."""
         if events.changes[0].revision > self.start_max:
             return events
@@ -139,66 +141,64 @@ class Cursor:
             for lo, hi, start in self.spans
             if change.revision > start and lo <= slot_of(change.key) < hi
         ]
-        return Events(events.shard, changes)
+        return WatchEvents(events.shard, changes)
 
-    def leave(self) -> None:
+    def leave_cohort(self) -> None:
         """Stays where it is while its cohort moves on."""
         if self.cohort is not None:
-            self.revision = self.reached()
+            self.revision = self.current_revision()
             self.cohort.remove(self)
 
 
-class Audience:
+class FilterGroup:
     """The cursors of a cohort that have one selection."""
 
-    def __init__(self, selection: Selection) -> None:
+    def __init__(self, selection: WatchFilter) -> None:
         self.selection = selection
-        self.cursors: dict[Cursor, None] = {}
+        self.cursors: dict[WatchCursor, None] = {}
 
 
-class Cohort:
+class CursorCohort:
     """See the module."""
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self.size = 0
-        self._by_stem: dict[bytes, dict[Selection, Audience]] = {}
-        self._stem_lengths: list[int] = []
+        self._by_prefix: dict[bytes, dict[WatchFilter, FilterGroup]] = {}
+        self._prefix_lengths: list[int] = []
         """Of all stems that it ever had: a key is looked up once for each."""
 
-    def add(self, cursor: Cursor) -> None:
+    def add(self, cursor: WatchCursor) -> None:
         """Takes a cursor that has reached its revision."""
-        stem, selection = cursor.watcher.stem, cursor.watcher.selection
-        self._by_stem.setdefault(stem, {}).setdefault(selection, Audience(selection)).cursors[cursor] = None
-        if len(stem) not in self._stem_lengths:
-            self._stem_lengths.append(len(stem))
+        prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
+        self._by_prefix.setdefault(prefix, {}).setdefault(selection, FilterGroup(selection)).cursors[cursor] = None
+        if len(prefix) not in self._prefix_lengths:
+            self._prefix_lengths.append(len(prefix))
         cursor.cohort = self
         self.size += 1
 
-    def remove(self, cursor: Cursor) -> None:
-        """See `Cursor.leave`."""
-        stem, selection = cursor.watcher.stem, cursor.watcher.selection
-        audiences = self._by_stem[stem]
-        del audiences[selection].cursors[cursor]
-        if not audiences[selection].cursors:
-            del audiences[selection]
-        if not audiences:
-            del self._by_stem[stem]
+    def remove(self, cursor: WatchCursor) -> None:
+        """See `WatchCursor.leave_cohort`."""
+        prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
+        groups = self._by_prefix[prefix]
+        del groups[selection].cursors[cursor]
+        if not groups[selection].cursors:
+            del groups[selection]
+        if not groups:
+            del self._by_prefix[prefix]
         cursor.cohort = None
         self.size -= 1
 
-    def cursors(self) -> list[Cursor]:
+    def cursors(self) -> list[WatchCursor]:
         """All of them."""
-        return [
-            cursor for found in self._by_stem.values() for audience in found.values() for cursor in audience.cursors
-        ]
+        return [cursor for found in self._by_prefix.values() for group in found.values() for cursor in group.cursors]
 
-    def sort_out(self, changes: list[Change]) -> list[tuple[list[Audience], list[Change]]]:
+    def group_by_prefix(self, changes: list[Change]) -> list[tuple[list[FilterGroup], list[Change]]]:
         """For each stem: its audiences, and its changes after the cohort's revision."""
         shares: dict[bytes, list[Change]] = {}
         for change in changes:
             if change.revision > self.revision:
-                for length in self._stem_lengths:
-                    if length <= len(change.key) and (stem := change.key[:length]) in self._by_stem:
-                        shares.setdefault(stem, []).append(change)
-        return [(list(self._by_stem[stem].values()), share) for stem, share in shares.items()]
+                for length in self._prefix_lengths:
+                    if length <= len(change.key) and (prefix := change.key[:length]) in self._by_prefix:
+                        shares.setdefault(prefix, []).append(change)
+        return [(list(self._by_prefix[prefix].values()), share) for prefix, share in shares.items()]

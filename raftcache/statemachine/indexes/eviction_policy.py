@@ -1,4 +1,4 @@
-"""The keys of a namespace in the order in which to evict them: `Ranking` is LRU, `FrequencyRanking` is W-TinyLFU.
+"""The keys of a namespace in the order in which to evict them: `EvictionPolicy` is LRU, `TinyLfuPolicy` is W-TinyLFU.
 
 A ranking lives in memory, on every replica. It tells the leader what to propose and decides no state, so replicas may differ in it.
 
@@ -15,8 +15,8 @@ Rules of this file:
 from math import log2
 from typing import Final
 
-from raftcache.statemachine.indexes.key_queues import NOWHERE, KeyQueues
-from raftcache.statemachine.indexes.sketch import COUNT_MAX, Frequencies
+from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
+from raftcache.statemachine.indexes.sketch import COUNT_MAX, CountMinSketch
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
@@ -36,30 +36,30 @@ CAPACITY_MAX: Final = 1 << 32
 _IS_PROTECTED: Final = COUNT_MAX + 1
 
 
-class Ranking:
+class EvictionPolicy:
     """Least recently used first."""
 
     def __init__(self) -> None:
         self.queues = KeyQueues(WINDOW + 1)
         self.complete = False
         """Whether it has every key that may be evicted."""
-        self.learned = 0
+        self.backfilled = 0
         """Older keys that were added. Until it is complete, the leader uses them up by choosing victims."""
 
     def resize(self, capacity: int, *, held: int) -> None:
         """So many keys fit into the namespace, and so many are there."""
 
-    def written(self, key: bytes) -> None:
+    def on_write(self, key: bytes) -> None:
         """The key is used, and may be new."""
-        if not self.used(key):
+        if not self.on_read(key):
             self.queues.add(key, USED)
 
-    def used(self, key: bytes) -> bool:
+    def on_read(self, key: bytes) -> bool:
         """The key is used. Returns False, and does nothing, if it is not ranked."""
-        place = self.queues.place_of(key)
-        if place != NOWHERE:
+        place = self.queues.handle_of(key)
+        if place != NO_HANDLE:
             self.queues.move(place, USED)
-        return place != NOWHERE
+        return place != NO_HANDLE
 
     def discard(self, key: bytes) -> None:
         """The key is gone, or must not be evicted."""
@@ -73,29 +73,29 @@ class Ranking:
 
     def add_found(self, key: bytes, age: int) -> None:
         """Adds a key that was last written `age` revisions before the ranking began."""
-        self._learn(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
+        self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 
-    def merit(self, key: bytes) -> int:
+    def score(self, key: bytes) -> int:
         """What is known of a ranked key beside its position, in one byte."""
         return 0
 
-    def add_copied(self, key: bytes, merit: int) -> None:
+    def add_copied(self, key: bytes, score: int) -> None:
         """Adds the next key of another replica's ranking."""
-        self._learn(key, COPIED)
+        self._backfill(key, COPIED)
 
-    def _learn(self, key: bytes, queue: int) -> None:
-        if self.queues.place_of(key) == NOWHERE:
+    def _backfill(self, key: bytes, queue: int) -> None:
+        if self.queues.handle_of(key) == NO_HANDLE:
             self.queues.add(key, queue)
-            self.learned += 1
+            self.backfilled += 1
 
 
-class FrequencyRanking(Ranking):
+class TinyLfuPolicy(EvictionPolicy):
     """W-TinyLFU (see `sketch.py`, section 4 of the paper). New keys pass through a small window. To stay, a key must be more
     frequent than the one that would go in its place. Keys that are used again after that are protected."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._frequencies = Frequencies()
+        self._frequencies = CountMinSketch()
         self._window_max = 1
         self._main_max = 0
         """Of all queues but the window."""
@@ -107,20 +107,20 @@ class FrequencyRanking(Ranking):
         self._main_max = max(0, capacity - self._window_max)
         self._frequencies.resize(min(capacity, SKETCH_AHEAD * max(128, held)))
 
-    def written(self, key: bytes) -> None:
-        if not self.used(key):
-            self._frequencies.count(key)
+    def on_write(self, key: bytes) -> None:
+        if not self.on_read(key):
+            self._frequencies.record_use(key)
             self.queues.add(key, WINDOW)
             self._balance()
 
-    def used(self, key: bytes) -> bool:
+    def on_read(self, key: bytes) -> bool:
         queues = self.queues
-        place = queues.place_of(key)
-        if place != NOWHERE:
-            self._frequencies.count(key)
+        place = queues.handle_of(key)
+        if place != NO_HANDLE:
+            self._frequencies.record_use(key)
             queues.move(place, max(PROTECTED, queues.queue_of(place)))
             self._balance()
-        return place != NOWHERE
+        return place != NO_HANDLE
 
     def discard(self, key: bytes) -> None:
         self.queues.discard(key)
@@ -145,8 +145,8 @@ class FrequencyRanking(Ranking):
         to_beat = -1
         for candidate in window[:candidates]:
             if to_beat < 0:
-                to_beat = frequencies.of(residents[len(winners)]) if len(winners) < len(residents) else COUNT_MAX
-            if frequencies.of(candidate) > to_beat:
+                to_beat = frequencies.estimate(residents[len(winners)]) if len(winners) < len(residents) else COUNT_MAX
+            if frequencies.estimate(candidate) > to_beat:
                 losers.append(residents[len(winners)])
                 winners.append(candidate)
                 to_beat = -1
@@ -154,10 +154,10 @@ class FrequencyRanking(Ranking):
                 losers.append(candidate)
         return (losers + residents[len(winners) :] + winners + window[candidates:])[:most]
 
-    def merit(self, key: bytes) -> int:
-        protected = self.queues.queue_of(self.queues.place_of(key)) == PROTECTED
-        return self._frequencies.of(key) | (_IS_PROTECTED if protected else 0)
+    def score(self, key: bytes) -> int:
+        protected = self.queues.queue_of(self.queues.handle_of(key)) == PROTECTED
+        return self._frequencies.estimate(key) | (_IS_PROTECTED if protected else 0)
 
-    def add_copied(self, key: bytes, merit: int) -> None:
-        self._frequencies.add(key, max(0, (merit & COUNT_MAX) - self._frequencies.of(key)))
-        self._learn(key, PROTECTED if merit & _IS_PROTECTED else COPIED)
+    def add_copied(self, key: bytes, score: int) -> None:
+        self._frequencies.add(key, max(0, (score & COUNT_MAX) - self._frequencies.estimate(key)))
+        self._backfill(key, PROTECTED if score & _IS_PROTECTED else COPIED)

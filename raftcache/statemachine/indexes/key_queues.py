@@ -10,7 +10,7 @@ from typing import Final
 
 TABLES: Final = 64
 """The index is divided into so many dicts, which are rebuilt one at a time."""
-NOWHERE: Final = 0
+NO_HANDLE: Final = 0
 """The place of no key."""
 
 
@@ -20,19 +20,19 @@ class KeyQueues:
     def __init__(self, queues: int) -> None:
         self.count = 0
         self.lengths = [0] * queues
-        self._places: list[dict[bytes, int]] = [{} for _ in range(TABLES)]
+        self._handles: list[dict[bytes, int]] = [{} for _ in range(TABLES)]
         self._keys = [b""] * queues
         self._queues = list(range(queues))
         self._older = array("I", range(queues))
         self._newer = array("I", range(queues))
         self._free: list[int] = []
 
-    def place_of(self, key: bytes) -> int:
-        """`NOWHERE` if the key is in no queue."""
-        return self._places[hash(key) % TABLES].get(key, NOWHERE)
+    def handle_of(self, key: bytes) -> int:
+        """`NO_HANDLE` if the key is in no queue."""
+        return self._handles[hash(key) % TABLES].get(key, NO_HANDLE)
 
-    def queue_of(self, place: int) -> int:
-        return self._queues[place]
+    def queue_of(self, handle: int) -> int:
+        return self._queues[handle]
 
     def oldest(self, queue: int) -> int:
         """The place of its oldest key. The queue must not be empty."""
@@ -41,30 +41,30 @@ class KeyQueues:
     def add(self, key: bytes, queue: int) -> None:
         """Makes a key that is not here yet the newest of `queue`."""
         if self._free:
-            place = self._free.pop()
-            self._keys[place] = key
+            handle = self._free.pop()
+            self._keys[handle] = key
         else:
-            place = len(self._keys)
+            handle = len(self._keys)
             self._keys.append(key)
             self._queues.append(queue)
             self._older.append(0)
             self._newer.append(0)
-        self._places[hash(key) % TABLES][key] = place
+        self._handles[hash(key) % TABLES][key] = handle
         self.count += 1
-        self._link(place, queue)
+        self._link(handle, queue)
 
-    def move(self, place: int, queue: int) -> None:
-        """Makes the key at `place` the newest of `queue`."""
-        self._unlink(place)
-        self._link(place, queue)
+    def move(self, handle: int, queue: int) -> None:
+        """Makes the key at `handle` the newest of `queue`."""
+        self._unlink(handle)
+        self._link(handle, queue)
 
     def discard(self, key: bytes) -> None:
         """Does nothing if it is not here."""
-        place = self._places[hash(key) % TABLES].pop(key, NOWHERE)
-        if place != NOWHERE:
-            self._unlink(place)
-            self._keys[place] = b""
-            self._free.append(place)
+        handle = self._handles[hash(key) % TABLES].pop(key, NO_HANDLE)
+        if handle != NO_HANDLE:
+            self._unlink(handle)
+            self._keys[handle] = b""
+            self._free.append(handle)
             self.count -= 1
 
     def first(self, most: int, *, lo: int, hi: int) -> list[bytes]:
@@ -72,31 +72,31 @@ class KeyQueues:
         keys: list[bytes] = []
         for queue in range(lo, hi):
             if self.lengths[queue]:
-                place = queue
+                handle = queue
                 for _ in range(min(self.lengths[queue], most - len(keys))):
-                    place = self._newer[place]
-                    keys.append(self._keys[place])
+                    handle = self._newer[handle]
+                    keys.append(self._keys[handle])
         return keys
 
     def walk(self) -> Iterator[bytes]:
         """All keys in the same order. The queues may change meanwhile: a key that has left is missed, or a newer one stands in."""
         newer = self._newer[:]
         for queue in range(len(self.lengths)):
-            place = newer[queue]
-            while place != queue:
-                if self._keys[place]:
-                    yield self._keys[place]
-                place = newer[place]
+            handle = newer[queue]
+            while handle != queue:
+                if self._keys[handle]:
+                    yield self._keys[handle]
+                handle = newer[handle]
 
-    def _link(self, place: int, queue: int) -> None:
+    def _link(self, handle: int, queue: int) -> None:
         newest = self._older[queue]
-        self._older[place] = newest
-        self._newer[place] = self._queues[place] = queue
-        self._newer[newest] = self._older[queue] = place
+        self._older[handle] = newest
+        self._newer[handle] = self._queues[handle] = queue
+        self._newer[newest] = self._older[queue] = handle
         self.lengths[queue] += 1
 
-    def _unlink(self, place: int) -> None:
-        older, newer = self._older[place], self._newer[place]
+    def _unlink(self, handle: int) -> None:
+        older, newer = self._older[handle], self._newer[handle]
         self._newer[older] = newer
         self._older[newer] = older
-        self.lengths[self._queues[place]] -= 1
+        self.lengths[self._queues[handle]] -= 1

@@ -21,14 +21,14 @@ from typing import Final
 from raftcache.statemachine.model.records import Records
 
 ENTRY_OVERHEAD_BYTES: Final = 150
-"""Of an entry beside its key and record: two objects, and the places in a dict and in `KeyOrder`. Measured."""
+"""Of an entry beside its key and record: two objects, and the places in a dict and in `SortedKeyRuns`. Measured."""
 RUN_KEYS: Final = 1024
 """Sorted at once; takes 0.4 ms."""
 RUN_KEYS_MAX: Final = 16 * RUN_KEYS
 """The longest run that two are merged into; takes less than a millisecond."""
 
 
-class KeyOrder:
+class SortedKeyRuns:
     """Keys that come one by one in any order, and are asked for by range.
 
     They are kept as sorted runs of growing length, as in an LSM tree: a new key costs a tenth of a place in a sorted list, and
@@ -101,17 +101,17 @@ class Memtable:
         self.frozen: dict[bytes, bytes | None] = {}
         """What is still to be written back."""
         self.frozen_bytes = 0
-        self._active_order = KeyOrder()
-        self._frozen_order = KeyOrder()
+        self._active_order = SortedKeyRuns()
+        self._frozen_order = SortedKeyRuns()
 
     # --- Records ------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         """The record under `key`, or None."""
         record = self.active.get(key)
-        return record if record is not None else self.below(key)
+        return record if record is not None else self.get_below_active(key)
 
-    def below(self, key: bytes) -> bytes | None:
+    def get_below_active(self, key: bytes) -> bytes | None:
         """The same, where `active` has no record for it: a removed key is absent, whatever the frozen table and the store say."""
         if key in self.active:
             return None
@@ -226,7 +226,7 @@ class Memtable:
         """From here on `write_back` stores what was written so far. The frozen table before it must be stored."""
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
-        self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, KeyOrder()
+        self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
 
     def write_back(self, records_max: int, bytes_max: int) -> int:
         """Store the next frozen records, one at least, and `bytes_max` or a little more. Returns what they took in memory."""

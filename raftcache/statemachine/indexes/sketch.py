@@ -23,7 +23,7 @@ _HALVED: Final = [bytes([count >> times for count in range(256)]) for times in r
 _digest: Final = xxh3_64_intdigest
 
 
-class Frequencies:
+class CountMinSketch:
     """See the module."""
 
     def __init__(self) -> None:
@@ -41,11 +41,11 @@ class Frequencies:
             self._pages += [page.copy() for page in self._pages]
             self._page_halvings *= 2
 
-    def of(self, key: bytes) -> int:
+    def estimate(self, key: bytes) -> int:
         """The key's estimate."""
         return self.add(key, 0)
 
-    def count(self, key: bytes) -> None:
+    def record_use(self, key: bytes) -> None:
         """The key is used once more."""
         self.add(key, 1)
         self._uses += 1

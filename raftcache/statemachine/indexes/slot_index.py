@@ -10,7 +10,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftcache.statemachine.indexes.expiry import ExpiryOrder
+from raftcache.statemachine.indexes.expiry import ScoredKeySet
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
 from raftcache.statemachine.model.records import Records
@@ -24,16 +24,16 @@ IDLE_TICKS_MAX: Final = 600
 """A minute, by default."""
 
 
-def place_of(key: bytes) -> int:
+def cursor_of(key: bytes) -> int:
     """Never 0, which ends a scan. Keys may share a place."""
     return (slot_of(key) << HASH_BITS | xxh3_64_intdigest(key) >> (64 - HASH_BITS)) or 1
 
 
-class SlotOrder:
+class SlotIndex:
     """See the module."""
 
     def __init__(self, namespace: int) -> None:
-        self.keys = ExpiryOrder()
+        self.keys = ScoredKeySet()
         """With places for times."""
         self.idle_ticks = 0
         self._next = data_prefix(namespace)
@@ -46,13 +46,13 @@ class SlotOrder:
             reached = found[-1] + b"\0" if len(found) == EXTEND_KEYS else self._end
             fingerprints.check_range(self._next, reached, found)
             for record_key in found:
-                self.note(record_key[DATA_PREFIX_BYTES:], exists=True)
+                self.update(record_key[DATA_PREFIX_BYTES:], exists=True)
             self._next = reached
         return self._next == self._end
 
-    def note(self, key: bytes, *, exists: bool) -> None:
+    def update(self, key: bytes, *, exists: bool) -> None:
         """A key was created or removed."""
         if exists:
-            self.keys.add(place_of(key), key)
+            self.keys.add(cursor_of(key), key)
         else:
-            self.keys.discard(place_of(key), key)
+            self.keys.discard(cursor_of(key), key)

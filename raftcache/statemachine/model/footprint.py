@@ -6,7 +6,7 @@ lengths of key and value only: giving a key a TTL never needs room. The constant
 
 from typing import Final
 
-from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, MORTAL, RECORD_BYTES_MIN, SLIDING
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, HAS_LIFETIME, RECORD_BYTES_MIN, SLIDING
 
 PAGE_BYTES: Final = 4096
 PAGE_HEAD_BYTES: Final = 16
@@ -31,7 +31,7 @@ def footprint(key_bytes: int, value_bytes: int) -> int:
 def record_footprint(key_bytes: int, record: bytes) -> int:
     """The same of a stored key."""
     flags = record[1]
-    lifetime_bytes = (16 if flags & MORTAL else 0) + (8 if flags & SLIDING else 0)
+    lifetime_bytes = (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
     return footprint(key_bytes, len(record) - RECORD_BYTES_MIN - lifetime_bytes)
 
 

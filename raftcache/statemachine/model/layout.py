@@ -38,7 +38,7 @@ TABLE_SESSIONS = b"S"
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1
 """Keys of the catalog; reachable from inside the node only. All other namespaces are divided into slots."""
-FIRST_NAMED: Final = 16
+FIRST_NAMED_NAMESPACE: Final = 16
 """The first number of the namespaces that users create. Those between the default one and this are the cluster's own."""
 
 DATA_PREFIX_BYTES: Final = 5
@@ -47,11 +47,11 @@ _NAMESPACE = Struct(">I")
 RECORD_VERSION: Final = 1
 RECORD_HEAD: Final = Struct(">BBQQQ")
 """Version, flags, create revision, mod revision, version (count of writes since creation)."""
-MORTAL: Final = 0x01
+HAS_LIFETIME: Final = 0x01
 """Flag: lease and expiry follow the head."""
 SLIDING: Final = 0x02
-"""Flag, with `MORTAL` only: a sliding TTL follows them."""
-_LIFETIMES: Final = {MORTAL: Struct(">QQ"), MORTAL | SLIDING: Struct(">QQQ")}
+"""Flag, with `HAS_LIFETIME` only: a sliding TTL follows them."""
+_LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
 _EXPIRY_AT: Final = RECORD_HEAD.size + 8
 
 HASH_BYTES: Final = 8
@@ -108,7 +108,7 @@ def unseal(record_key: bytes, record: bytes) -> bytes:
     """The body of a record. Raises: `Corruption` where the record is not what was written under this key."""
     body = record[:-HASH_BYTES]
     if not body or record[-HASH_BYTES:] != digest_of(record_key, body):
-        raise damaged(record_key, record)
+        raise damaged_record_error(record_key, record)
     return body
 
 
@@ -117,7 +117,7 @@ def hash_of(record: bytes) -> int:
     return int.from_bytes(record[-HASH_BYTES:], "big")
 
 
-def damaged(record_key: bytes, record: bytes, why: str = "fails its checksum") -> Corruption:
+def damaged_record_error(record_key: bytes, record: bytes, why: str = "fails its checksum") -> Corruption:
     """The error for a record that is not what was written. The value is not shown: it may be anybody's data."""
     return Corruption(
         f"the record under {record_key[:80]!r} ({len(record)} bytes) of the live state {why}; this replica stops, "
@@ -130,7 +130,7 @@ class MalformedBytes(ValueError):
     """Bytes are not what any release of this version wrote: damage, or a bug of whoever encoded them."""
 
 
-def newer(what: str, *, found: int, known: int) -> UnsupportedVersion:
+def newer_version_error(what: str, *, found: int, known: int) -> UnsupportedVersion:
     """The error for bytes that a newer release wrote."""
     return UnsupportedVersion(
         f"{what} has format version {found}, and this release knows versions up to {known}: it was written by a newer "
@@ -145,7 +145,7 @@ def newer(what: str, *, found: int, known: int) -> UnsupportedVersion:
 def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
     """A key as stored. Raises: `Corruption` for a damaged record, `UnsupportedVersion` for one of a newer release."""
     if len(record) < RECORD_BYTES_MIN or not is_sealed(record_key, record):
-        raise damaged(record_key, record)
+        raise damaged_record_error(record_key, record)
     version, flags, create_revision, mod_revision, writes = RECORD_HEAD.unpack_from(record)
     if version == RECORD_VERSION and not flags:
         return KeyEntry(
@@ -156,10 +156,12 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
             mod_revision,
         )
     if version > RECORD_VERSION:
-        raise newer(f"the record under {record_key[:80]!r}", found=version, known=RECORD_VERSION)
+        raise newer_version_error(f"the record under {record_key[:80]!r}", found=version, known=RECORD_VERSION)
     form = _LIFETIMES.get(flags)
     if version != RECORD_VERSION or form is None or len(record) < RECORD_BYTES_MIN + form.size:
-        raise damaged(record_key, record, f"has version {version} and flags {flags:#x}, which no release wrote")
+        raise damaged_record_error(
+            record_key, record, f"has version {version} and flags {flags:#x}, which no release wrote"
+        )
     lifetime = form.unpack_from(record, RECORD_HEAD.size)
     key, value = record_key[DATA_PREFIX_BYTES:], record[RECORD_HEAD.size + form.size : -HASH_BYTES]
     sliding_ms = lifetime[2] if flags & SLIDING else 0
@@ -169,10 +171,10 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
 def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
     """The flags of a record, and what stands between its head and its value."""
     if lifetime.sliding_ms:
-        flags = MORTAL | SLIDING
+        flags = HAS_LIFETIME | SLIDING
         return flags, _LIFETIMES[flags].pack(lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms)
     if lifetime.expiry_ms or lifetime.lease:
-        return MORTAL, _LIFETIMES[MORTAL].pack(lifetime.lease, lifetime.expiry_ms)
+        return HAS_LIFETIME, _LIFETIMES[HAS_LIFETIME].pack(lifetime.lease, lifetime.expiry_ms)
     return 0, b""
 
 

@@ -6,7 +6,7 @@ Rules of this file:
 - a *ceiling* is a constant of the format, the same in every node: it is what `apply` checks, because a check at apply
   decides state and must come out the same everywhere. No limit can be set above its ceiling;
 - the limits of sessions decide state too: they are written into the shard's records when it is created, and read from
-  there ever after (`Machine.create`). Changing the setting changes shards created later.
+  there ever after (`StateMachine.create`). Changing the setting changes shards created later.
 """
 
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     DEFAULT_NAMESPACE,
-    FIRST_NAMED,
+    FIRST_NAMED_NAMESPACE,
     RECORD_KEY_BYTES_MAX,
     SYSTEM_NAMESPACE,
 )
@@ -34,7 +34,7 @@ TRANSACTION_REPLY_BYTES_CEILING = 32 << 20
 COMMAND_VALUE_BYTES_CEILING = 32 << 20
 """The values that one command finds at its keys, plus those that it writes: twice the largest value. A command is applied in one step
 of the event loop, which takes one or two milliseconds and 2 MiB of memory for each MiB of them."""
-UPKEEP_RECORD_BYTES_MAX = 8 << 20
+MAINTENANCE_RECORD_BYTES_MAX = 8 << 20
 """A command that expires, renews, evicts or purges keys stops after so many bytes of records. The leader names the rest again."""
 SESSION_REPLY_BYTES_CEILING = 32 << 20
 """A session is one record with all its kept replies. The last reply may exceed this."""
@@ -116,7 +116,7 @@ def check_ranges(ranges: tuple[tuple[Slot, Slot], ...]) -> None:
         before = hi
 
 
-def shown(key: bytes) -> str:
+def describe_key(key: bytes) -> str:
     """A key for an error message."""
     return repr(key) if len(key) <= SHOWN_BYTES else f"{key[:SHOWN_BYTES]!r}... ({len(key)} bytes)"
 
@@ -127,9 +127,9 @@ def check_key(key: bytes, limits: KvLimits) -> None:
         raise InvalidRequest("the key is empty; keys have at least one byte")
     if len(key) > limits.key_bytes_max:
         raise KeyTooLong(
-            f"the key {shown(key)} has {len(key)} bytes; limits.key_bytes_max allows {limits.key_bytes_max}: shorten "
+            f"the key {describe_key(key)} has {len(key)} bytes; limits.key_bytes_max allows {limits.key_bytes_max}: shorten "
             f"it, or put a hash of the long part in its place",
-            metadata=facts("key_bytes_max", limits.key_bytes_max, len(key)),
+            metadata=limit_metadata("key_bytes_max", limits.key_bytes_max, len(key)),
         )
 
 
@@ -139,7 +139,7 @@ def check_value(value: bytes, limits: KvLimits) -> None:
         raise ValueTooLarge(
             f"the value has {len(value)} bytes; limits.value_bytes_max allows {limits.value_bytes_max}: split or "
             f"compress it, or raise the setting on every node (at most {VALUE_BYTES_CEILING})",
-            metadata=facts("value_bytes_max", limits.value_bytes_max, len(value)),
+            metadata=limit_metadata("value_bytes_max", limits.value_bytes_max, len(value)),
         )
 
 
@@ -151,7 +151,11 @@ def all_fit(keys: list[bytes], values: list[bytes], limits: KvLimits) -> bool:
 
 def check_namespace(namespace: int, *, internal: bool) -> None:
     """Only the node itself may use the system namespace. Raises: `InvalidRequest`."""
-    if namespace == DEFAULT_NAMESPACE or namespace >= FIRST_NAMED or (namespace == SYSTEM_NAMESPACE and internal):
+    if (
+        namespace == DEFAULT_NAMESPACE
+        or namespace >= FIRST_NAMED_NAMESPACE
+        or (namespace == SYSTEM_NAMESPACE and internal)
+    ):
         return
     if namespace == SYSTEM_NAMESPACE:
         raise InvalidRequest(f"namespace {SYSTEM_NAMESPACE} is the cluster's own; clients cannot use it")
@@ -164,6 +168,6 @@ def check_integer(name: str, value: int, *, lo: int) -> None:
         raise InvalidRequest(f"{name} is {value}; it must lie in [{lo}, {INTEGER_MAX}]")
 
 
-def facts(setting: str, limit: int, actual: int) -> dict[str, str]:
+def limit_metadata(setting: str, limit: int, actual: int) -> dict[str, str]:
     """The metadata of a refusal, for programs."""
     return {"setting": f"limits.{setting}", "limit": str(limit), "actual": str(actual)}

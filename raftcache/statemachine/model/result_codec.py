@@ -15,7 +15,7 @@ from raftcache import errors
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import Revision
 from raftcache.statemachine.model.key_column import encode_column, read_column
-from raftcache.statemachine.model.layout import MalformedBytes, newer
+from raftcache.statemachine.model.layout import MalformedBytes, newer_version_error
 from raftcache.statemachine.model.results import (
     Failure,
     GetResult,
@@ -120,7 +120,7 @@ def decode_outcome(data: bytes) -> Result | RaftCacheError:
     """The inverse of `encode_outcome`. Raises: `MalformedBytes`, `UnsupportedVersion`."""
     try:
         if data[0] > RESULT_VERSION:
-            raise newer("the result", found=data[0], known=RESULT_VERSION)
+            raise newer_version_error("the result", found=data[0], known=RESULT_VERSION)
         outcome: Result | RaftCacheError
         if data[0] == RESULT_VERSION and data[1] == _ERROR:
             outcome, at = _decode_error(data)

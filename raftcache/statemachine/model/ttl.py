@@ -48,7 +48,7 @@ class Lifetime:
 FOREVER: Final = Lifetime()
 
 
-def continued(entry: KeyEntry, now_ms: int) -> Lifetime:
+def lifetime_after_use(entry: KeyEntry, now_ms: int) -> Lifetime:
     """The lifetime of a key that is used now: a fixed TTL runs on, a sliding one begins anew."""
     return Lifetime(now_ms + entry.sliding_ms if entry.sliding_ms else entry.expiry_ms, entry.sliding_ms, entry.lease)
 
@@ -70,10 +70,10 @@ def check_ttl(ttl_ms: int, kind: TtlKind) -> None:
         if ttl_ms:
             raise InvalidRequest(f"a TTL of the kind {kind.name} has no duration, and {ttl_ms} ms were given")
     elif not 0 <= ttl_ms <= TTL_MS_MAX or (kind is TtlKind.SLIDING and not ttl_ms):
-        raise bad_ttl(ttl_ms)
+        raise bad_ttl_error(ttl_ms)
 
 
-def bad_ttl(ttl_ms: int) -> InvalidRequest:
+def bad_ttl_error(ttl_ms: int) -> InvalidRequest:
     """The error for a duration that is out of range."""
     return InvalidRequest(
         f"the TTL is {ttl_ms} ms; it must lie between 1 ms and 100 years. Leave it out for a key that does not expire",

@@ -20,17 +20,17 @@ _VERSION: Final = 1
 _HEAD: Final = struct.Struct(">BQI")
 _SPAN: Final = struct.Struct(">HHQ")
 
-Span = tuple[int, int, int]
+RevisionSpan = tuple[int, int, int]
 """The slots `[lo, hi)`, and a revision."""
 SlotRanges = tuple[tuple[int, int], ...]
 
 
 @dataclass(slots=True)
-class Position:
+class WatchPosition:
     """See the module."""
 
     cluster: int
-    spans: list[Span]
+    spans: list[RevisionSpan]
     """Invariant: they do not overlap."""
     namespace: int = 0
     """Its number: a watcher must notice that a namespace was dropped and created again while it was away."""
@@ -41,24 +41,24 @@ class Position:
         return base64.urlsafe_b64encode(_HEAD.pack(_VERSION, self.cluster, self.namespace) + spans).decode()
 
     @staticmethod
-    def decode(token: str) -> "Position":
+    def decode(token: str) -> "WatchPosition":
         """Raises: `InvalidRequest`."""
         try:
             data = base64.b64decode(token, b"-_", validate=True)
             version, cluster, namespace = _HEAD.unpack_from(data)
             if version != _VERSION or len(data) > _HEAD.size + SLOT_COUNT * _SPAN.size:
-                raise bad_position("is not one that this release gives out")
+                raise bad_position_error("is not one that this release gives out")
             spans = sorted([(lo, hi, revision) for lo, hi, revision in _SPAN.iter_unpack(data[_HEAD.size :])])
         except (ValueError, struct.error) as error:
-            raise bad_position("is damaged") from error
+            raise bad_position_error("is damaged") from error
         end = 0
         for lo, hi, _ in spans:
             if not end <= lo < hi <= SLOT_COUNT:
-                raise bad_position("is damaged")
+                raise bad_position_error("is damaged")
             end = hi
-        return Position(cluster, spans, namespace)
+        return WatchPosition(cluster, spans, namespace)
 
-    def within(self, ranges: SlotRanges) -> list[Span]:
+    def within(self, ranges: SlotRanges) -> list[RevisionSpan]:
         """The spans, cut to these slots. Raises: `InvalidRequest` unless they cover all of them."""
         cut = [
             (max(lo, first), min(hi, end), revision)
@@ -67,9 +67,9 @@ class Position:
             if lo < end and first < hi
         ]
         if sum([hi - lo for lo, hi, _ in cut]) != sum([hi - lo for lo, hi in ranges]):
-            raise bad_position("comes from a watch of other keys")
+            raise bad_position_error("comes from a watch of other keys")
         if len(cut) > SPANS_PER_RANGE_MAX * len(ranges):
-            raise bad_position("does not fit the shards of this cluster")
+            raise bad_position_error("does not fit the shards of this cluster")
         return cut
 
     def advance(self, slot: int, revision: int) -> None:
@@ -77,7 +77,7 @@ class Position:
         self.spans = [(lo, hi, revision if lo <= slot < hi else seen) for lo, hi, seen in self.spans]
 
 
-def bad_position(why: str) -> InvalidRequest:
+def bad_position_error(why: str) -> InvalidRequest:
     """The refusal of a token."""
     return InvalidRequest(
         f"the position {why}: watch from now, and list the keys again", metadata={"field": "position"}

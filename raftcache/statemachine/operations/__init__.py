@@ -23,7 +23,7 @@ from raftcache.statemachine.model.results import (
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.conditions import Comparison, Condition, ConditionKind
 from raftcache.statemachine.operations.internal.eviction import Evict
-from raftcache.statemachine.operations.internal.expiry import Expire, KeyUpkeep, Renew
+from raftcache.statemachine.operations.internal.expiry import Expire, MaintenanceOperation, Renew
 from raftcache.statemachine.operations.internal.namespaces import Purge, SetNamespaces
 from raftcache.statemachine.operations.internal.restore import Restore
 from raftcache.statemachine.operations.internal.system import CloseSession, OpenSession, SetOwnership
@@ -43,10 +43,10 @@ from raftcache.statemachine.operations.lease import (
     ObserveLock,
     RevokeLease,
 )
-from raftcache.statemachine.operations.operation import Access, Command, KeyOperation, Operation, list_operations
-from raftcache.statemachine.operations.optimistic_commit import Commit, Removal
+from raftcache.statemachine.operations.operation import Command, KeyAccess, KeyOperation, Operation, register_operations
+from raftcache.statemachine.operations.optimistic_commit import DeleteOnlyCommit, OptimisticCommit
 from raftcache.statemachine.operations.ranges.delete_many import DeleteMany, PickKey
-from raftcache.statemachine.operations.ranges.keyspace import Census, CountKeys, ListKeys
+from raftcache.statemachine.operations.ranges.keyspace import CountKeys, KeyspaceRead, ListKeys
 from raftcache.statemachine.operations.ranges.scan import Scan
 from raftcache.statemachine.operations.transaction import Transaction
 from raftcache.statemachine.tables.sessions import SessionStamp
@@ -54,12 +54,9 @@ from raftcache.statemachine.tables.sessions import SessionStamp
 __all__ = [
     "DEFAULT_NAMESPACE",
     "SYSTEM_NAMESPACE",
-    "Access",
     "Append",
-    "Census",
     "CloseSession",
     "Command",
-    "Commit",
     "CompareAndSwap",
     "Comparison",
     "Condition",
@@ -67,6 +64,7 @@ __all__ = [
     "CountKeys",
     "Delete",
     "DeleteMany",
+    "DeleteOnlyCommit",
     "Evict",
     "Expire",
     "Failure",
@@ -77,21 +75,23 @@ __all__ = [
     "Increment",
     "IncrementResult",
     "KeepAlive",
+    "KeyAccess",
     "KeyEntry",
     "KeyOperation",
-    "KeyUpkeep",
+    "KeyspaceRead",
     "LeaseOperation",
     "ListKeys",
     "Lock",
+    "MaintenanceOperation",
     "ObserveLock",
     "OpenSession",
     "Operation",
+    "OptimisticCommit",
     "PickKey",
     "Purge",
     "Put",
     "PutMany",
     "PutManyResult",
-    "Removal",
     "Renew",
     "Restore",
     "Result",
@@ -113,7 +113,7 @@ __all__ = [
 ]
 
 # By the number that stands for each in logs and between nodes. A number is never reused.
-list_operations(
+register_operations(
     {
         1: Put,
         2: Delete,
@@ -143,9 +143,9 @@ list_operations(
         45: DeleteMany,
         46: PickKey,
         59: Restore,
-        65: Commit,
+        65: OptimisticCommit,
         66: CountKeys,
         67: ListKeys,
-        68: Removal,
+        68: DeleteOnlyCommit,
     }
 )

@@ -9,10 +9,17 @@ from typing import Any, Final, assert_never
 
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.statemachine.model.layout import MalformedBytes
-from raftcache.statemachine.model.limits import KvLimits, check_integer, check_key, check_value, facts, shown
+from raftcache.statemachine.model.limits import (
+    KvLimits,
+    check_integer,
+    check_key,
+    check_value,
+    describe_key,
+    limit_metadata,
+)
 from raftcache.statemachine.operations.fields import CONDITIONED, FieldReader
 from raftcache.statemachine.operations.operation import KeyOperation
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 CONDITION_OVERHEAD_BYTES: Final = 32
 """Of a condition's encoding beside its key and value: kinds, lengths and a number."""
@@ -77,7 +84,7 @@ class Condition:
         if self.kind in (ConditionKind.ABSENT, ConditionKind.EXISTS) and self.comparison != Comparison.EQUAL:
             raise InvalidRequest(f"{self.kind.name} is not a comparison: leave `comparison` at EQUAL")
 
-    def holds(self, state: Evaluation) -> bool:
+    def holds(self, state: WriteSet) -> bool:
         """Whether it is true of the state. Raises: `Fenced`."""
         entry, compare = state.get(self.key), _OPERATORS[self.comparison]
         match self.kind:
@@ -95,7 +102,7 @@ class Condition:
                 # As in etcd: an absent key has no value, and every comparison with it is false, NOT_EQUAL too.
                 return entry is not None and compare(entry.value, self.value)
             case ConditionKind.GUARD:
-                state.guard(self.key, self.value, self.number)
+                state.check_fence(self.key, self.value, self.number)
                 return True
             case _:
                 assert_never(self.kind)
@@ -104,7 +111,7 @@ class Condition:
 Conditions = tuple[Condition, ...]
 
 
-def all_hold(conditions: Conditions, state: Evaluation) -> bool:
+def all_hold(conditions: Conditions, state: WriteSet) -> bool:
     """Whether all of them are true; no condition is."""
     return all(condition.holds(state) for condition in conditions)
 
@@ -114,7 +121,7 @@ def is_guarded(conditions: Conditions) -> bool:
     return bool(conditions) and conditions[0].kind is ConditionKind.GUARD
 
 
-def bytes_of(conditions: Conditions) -> int:
+def conditions_bytes(conditions: Conditions) -> int:
     """Memory that they hold; never less than their encoding."""
     return sum([CONDITION_OVERHEAD_BYTES + len(condition.key) + len(condition.value) for condition in conditions])
 
@@ -140,12 +147,12 @@ class ConditionalWrite(KeyOperation):
         if count > items_max:
             raise BatchTooLarge(
                 f"the operation has {count} conditions; limits.transaction_operations_max allows {items_max}",
-                metadata=facts("transaction_operations_max", items_max, count),
+                metadata=limit_metadata("transaction_operations_max", items_max, count),
             )
         for condition in self.conditions:
             if condition.key != self.key:
                 raise InvalidRequest(
-                    f"the condition on {shown(condition.key)} stands at a write of {shown(self.key)}: conditions on other "
+                    f"the condition on {describe_key(condition.key)} stands at a write of {describe_key(self.key)}: conditions on other "
                     f"keys need a transaction"
                 )
             condition.check(limits)
@@ -164,7 +171,7 @@ def encode_conditions(conditions: Conditions) -> bytes:
 
 def read_conditions(reader: FieldReader) -> Conditions:
     """The first field after the head. Raises: `MalformedBytes`, `struct.error`."""
-    if not reader.found & CONDITIONED:
+    if not reader.present & CONDITIONED:
         return ()
     (count,) = reader.unpack(_COUNT)
     if not count:

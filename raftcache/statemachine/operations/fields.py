@@ -35,7 +35,7 @@ EXTENDED: Final = 0x40
 CONDITIONED: Final = 0x20
 """The flags below are each operation's own."""
 
-# These have no flag in the bytes; they complete `FieldReader.found`.
+# These have no flag in the bytes; they complete `FieldReader.present`.
 KEY: Final = 0x100
 VALUE: Final = 0x200
 TTL_MS: Final = 0x400
@@ -114,18 +114,18 @@ class FieldReader:
             found |= KEY
         if self._value_bytes:
             found |= VALUE
-        self.found: int = found
+        self.present: int = found
         """Flags of the fields that are there."""
         self.at = at
 
     def allow(self, fields: int) -> None:
         """Raises: `MalformedBytes` where there are other fields than these."""
-        if self.found & ~fields:
-            raise MalformedBytes(f"operation before {self.at}: tag {self.tag} has the fields {self.found:#x}")
+        if self.present & ~fields:
+            raise MalformedBytes(f"operation before {self.at}: tag {self.tag} has the fields {self.present:#x}")
 
     def ttl_kind(self) -> TtlKind:
         """What `ttl_ms` means. Raises: `MalformedBytes`."""
-        number = (self.found & _TTL_KIND) >> _TTL_KIND_SHIFT
+        number = (self.present & _TTL_KIND) >> _TTL_KIND_SHIFT
         if number >= len(_TTL_KINDS):
             raise MalformedBytes(f"operation before {self.at}: unknown kind of TTL {number}")
         return _TTL_KINDS[number]

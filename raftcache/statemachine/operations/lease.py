@@ -23,11 +23,11 @@ from raftcache.statemachine.operations.fields import (
     FieldReader,
     FieldWriter,
 )
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.leases import LEASES, LOCK_CLAIMS_MAX, LOCK_VALUE_BYTES_MAX, Terms
+from raftcache.statemachine.tables.leases import LEASES, LOCK_CLAIMS_MAX, LOCK_VALUE_BYTES_MAX, LeaseTerms
 
 _IF_FREE: Final = 0x01
 
@@ -37,12 +37,12 @@ class LeaseOperation(Operation):
 
     __slots__ = ()
 
-    def carry_out(self, table: KeyTable) -> Result:
+    def execute(self, table: KeyTable) -> Result:
         """Do it. Raises: `LeaseExpired`; then nothing has changed."""
         raise NotImplementedError
 
 
-class _ById(LeaseOperation):
+class _LeaseIdOperation(LeaseOperation):
     """One that names nothing but a lease."""
 
     __slots__ = ()
@@ -56,9 +56,9 @@ class _ById(LeaseOperation):
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         return leases.slot_of_lease(self.lease)
 
-    def accesses(self) -> Sequence[Access]:
+    def accesses(self) -> Sequence[KeyAccess]:
         # Any key of the slot may have the lease.
-        return (Access(b"", None, not self.writes(), self.writes()),)
+        return (KeyAccess(b"", None, not self.writes(), self.writes()),)
 
     def encode(self, writer: FieldWriter) -> None:
         writer.write(lease=self.lease)
@@ -80,15 +80,15 @@ class GrantLease(LeaseOperation):
             )
         return slot_of(self.key)
 
-    def accesses(self) -> Sequence[Access]:
-        return (Access(self.key, self.key + b"\0", reads=False, writes=True),)
+    def accesses(self) -> Sequence[KeyAccess]:
+        return (KeyAccess(self.key, self.key + b"\0", reads=False, writes=True),)
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.key)
 
-    def carry_out(self, table: KeyTable) -> Result:
+    def execute(self, table: KeyTable) -> Result:
         table.next_revision()
-        lease = leases.grant(table, slot_of(self.key), Terms(self.ttl_ms))
+        lease = leases.grant(table, slot_of(self.key), LeaseTerms(self.ttl_ms))
         return LeaseResult(table.revision, lease, self.ttl_ms, self.ttl_ms, [])
 
     def encode(self, writer: FieldWriter) -> None:
@@ -101,14 +101,14 @@ class GrantLease(LeaseOperation):
 
 
 @dataclass(slots=True)
-class KeepAlive(_ById):
+class KeepAlive(_LeaseIdOperation):
     """Begin the TTL of a lease anew. It takes no revision. Result: `LeaseResult`."""
 
     lease: int
 
-    def carry_out(self, table: KeyTable) -> Result:
-        terms, _ = leases.living(table, self.lease)
-        table.retime(leases.key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
+    def execute(self, table: KeyTable) -> Result:
+        terms, _ = leases.require_alive(table, self.lease)
+        table.set_lifetime(leases.key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, terms.ttl_ms, [])
 
     @staticmethod
@@ -118,16 +118,16 @@ class KeepAlive(_ById):
 
 
 @dataclass(slots=True)
-class RevokeLease(_ById):
+class RevokeLease(_LeaseIdOperation):
     """End a lease, with its keys and its claim to a lock, at one revision. Result: `WriteResult`, `deleted` if it lived."""
 
     lease: int
 
-    def carry_out(self, table: KeyTable) -> Result:
-        lived = leases.lives(table, self.lease)
+    def execute(self, table: KeyTable) -> Result:
+        lived = leases.is_alive(table, self.lease)
         if lived:
             table.next_revision()
-            table.rest = leases.end(table, self.lease, ChangeKind.DELETED)
+            table.pending_work = leases.end(table, self.lease, ChangeKind.DELETED)
         return WriteResult(table.revision, deleted=lived)
 
     @staticmethod
@@ -137,7 +137,7 @@ class RevokeLease(_ById):
 
 
 @dataclass(slots=True)
-class GetLease(_ById):
+class GetLease(_LeaseIdOperation):
     """Read a lease's remaining time and its keys. Result: `LeaseResult`, of lease 0 if it is gone."""
 
     lease: int
@@ -146,10 +146,10 @@ class GetLease(_ById):
     def writes() -> bool:
         return False
 
-    def carry_out(self, table: KeyTable) -> Result:
-        if not leases.lives(table, self.lease):
+    def execute(self, table: KeyTable) -> Result:
+        if not leases.is_alive(table, self.lease):
             return LeaseResult(table.revision, 0, 0, 0, [])
-        terms, left_ms = leases.living(table, self.lease)
+        terms, left_ms = leases.require_alive(table, self.lease)
         keys = [
             key
             for namespace, key in leases.members(table, self.lease)
@@ -180,8 +180,8 @@ class Lock(LeaseOperation):
             )
         return GrantLease(self.name, self.ttl_ms).check(limits)
 
-    def accesses(self) -> Sequence[Access]:
-        return (Access(self.name, self.name + b"\0", reads=True, writes=True),)
+    def accesses(self) -> Sequence[KeyAccess]:
+        return (KeyAccess(self.name, self.name + b"\0", reads=True, writes=True),)
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.name) + len(self.value)
@@ -189,12 +189,12 @@ class Lock(LeaseOperation):
     def reply_bytes_max(self, value_bytes_max: int) -> int:
         return LOCK_VALUE_BYTES_MAX
 
-    def carry_out(self, table: KeyTable) -> Result:
+    def execute(self, table: KeyTable) -> Result:
         full = len(leases.claims(table, self.name)) >= LOCK_CLAIMS_MAX
         if full or (self.if_free and leases.queue(table, self.name)):
             return _lock_result(table, self.name, 0)
         table.next_revision()
-        lease = leases.grant(table, slot_of(self.name), Terms(self.ttl_ms, self.name, self.value))
+        lease = leases.grant(table, slot_of(self.name), LeaseTerms(self.ttl_ms, self.name, self.value))
         return _lock_result(table, self.name, lease)
 
     def encode(self, writer: FieldWriter) -> None:
@@ -204,7 +204,7 @@ class Lock(LeaseOperation):
     def decode(reader: FieldReader) -> "Lock":
         _allow(reader, STAMPED | TTL_MS | KEY | VALUE | _IF_FREE)
         name, value = reader.key_and_value()
-        return Lock(name, reader.ttl_ms, value, bool(reader.found & _IF_FREE))
+        return Lock(name, reader.ttl_ms, value, bool(reader.present & _IF_FREE))
 
 
 @dataclass(slots=True)
@@ -231,13 +231,13 @@ class ObserveLock(LeaseOperation):
         leases.check_lease(self.lease, self.name)
         return slot_of(self.name)
 
-    def accesses(self) -> Sequence[Access]:
-        return (Access(self.name, self.name + b"\0", reads=True, writes=False),)
+    def accesses(self) -> Sequence[KeyAccess]:
+        return (KeyAccess(self.name, self.name + b"\0", reads=True, writes=False),)
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.name)
 
-    def carry_out(self, table: KeyTable) -> Result:
+    def execute(self, table: KeyTable) -> Result:
         return _lock_result(table, self.name, self.lease)
 
     def encode(self, writer: FieldWriter) -> None:
@@ -264,8 +264,8 @@ def _lock_result(table: KeyTable, name: bytes, lease: int) -> LockResult:
     queue = leases.queue(table, name)
     if not queue:
         return LockResult(table.revision, 0, 0, 0, b"")
-    claim = lease if lease in queue and leases.lives(table, lease) else 0
-    return LockResult(table.revision, claim, queue[0], len(queue) - 1, leases.living(table, queue[0])[0].value)
+    claim = lease if lease in queue and leases.is_alive(table, lease) else 0
+    return LockResult(table.revision, claim, queue[0], len(queue) - 1, leases.require_alive(table, queue[0])[0].value)
 
 
 def _allow(reader: FieldReader, fields: int) -> None:

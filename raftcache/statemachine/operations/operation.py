@@ -18,7 +18,7 @@ from raftcache.statemachine.model.results import GetResult, IncrementResult, Wri
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations.fields import FieldReader, FieldWriter
 from raftcache.statemachine.tables.sessions import SessionStamp
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 REQUEST_OVERHEAD_BYTES: Final = 256
 """Memory that a request holds beside its keys and values."""
@@ -28,7 +28,7 @@ KeyResult = GetResult | WriteResult | IncrementResult
 
 
 @dataclass(slots=True)
-class Access:
+class KeyAccess:
     """Keys `[lo, hi)` that an operation reads, writes, or both. `hi=None` is the end; one key is `[key, key + b"\\0")`."""
 
     lo: bytes
@@ -68,7 +68,7 @@ class Operation:
         """
         raise NotImplementedError
 
-    def accesses(self) -> Sequence[Access]:
+    def accesses(self) -> Sequence[KeyAccess]:
         """What it reads and writes, in its order. Empty for an operation on no key."""
         return ()
 
@@ -103,7 +103,7 @@ class KeyOperation(Operation):
     key: bytes
     namespace: int
 
-    def evaluate(self, state: Evaluation) -> KeyResult:
+    def evaluate(self, state: WriteSet) -> KeyResult:
         """Do it to `state`. Raises: `InvalidRequest`; then nothing of the command takes effect.
 
         Every replica must come to the same result, so no node's settings are known here: a value that grows is bounded by
@@ -130,8 +130,8 @@ class KeyOperation(Operation):
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE if self.namespace == SYSTEM_NAMESPACE else slot_of(self.key)
 
-    def accesses(self) -> Sequence[Access]:
-        return (Access(self.key, self.key + b"\0", self.reads(), self.writes()),)
+    def accesses(self) -> Sequence[KeyAccess]:
+        return (KeyAccess(self.key, self.key + b"\0", self.reads(), self.writes()),)
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.key)
@@ -145,14 +145,14 @@ class KeyOperation(Operation):
 
 # --- Bytes --------------------------------------------------------------------------------------------------------
 
-KINDS: Final[dict[int, type[Operation]]] = {}
-TAGS: Final[dict[type[Operation], int]] = {}
+OPERATION_BY_TAG: Final[dict[int, type[Operation]]] = {}
+TAG_BY_OPERATION: Final[dict[type[Operation], int]] = {}
 
 
-def list_operations(kinds: dict[int, type[Operation]]) -> None:
+def register_operations(kinds: dict[int, type[Operation]]) -> None:
     """Called by the package, which lists all operations."""
-    KINDS.update(kinds)
-    TAGS.update({kind: tag for tag, kind in kinds.items()})
+    OPERATION_BY_TAG.update(kinds)
+    TAG_BY_OPERATION.update({kind: tag for tag, kind in kinds.items()})
 
 
 @dataclass(slots=True)
@@ -167,13 +167,13 @@ class Command:
 
 def write_operation(writer: FieldWriter, operation: Operation) -> None:
     """Add the operation. Raises: `ValueError`, `struct.error` where something does not fit its field."""
-    writer.tag = TAGS[type(operation)]
+    writer.tag = TAG_BY_OPERATION[type(operation)]
     operation.encode(writer)
 
 
 def read_operation(reader: FieldReader, allowed: type[Operation] | None = None) -> Operation:
     """The operation at the reader; where `allowed` is given, only of that kind. Raises: `MalformedBytes`, `struct.error`."""
-    kind = KINDS.get(reader.tag)
+    kind = OPERATION_BY_TAG.get(reader.tag)
     if kind is None or (allowed is not None and not issubclass(kind, allowed)):
         raise MalformedBytes(f"operation before {reader.at}: tag {reader.tag} is unknown, or cannot stand here")
     return kind.decode(reader)

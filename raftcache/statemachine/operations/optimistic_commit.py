@@ -1,4 +1,4 @@
-"""`Commit`: the end of an optimistic transaction that a front has computed from reads.
+"""`OptimisticCommit`: the end of an optimistic transaction that a front has computed from reads.
 
 It differs from a `Transaction` in what such a front needs:
 - its conditions also notice a changed TTL;
@@ -14,36 +14,36 @@ from struct import Struct
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
-from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace, facts
+from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace, limit_metadata
 from raftcache.statemachine.model.results import KeyEntry, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import (
     REQUEST_OVERHEAD_BYTES,
-    Access,
+    KeyAccess,
     KeyOperation,
     Operation,
     read_operation,
     write_operation,
 )
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 _HEAD = Struct(">HIII")
 """Slot, keys seen, changes, bytes of the reply."""
 _KEY_BYTES = Struct(">H")
-_MARK = Struct(">QQ")
+_VERSION_TAG = Struct(">QQ")
 
 
-def mark_of(entry: KeyEntry | None) -> bytes:
+def version_tag_of(entry: KeyEntry | None) -> bytes:
     """16 bytes that change when the key is written or gets another TTL. The renewal of a sliding TTL is no change."""
     if entry is None:
-        return _MARK.pack(0, 0)
-    return _MARK.pack(entry.mod_revision, entry.sliding_ms or entry.expiry_ms)
+        return _VERSION_TAG.pack(0, 0)
+    return _VERSION_TAG.pack(entry.mod_revision, entry.sliding_ms or entry.expiry_ms)
 
 
 @dataclass(slots=True)
-class Commit(Operation):
+class OptimisticCommit(Operation):
     """Make `changes` at one revision if each key in `seen` still has its mark.
 
     Result: `WriteResult`; if it `succeeded`, the value of `previous` is `reply`.
@@ -60,7 +60,7 @@ class Commit(Operation):
         if size > bytes_max:
             raise BatchTooLarge(
                 f"the transaction and its replies have {size} bytes; limits.transaction_bytes_max allows {bytes_max}: split it",
-                metadata=facts("transaction_bytes_max", bytes_max, size),
+                metadata=limit_metadata("transaction_bytes_max", bytes_max, size),
             )
         check_namespace(self.namespace, internal=False)
         slots = [change.check(limits) for change in self.changes]
@@ -74,8 +74,8 @@ class Commit(Operation):
             raise InvalidRequest("a commit changes each key once, in its own namespace, without further conditions")
         return self.slot
 
-    def accesses(self) -> Sequence[Access]:
-        accesses = [Access(key, key + b"\0", reads=True, writes=False) for key, _ in self.seen]
+    def accesses(self) -> Sequence[KeyAccess]:
+        accesses = [KeyAccess(key, key + b"\0", reads=True, writes=False) for key, _ in self.seen]
         for change in self.changes:
             accesses += change.accesses()
         return accesses
@@ -87,9 +87,9 @@ class Commit(Operation):
     def reply_bytes_max(self, value_bytes_max: int) -> int:
         return len(self.reply)
 
-    def evaluate(self, state: Evaluation) -> WriteResult:
+    def evaluate(self, state: WriteSet) -> WriteResult:
         """Do it to `state`. Raises: `InvalidRequest`; then nothing of it takes effect."""
-        if any(mark_of(state.get(key)) != mark for key, mark in self.seen):
+        if any(version_tag_of(state.get(key)) != mark for key, mark in self.seen):
             return WriteResult(state.revision, False)
         for change in self.changes:
             change.evaluate(state)
@@ -104,13 +104,13 @@ class Commit(Operation):
             write_operation(inner, change)
 
     @staticmethod
-    def decode(reader: FieldReader) -> "Commit":
+    def decode(reader: FieldReader) -> "OptimisticCommit":
         reader.allow(STAMPED | EXTENDED)
         slot, seen_count, change_count, reply_bytes = reader.unpack(_HEAD)
-        commit = Commit(Slot(slot), [], [], reader.take(reply_bytes), reader.namespace)
+        commit = OptimisticCommit(Slot(slot), [], [], reader.take(reply_bytes), reader.namespace)
         for _ in range(seen_count):
             key = reader.take(reader.unpack(_KEY_BYTES)[0])
-            commit.seen.append((key, reader.take(_MARK.size)))
+            commit.seen.append((key, reader.take(_VERSION_TAG.size)))
         for _ in range(change_count):
             inner = FieldReader(reader.data, reader.at)
             change = read_operation(inner, KeyOperation)
@@ -122,7 +122,7 @@ class Commit(Operation):
         return commit
 
 
-class Removal(Commit):
+class DeleteOnlyCommit(OptimisticCommit):
     """A commit that puts nothing, such as the release of a lock. A full disk still takes it."""
 
     __slots__ = ()
@@ -132,6 +132,6 @@ class Removal(Commit):
         return False
 
     @staticmethod
-    def decode(reader: FieldReader) -> Commit:
-        commit = Commit.decode(reader)
-        return Removal(commit.slot, commit.seen, commit.changes, commit.reply, commit.namespace)
+    def decode(reader: FieldReader) -> OptimisticCommit:
+        commit = OptimisticCommit.decode(reader)
+        return DeleteOnlyCommit(commit.slot, commit.seen, commit.changes, commit.reply, commit.namespace)

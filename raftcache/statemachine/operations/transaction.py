@@ -8,27 +8,33 @@ from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest
 from raftcache.feature_level import BASE
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, MalformedBytes
-from raftcache.statemachine.model.limits import TRANSACTION_REPLY_BYTES_CEILING, KvLimits, check_namespace, facts, shown
+from raftcache.statemachine.model.limits import (
+    TRANSACTION_REPLY_BYTES_CEILING,
+    KvLimits,
+    check_namespace,
+    describe_key,
+    limit_metadata,
+)
 from raftcache.statemachine.model.results import TransactionResult, value_bytes
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations.conditions import (
     Conditions,
     all_hold,
-    bytes_of,
+    conditions_bytes,
     encode_conditions,
     read_conditions,
 )
 from raftcache.statemachine.operations.fields import CONDITIONED, EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import (
     REQUEST_OVERHEAD_BYTES,
-    Access,
+    KeyAccess,
     KeyOperation,
     KeyResult,
     Operation,
     read_operation,
     write_operation,
 )
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 _COUNTS = Struct(">HH")
 """Operations of `then` and of `otherwise`."""
@@ -60,34 +66,34 @@ class Transaction(Operation):
                 raise BatchTooLarge(
                     f"`{name}` of the transaction has {count} items; limits.transaction_operations_max allows "
                     f"{items_max}: split the transaction",
-                    metadata=facts("transaction_operations_max", items_max, count),
+                    metadata=limit_metadata("transaction_operations_max", items_max, count),
                 )
-        places: dict[Slot, bytes] = {}
+        registry: dict[Slot, bytes] = {}
         """One key of each slot."""
         size = 0
         for condition in self.conditions:
             condition.check(limits)
-            places.setdefault(slot_of(condition.key), condition.key)
+            registry.setdefault(slot_of(condition.key), condition.key)
             size += len(condition.key) + len(condition.value)
         for branch in (self.then, self.otherwise):
-            size += self._check_branch(branch, places, limits, internal=internal)
+            size += self._check_branch(branch, registry, limits, internal=internal)
         if size > limits.transaction_bytes_max:
             raise BatchTooLarge(
                 f"the transaction's keys and values have {size} bytes; limits.transaction_bytes_max allows "
                 f"{limits.transaction_bytes_max}: split the transaction",
-                metadata=facts("transaction_bytes_max", limits.transaction_bytes_max, size),
+                metadata=limit_metadata("transaction_bytes_max", limits.transaction_bytes_max, size),
             )
-        if not places:
+        if not registry:
             raise InvalidRequest("the transaction names no key: give it a condition or an operation")
         check_namespace(self.namespace, internal=internal)
         if self.namespace == SYSTEM_NAMESPACE:
             return SHARD_WIDE
-        if len(places) > 1:
-            raise _cross_slot(*list(places.items())[:2])
-        return next(iter(places))
+        if len(registry) > 1:
+            raise _cross_slot(*list(registry.items())[:2])
+        return next(iter(registry))
 
     def _check_branch(
-        self, branch: Sequence[KeyOperation], places: dict[Slot, bytes], limits: KvLimits, *, internal: bool
+        self, branch: Sequence[KeyOperation], registry: dict[Slot, bytes], limits: KvLimits, *, internal: bool
     ) -> int:
         """Check one branch, note where its keys lie, return the bytes of its keys and values."""
         size = 0
@@ -96,13 +102,13 @@ class Transaction(Operation):
             key = operation.key
             if operation.namespace != self.namespace:
                 raise InvalidRequest(
-                    f"the operation on {shown(key)} is in namespace {operation.namespace}, its transaction in "
+                    f"the operation on {describe_key(key)} is in namespace {operation.namespace}, its transaction in "
                     f"{self.namespace}"
                 )
-            places.setdefault(operation.check(limits, internal=internal), key)
+            registry.setdefault(operation.check(limits, internal=internal), key)
             if operation.has_conditions():
                 raise InvalidRequest(
-                    f"the operation on {shown(key)} inside a transaction has conditions of its own, or bounds: move them to the "
+                    f"the operation on {describe_key(key)} inside a transaction has conditions of its own, or bounds: move them to the "
                     f"transaction's conditions"
                 )
             # Without conditions an operation is its keys and values.
@@ -111,19 +117,19 @@ class Transaction(Operation):
                 # As in etcd: with two writes of one key, one revision could not tell which of them it means.
                 if key in written:
                     raise InvalidRequest(
-                        f"the key {shown(key)} is written twice in one branch of the transaction: keep the last write only"
+                        f"the key {describe_key(key)} is written twice in one branch of the transaction: keep the last write only"
                     )
                 written[key] = None
         return size
 
-    def accesses(self) -> Sequence[Access]:
-        accesses = [Access(each.key, each.key + b"\0", reads=True, writes=False) for each in self.conditions]
+    def accesses(self) -> Sequence[KeyAccess]:
+        accesses = [KeyAccess(each.key, each.key + b"\0", reads=True, writes=False) for each in self.conditions]
         for operation in self.then + self.otherwise:
             accesses += operation.accesses()
         return accesses
 
     def request_bytes(self) -> int:
-        size = REQUEST_OVERHEAD_BYTES + bytes_of(self.conditions)
+        size = REQUEST_OVERHEAD_BYTES + conditions_bytes(self.conditions)
         for operation in self.then + self.otherwise:
             size += operation.request_bytes()
         return size
@@ -133,7 +139,7 @@ class Transaction(Operation):
         size = max(sum([operation.reply_bytes_max(value_bytes_max) for operation in branch]) for branch in branches)
         return min(size, TRANSACTION_REPLY_BYTES_CEILING)
 
-    def evaluate(self, state: Evaluation) -> TransactionResult:
+    def evaluate(self, state: WriteSet) -> TransactionResult:
         """Do it to `state`. Raises: `InvalidRequest`; then nothing of it takes effect."""
         succeeded = all_hold(self.conditions, state)
         results: list[KeyResult] = []
@@ -180,7 +186,7 @@ class Transaction(Operation):
 def _cross_slot(one: tuple[Slot, bytes], other: tuple[Slot, bytes]) -> CrossSlot:
     (slot, key), (other_slot, other_key) = one, other
     return CrossSlot(
-        f"the transaction's keys {shown(key)} (slot {slot}) and {shown(other_key)} (slot {other_slot}) lie in two slots, "
+        f"the transaction's keys {describe_key(key)} (slot {slot}) and {describe_key(other_key)} (slot {other_slot}) lie in two slots, "
         f"and a transaction stays in one: give its keys a common part in braces, which alone then decides the slot, such "
         f"as {{user1}}name and {{user1}}mail",
         metadata={"slot": str(slot), "other_slot": str(other_slot)},

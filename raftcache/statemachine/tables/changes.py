@@ -8,8 +8,8 @@ What a subscriber may rely on:
 - the list has every change exactly once, whatever made it, in the order in which they were made. Revisions never fall;
   the changes of one transaction share a revision, and keep the order of its operations;
 - what was refused, or repeated under a session, changed nothing and is not in the list;
-- the records that were replaced are there unless `Changes.lacks_records` is set;
-- all replicas get the same changes. A replica that is replaced by a snapshot does not: it has a new `Machine`, without
+- the records that were replaced are there unless `ChangeList.lacks_records` is set;
+- all replicas get the same changes. A replica that is replaced by a snapshot does not: it has a new `StateMachine`, without
   subscribers. Subscribe again, and begin with the records as they are at its `applied_index`.
 
 A subscriber may read the machine. It must not write, alter the list, or raise: that is a bug, and stops the replica.
@@ -39,7 +39,7 @@ class ChangeKind(IntEnum):
     EXPIRED = 3
     """Also before a put, at its revision, if the put finds an expired key."""
     EVICTED = 4
-    RETIMED = 5
+    TTL_CHANGED = 5
     """It got another lifetime. That takes no revision: the change has the shard's latest one."""
 
 
@@ -64,7 +64,7 @@ class Change:
         return None if self.new is None else decode_record(data_prefix(self.namespace) + self.key, self.new)
 
 
-class Changes:
+class ChangeList:
     """A list of changes, as one column for each field of `Change`.
 
     Every put adds to one, so it makes no object that the garbage collector tracks. Read the columns where speed counts, else iterate.
@@ -96,7 +96,7 @@ class Changes:
         self.news.append(new)
         self.data_bytes += len(key) + (0 if old is None else len(old)) + (0 if new is None else len(new))
 
-    def extend(self, later: "Changes") -> None:
+    def extend(self, later: "ChangeList") -> None:
         """Appends all of `later`."""
         self.kinds.extend(later.kinds)
         self.namespaces.extend(later.namespaces)
@@ -118,5 +118,5 @@ class Changes:
         return iter([self[at] for at in range(len(self.keys))])
 
 
-Subscriber = Callable[[Index, Changes], None]
+ChangeSubscriber = Callable[[Index, ChangeList], None]
 """Takes the changes of the entry at an index."""

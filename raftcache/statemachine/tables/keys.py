@@ -16,21 +16,21 @@ from typing import Final
 from xxhash import xxh3_64_digest
 
 from raftcache.ids import Revision, Slot
-from raftcache.statemachine.indexes.eviction_policy import Ranking
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotOrder
+from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
 from raftcache.statemachine.model.footprint import footprint, record_footprint
 from raftcache.statemachine.model.layout import (
     DEFAULT_NAMESPACE,
     DEFAULT_PREFIX,
+    HAS_LIFETIME,
     LARGE_RECORD_BYTES,
-    MORTAL,
     RECORD_BYTES_MIN,
     RECORD_HEAD,
     RECORD_VERSION,
-    damaged,
+    damaged_record_error,
     data_prefix,
     decode_record,
     encode_lifetime,
@@ -40,14 +40,14 @@ from raftcache.statemachine.model.layout import (
     lease_of,
     seal,
 )
-from raftcache.statemachine.model.limits import UPKEEP_RECORD_BYTES_MAX
+from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.results import Failure, KeyEntry
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime
 from raftcache.statemachine.tables import leases
-from raftcache.statemachine.tables.changes import ChangeKind, Changes
-from raftcache.statemachine.tables.meta import Usage
-from raftcache.statemachine.tables.namespaces import Eviction, Namespaces
+from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
+from raftcache.statemachine.tables.meta import NamespaceUsage
+from raftcache.statemachine.tables.namespaces import Eviction, NamespaceTable
 from raftcache.statemachine.tables.state_hash import StateHash
 
 RECORD_WORK_BYTES: Final = 1 << 10
@@ -68,27 +68,29 @@ _unpack_past: Final = Struct(">2x8s8xQ").unpack_from
 class KeyTable:
     """See the module."""
 
-    def __init__(self, records: Memtable, hashes: StateHash, revision: Revision, usage: dict[int, Usage]) -> None:
+    def __init__(
+        self, records: Memtable, hashes: StateHash, revision: Revision, usage: dict[int, NamespaceUsage]
+    ) -> None:
         self.records = records
         self.hashes = hashes
         self.fingerprints = Fingerprints(records)
         self.revision = revision
         """Of the last write."""
-        self.compacted = Revision(0)
+        self.compacted_revision = Revision(0)
         """The revision to which a restore has jumped since the state was loaded. No list of changes leads across it."""
         self.usage = usage
         """By namespace."""
-        self.namespaces = Namespaces(usage)
+        self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
         mortal = [namespace for namespace, used in usage.items() if used.expiring]
         self.expiries = ExpiryIndex(records, sorted(mortal, key=lambda namespace: namespace != leases.LEASES))
         self.expiring = sum([used.expiring for used in usage.values()])
         """Keys with a TTL, of all namespaces."""
-        self.rankings: dict[int, Ranking] = {}
+        self.eviction_policies: dict[int, EvictionPolicy] = {}
         """By namespace, of those that evict by use. The node adds and removes them."""
         self.hits: dict[int, list[bytes]] = {}
         """Their keys that were read outside the log. The node takes them, and tells the other replicas."""
-        self.slot_orders: dict[int, SlotOrder] = {}
+        self.slot_indexes: dict[int, SlotIndex] = {}
         """By namespace, of those that are being scanned by slot."""
         self.clock_ms = 0
         """Shard time, as of the last entry."""
@@ -102,35 +104,35 @@ class KeyTable:
         """Names of the locks whose queues have changed. The machine's owner clears it."""
         self.owned = _ALL_SLOTS
         """One byte per slot: 1 where the shard owns it."""
-        self.has_foreign = False
+        self.has_foreign_keys = False
         """Whether there are records in slots that the shard does not own, which scans must skip."""
-        self.changes: Changes | None = None
+        self.changes: ChangeList | None = None
         """Those of the entry that is being applied; None while nobody wants them."""
         self.work_bytes = 0
         """A running total of the bytes of records that were read or written, with `RECORD_WORK_BYTES` for each. A MiB of it takes
         about a millisecond. It says when to pause between two commands, and decides no state."""
-        self.rest: Iterator[None] | None = None
+        self.pending_work: Iterator[None] | None = None
         """Work that the current command has left to the machine, which may pause wherever it yields. Only the end of leases has any."""
         self._expired_leases: dict[int, None] = {}
         """The expired leases whose keys the current command has overwritten."""
-        self.audited_to = b""
-        self.audited_sum = 0
-        """The cursor of an `Audit`, empty without one; and the sum of the hashes of the records below it."""
+        self.scrub_cursor = b""
+        self.scrub_sum = 0
+        """The cursor of an `LiveStateCheck`, empty without one; and the sum of the hashes of the records below it."""
 
-    def own(self, ranges: Sequence[tuple[Slot, Slot]]) -> None:
+    def set_owned_slots(self, ranges: Sequence[tuple[Slot, Slot]]) -> None:
         """From here on the shard owns the slots `[lo, hi)` of each range."""
         owned = bytearray(SLOT_COUNT)
         for lo, hi in ranges:
             owned[lo:hi] = b"\1" * (hi - lo)
         self.owned = bytes(owned)
-        self.has_foreign = any(not owned[slot] for slot in self.hashes.counts())
+        self.has_foreign_keys = any(not owned[slot] for slot in self.hashes.counts())
 
     def forget_unused(self) -> None:
         """Once a tick: frees the memory of finished scans and of purged namespaces. Changes no state."""
-        for namespace, order in list(self.slot_orders.items()):
+        for namespace, order in list(self.slot_indexes.items()):
             order.idle_ticks += 1
             if order.idle_ticks > IDLE_TICKS_MAX:
-                del self.slot_orders[namespace]
+                del self.slot_indexes[namespace]
         for namespace, used in list(self.usage.items()):
             if not used.keys and self.namespaces.is_dropped(namespace):
                 del self.usage[namespace]
@@ -155,7 +157,7 @@ class KeyTable:
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
         """The entry with its remaining time; None if it is expired, or its lease is."""
-        if entry.lease and not leases.lives(self, entry.lease):
+        if entry.lease and not leases.is_alive(self, entry.lease):
             return None
         if entry.expiry_ms:
             entry.ttl_ms = entry.expiry_ms - self.clock_ms - self.ahead_ms
@@ -175,14 +177,14 @@ class KeyTable:
         entry = self.stored(key, namespace)
         return entry is not None and self.if_alive(entry) is None
 
-    def within_one_step(self, keys: list[bytes], namespace: int) -> list[bytes]:
+    def limit_by_record_bytes(self, keys: list[bytes], namespace: int) -> list[bytes]:
         """Returns the leading `keys`, without duplicates, up to and including the one at which their stored records
-        reach `UPKEEP_RECORD_BYTES_MAX` bytes.
+        reach `MAINTENANCE_RECORD_BYTES_MAX` bytes.
         """
         prefix, size = data_prefix(namespace), 0
         first: list[bytes] = []
         for key in dict.fromkeys(keys):
-            if size >= UPKEEP_RECORD_BYTES_MAX:
+            if size >= MAINTENANCE_RECORD_BYTES_MAX:
                 break
             size += len(self.records.get(prefix + key) or b"")
             first.append(key)
@@ -202,7 +204,7 @@ class KeyTable:
             return None
         prefix, added_bytes, added_keys = data_prefix(namespace), 0, 0
         for key, value in writes.items():
-            old = self._verified(prefix + key)
+            old = self._verified_record(prefix + key)
             if old is None:
                 self.fingerprints.check_absent(prefix + key)
             before = 0 if old is None else record_footprint(len(key), old)
@@ -215,7 +217,7 @@ class KeyTable:
             return None
         return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
 
-    def takes_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
+    def has_quota_for_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
         """Whether the namespace exists and has room for these puts even if every key is new. Reads no record."""
         if namespace not in self.namespaces.limited:
             return namespace in self.namespaces.shares
@@ -228,9 +230,9 @@ class KeyTable:
 
     def count_use(self, entry: KeyEntry, namespace: int, *, in_log: bool) -> None:
         """The key was read: by every replica, if that was `in_log`."""
-        ranking = self.rankings.get(namespace)
+        ranking = self.eviction_policies.get(namespace)
         if ranking is not None and not entry.lease:
-            ranking.written(entry.key)
+            ranking.on_write(entry.key)
             if not in_log:
                 self.hits.setdefault(namespace, []).append(entry.key)
 
@@ -238,7 +240,7 @@ class KeyTable:
         """Remove keys, in order and at one revision, until the namespace fits into its share. Raises: as `get`.
 
         A key stays if it was written after `chosen_at`, has a lease, or has no TTL where the policy asks for one. So do the keys
-        after the first `UPKEEP_RECORD_BYTES_MAX` of records.
+        after the first `MAINTENANCE_RECORD_BYTES_MAX` of records.
         """
         prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
         needs_ttl = self.namespaces.evicting[namespace] is Eviction.TTL
@@ -246,10 +248,10 @@ class KeyTable:
         read_bytes = 0
         for key in keys:
             fits = used.keys <= share.keys_max and used.record_bytes <= share.bytes_max
-            if fits or read_bytes >= UPKEEP_RECORD_BYTES_MAX:
+            if fits or read_bytes >= MAINTENANCE_RECORD_BYTES_MAX:
                 return
             record_key = prefix + key
-            old = self._verified(record_key)
+            old = self._verified_record(record_key)
             if old is None:
                 self.fingerprints.check_absent(record_key)
                 continue
@@ -262,7 +264,7 @@ class KeyTable:
                 size = record_footprint(len(key), old)
                 if size > share.bytes_max or not share.keys_max:
                     # Shares follow what is held, and such a key is never held long enough.
-                    self.namespaces.activity[namespace].want(size=size, keys=1, now_ms=self.clock_ms)
+                    self.namespaces.stats[namespace].record_demand(size=size, keys=1, now_ms=self.clock_ms)
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 
@@ -272,7 +274,7 @@ class KeyTable:
         """Writes unconditional puts that share one TTL, each at its own revision, and returns how many it wrote.
 
         It returns early once the work counter `work_bytes` has reached `pause_at`, or after a put has found an expired
-        lease, which the caller must first end by running `rest`. Raises: `Corruption`, `UnsupportedVersion`.
+        lease, which the caller must first end by running `pending_work`. Raises: `Corruption`, `UnsupportedVersion`.
         """
         lifetimes = [self.fixed_lifetime(ttl_ms, namespace)] * len(keys)
         return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes, pause_at=pause_at)
@@ -293,7 +295,7 @@ class KeyTable:
 
         With `together`, all writes share one revision and all are made. Otherwise each has its own revision, and the
         call returns early in two cases: the work counter `work_bytes` has reached `pause_at`, or a write has found an
-        expired lease, which the caller must first end by running `rest`.
+        expired lease, which the caller must first end by running `pending_work`.
 
         `slots` are the slots of the keys, if they are known. The shard must own them.
 
@@ -312,14 +314,14 @@ class KeyTable:
             slot = slots[position]
             self.revision = revision  # type: ignore[assignment] # a call of `Revision` costs as much as the digest
             record_key, value = record_keys[position], values[position]
-            old = self._verified(record_key)
+            old = self._verified_record(record_key)
             if value is None:
                 self._replace(ChangeKind.DELETED, namespace, key, record_key, slot, old, None)
             else:
                 if lifetimes[position] is not lifetime:
                     lifetime = lifetimes[position]
                     flags, after_head = encode_lifetime(lifetime)
-                if old is not None and old[1] and self._ends_first(key, namespace, old):
+                if old is not None and old[1] and self._remove_if_expired(key, namespace, old):
                     old = None
                 if old is None:
                     head = _pack_head(RECORD_VERSION, flags, revision, revision, 1)
@@ -333,20 +335,20 @@ class KeyTable:
                     record = seal(record_key, body)
                 self._replace(ChangeKind.PUT, namespace, key, record_key, slot, old, record)
             if not together:
-                if self.work_bytes >= pause_at or self.rest is not None:
+                if self.work_bytes >= pause_at or self.pending_work is not None:
                     return position + 1
                 revision += 1
         return len(keys)
 
-    def _ends_first(self, key: bytes, namespace: int, record: bytes) -> bool:
+    def _remove_if_expired(self, key: bytes, namespace: int, record: bytes) -> bool:
         """Removes a key that is about to be overwritten if it is expired, and returns whether it was.
 
-        The keys of a lease vanish at one revision. So if the key's lease has expired, ending it is left in `rest`.
+        The keys of a lease vanish at one revision. So if the key's lease has expired, ending it is left in `pending_work`.
         """
         lease = lease_of(record)
-        if lease and not leases.lives(self, lease):
+        if lease and not leases.is_alive(self, lease):
             self._expired_leases[lease] = None
-            self.rest = self._end_expired_leases()
+            self.pending_work = self._end_expired_leases()
         elif not 0 < expiry_of(record) <= self.clock_ms:
             return False
         self.discard(key, namespace, ChangeKind.EXPIRED)
@@ -358,22 +360,26 @@ class KeyTable:
         self._expired_leases.clear()
 
     def next_revision(self) -> None:
-        """Begins a revision, for `note` and `discard`."""
+        """Begins a revision, for `put_record` and `discard`."""
         self.revision = Revision(self.revision + 1)
 
-    def note(self, key: bytes, namespace: int, value: bytes, lifetime: Lifetime = FOREVER, version: int = 1) -> None:
+    def put_record(
+        self, key: bytes, namespace: int, value: bytes, lifetime: Lifetime = FOREVER, version: int = 1
+    ) -> None:
         """Write a record of the shard's own, or of a backup, at the present revision. Raises: as `get`."""
         record_key = data_prefix(namespace) + key
         flags, after_head = encode_lifetime(lifetime)
         record = seal(
             record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version) + after_head + value
         )
-        self._replace(ChangeKind.PUT, namespace, key, record_key, slot_of(key), self._verified(record_key), record)
+        self._replace(
+            ChangeKind.PUT, namespace, key, record_key, slot_of(key), self._verified_record(record_key), record
+        )
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
         """Remove a stored key, at the present revision. Raises: as `get`."""
         record_key = data_prefix(namespace) + key
-        self._replace(kind, namespace, key, record_key, slot_of(key), self._verified(record_key), None)
+        self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
         """Remove keys at one revision, whatever their slots. Each must be stored, and named once. Raises: as `get`."""
@@ -382,9 +388,9 @@ class KeyTable:
         prefix = data_prefix(namespace)
         for key in keys:
             record_key = prefix + key
-            self._replace(kind, namespace, key, record_key, slot_of(key), self._verified(record_key), None)
+            self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
 
-    def retime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
+    def set_lifetime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
         """Give a stored key another lifetime, without a revision. Raises: as `get`."""
         record_key = data_prefix(namespace) + key
         old = self.records.get(record_key)
@@ -393,18 +399,18 @@ class KeyTable:
         flags, after_head = encode_lifetime(lifetime)
         head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
         record = seal(record_key, head + after_head + entry.value)
-        self._replace(ChangeKind.RETIMED, namespace, key, record_key, slot_of(key), old, record)
+        self._replace(ChangeKind.TTL_CHANGED, namespace, key, record_key, slot_of(key), old, record)
 
-    def _verified(self, record_key: bytes) -> bytes | None:
+    def _verified_record(self, record_key: bytes) -> bytes | None:
         """The record that a write replaces. Raises: as `get`."""
         old = self.records.active.get(record_key)
         if old is None:
-            old = self.records.below(record_key)
+            old = self.records.get_below_active(record_key)
             if old is not None:
                 self.work_bytes += len(old)
                 if len(old) < RECORD_BYTES_MIN or not is_sealed(record_key, old):
-                    raise damaged(record_key, old)
-                if old[0] != RECORD_VERSION or old[1] > MORTAL:
+                    raise damaged_record_error(record_key, old)
+                if old[0] != RECORD_VERSION or old[1] > HAS_LIFETIME:
                     decode_record(record_key, old)  # Raises for a newer release's record.
         return old
 
@@ -422,7 +428,7 @@ class KeyTable:
         tally = self.hashes.touch(slot)
         used = self.usage.get(namespace)
         if used is None:
-            used = self.usage[namespace] = Usage()
+            used = self.usage[namespace] = NamespaceUsage()
         added = old_expiry_ms = new_expiry_ms = old_lease = new_lease = 0
         if old is None:
             assert new is not None, f"{key[:80]!r} is removed, and was not there"
@@ -436,7 +442,7 @@ class KeyTable:
         if new is None:
             self.fingerprints.remove(record_key)
             added = -1
-            if (activity := self.namespaces.activity.get(namespace)) is not None:
+            if (activity := self.namespaces.stats.get(namespace)) is not None:
                 activity.evictions += kind is ChangeKind.EVICTED
                 activity.expirations += kind is ChangeKind.EXPIRED
         else:
@@ -444,27 +450,27 @@ class KeyTable:
             used.record_bytes += record_footprint(len(key), new)
             if new[1]:
                 new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
-        if self.audited_to and record_key < self.audited_to:
-            self.audited_sum += (0 if new is None else hash_of(new)) - (0 if old is None else hash_of(old))
+        if self.scrub_cursor and record_key < self.scrub_cursor:
+            self.scrub_sum += (0 if new is None else hash_of(new)) - (0 if old is None else hash_of(old))
         self.records.set(record_key, new)
         self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
         if added:
             used.keys += added
-            if namespace in self.slot_orders:
-                self.slot_orders[namespace].note(key, exists=added > 0)
+            if namespace in self.slot_indexes:
+                self.slot_indexes[namespace].update(key, exists=added > 0)
         if old_expiry_ms != new_expiry_ms:
             self._reindex(namespace, key, old_ms=old_expiry_ms, new_ms=new_expiry_ms)
         if new_expiry_ms and new_lease:
             self.expiries.leased[namespace, key] = new_expiry_ms
         elif old_expiry_ms and self.expiries.leased:
             self.expiries.leased.pop((namespace, key), None)
-        if self.rankings and (ranking := self.rankings.get(namespace)) is not None:
+        if self.eviction_policies and (ranking := self.eviction_policies.get(namespace)) is not None:
             if new is None or new_lease:
                 ranking.discard(key)
             else:
-                ranking.written(key)
+                ranking.on_write(key)
         if old_lease != new_lease:
-            leases.move(self, (namespace, key), old=old_lease, new=new_lease)
+            leases.move_key(self, (namespace, key), old=old_lease, new=new_lease)
         # Lists of members are long, and change with each of their keys.
         if self.changes is not None and namespace != leases.MEMBERS:
             self.changes.add(kind, namespace, key, self.revision, old, new)

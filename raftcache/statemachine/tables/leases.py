@@ -25,7 +25,7 @@ from xxhash import xxh3_128_digest
 
 from raftcache.errors import CrossSlot, Fenced, InvalidRequest, LeaseExpired
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import check_integer, shown
+from raftcache.statemachine.model.limits import check_integer, describe_key
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind
@@ -49,17 +49,17 @@ FENCE_TTL_MS: Final = 30 * 86_400_000
 
 _LEASE: Final = Struct(">QH")
 """TTL, bytes of the lock's name."""
-_BORDER: Final = b"\xff\0"
+_SEPARATOR: Final = b"\xff\0"
 _ESCAPED: Final = b"\xff\1"
 """A list has borders around its members, namespace u32 and key, in which 0xff is escaped. So it is searched without parsing."""
 _CRC_POLYNOMIAL: Final = 0x11021
 
-Member = tuple[int, bytes]
+LeasedKey = tuple[int, bytes]
 """Namespace and key."""
 
 
 @dataclass(slots=True)
-class Terms:
+class LeaseTerms:
     """What a lease was granted with."""
 
     ttl_ms: int
@@ -72,9 +72,9 @@ class Terms:
         return _LEASE.pack(self.ttl_ms, len(self.lock)) + self.lock + self.value
 
     @staticmethod
-    def decode(data: bytes) -> "Terms":
+    def decode(data: bytes) -> "LeaseTerms":
         ttl_ms, size = _LEASE.unpack_from(data)
-        return Terms(ttl_ms, data[_LEASE.size : _LEASE.size + size], data[_LEASE.size + size :])
+        return LeaseTerms(ttl_ms, data[_LEASE.size : _LEASE.size + size], data[_LEASE.size + size :])
 
 
 # --- Ids and keys ---------------------------------------------------------------------------------------------------
@@ -95,7 +95,7 @@ def check_lease(lease: int, key: bytes) -> None:
     """A key must lie in the slot of its lease, if it has one. Raises: `InvalidRequest`, `CrossSlot`."""
     if lease and slot_of_lease(lease) != slot_of(key):
         raise CrossSlot(
-            f"{shown(key)} lies in slot {slot_of(key)}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "
+            f"{describe_key(key)} lies in slot {slot_of(key)}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "
             "key, and give all its keys a common part in braces, such as {worker1}address and {worker1}load",
             metadata={"slot": str(slot_of(key)), "other_slot": str(slot_of_lease(lease))},
         )
@@ -122,23 +122,23 @@ def key_of(lease: int) -> bytes:
 # --- Leases ---------------------------------------------------------------------------------------------------------
 
 
-def lives(table: "KeyTable", lease: int) -> bool:
+def is_alive(table: "KeyTable", lease: int) -> bool:
     """Whether it is granted, and neither expired nor revoked."""
     return table.get(key_of(lease), LEASES) is not None
 
 
-def living(table: "KeyTable", lease: int) -> tuple[Terms, int]:
+def require_alive(table: "KeyTable", lease: int) -> tuple[LeaseTerms, int]:
     """Its terms, and the milliseconds that it has left. Raises: `LeaseExpired`."""
     entry = table.get(key_of(lease), LEASES)
     if entry is None:
         raise LeaseExpired(f"lease {lease} has expired, was revoked, or was never granted; nothing was changed")
-    return Terms.decode(entry.value), entry.ttl_ms
+    return LeaseTerms.decode(entry.value), entry.ttl_ms
 
 
-def grant(table: "KeyTable", slot: Slot, terms: Terms) -> int:
+def grant(table: "KeyTable", slot: Slot, terms: LeaseTerms) -> int:
     """Returns the id. The caller has taken a revision for it."""
     lease = table.revision * SLOT_COUNT + slot
-    table.note(key_of(lease), LEASES, terms.encode(), Lifetime(table.clock_ms + terms.ttl_ms))
+    table.put_record(key_of(lease), LEASES, terms.encode(), Lifetime(table.clock_ms + terms.ttl_ms))
     if terms.lock:
         _store_claims(table, terms.lock, [*claims(table, terms.lock), lease])
     return lease
@@ -157,7 +157,7 @@ def end(table: "KeyTable", lease: int, kind: ChangeKind) -> Iterator[None]:
     if listed:
         table.discard(key, MEMBERS, kind)
     table.discard(key, LEASES, kind)
-    if lock := Terms.decode(entry.value).lock:
+    if lock := LeaseTerms.decode(entry.value).lock:
         _store_claims(table, lock, [claim for claim in claims(table, lock) if claim != lease])
     for namespace, member in listed:
         table.discard(member, namespace, kind)
@@ -181,41 +181,41 @@ def expire(table: "KeyTable", keys: list[bytes]) -> Iterator[None]:
 # --- Their keys -----------------------------------------------------------------------------------------------------
 
 
-def members(table: "KeyTable", lease: int) -> list[Member]:
+def members(table: "KeyTable", lease: int) -> list[LeasedKey]:
     """The stored keys that have this lease, in order."""
-    found = [item.replace(_ESCAPED, b"\xff") for item in _list_of(table, lease).split(_BORDER)[1:-1]]
+    found = [item.replace(_ESCAPED, b"\xff") for item in _encoded_members(table, lease).split(_SEPARATOR)[1:-1]]
     return [(int.from_bytes(item[:4]), item[4:]) for item in sorted(found)]
 
 
-def check_room(table: "KeyTable", lease: int, joining: list[Member]) -> None:
+def check_capacity(table: "KeyTable", lease: int, joining: list[LeasedKey]) -> None:
     """Raises: `LeaseExpired`, `InvalidRequest` if the lease would have too many keys."""
-    living(table, lease)
-    listed = _list_of(table, lease)
-    added = [member for member in joining if _BORDER + _item(member) not in listed]
-    if listed.count(_BORDER) - 1 + len(added) > LEASE_KEYS_MAX:
+    require_alive(table, lease)
+    listed = _encoded_members(table, lease)
+    added = [member for member in joining if _SEPARATOR + _encode_member(member) not in listed]
+    if listed.count(_SEPARATOR) - 1 + len(added) > LEASE_KEYS_MAX:
         raise InvalidRequest(f"a lease has at most {LEASE_KEYS_MAX} keys, and lease {lease} is full: grant another one")
 
 
-def move(table: "KeyTable", member: Member, *, old: int, new: int) -> None:
+def move_key(table: "KeyTable", member: LeasedKey, *, old: int, new: int) -> None:
     """A key has changed its lease; 0: none."""
-    if old and (listed := _list_of(table, old)) != _BORDER:
-        rest = listed.replace(_BORDER + _item(member), _BORDER)
-        if rest == _BORDER:
+    if old and (listed := _encoded_members(table, old)) != _SEPARATOR:
+        rest = listed.replace(_SEPARATOR + _encode_member(member), _SEPARATOR)
+        if rest == _SEPARATOR:
             table.discard(key_of(old), MEMBERS, ChangeKind.DELETED)
         else:
-            table.note(key_of(old), MEMBERS, rest)
+            table.put_record(key_of(old), MEMBERS, rest)
     if new:
-        table.note(key_of(new), MEMBERS, _list_of(table, new) + _item(member))
+        table.put_record(key_of(new), MEMBERS, _encoded_members(table, new) + _encode_member(member))
 
 
-def _list_of(table: "KeyTable", lease: int) -> bytes:
+def _encoded_members(table: "KeyTable", lease: int) -> bytes:
     entry = table.stored(key_of(lease), MEMBERS)
-    return _BORDER if entry is None else entry.value
+    return _SEPARATOR if entry is None else entry.value
 
 
-def _item(member: Member) -> bytes:
+def _encode_member(member: LeasedKey) -> bytes:
     namespace, key = member
-    return (namespace.to_bytes(4, "big") + key).replace(b"\xff", _ESCAPED) + _BORDER
+    return (namespace.to_bytes(4, "big") + key).replace(b"\xff", _ESCAPED) + _SEPARATOR
 
 
 # --- Locks ----------------------------------------------------------------------------------------------------------
@@ -231,30 +231,30 @@ def queue(table: "KeyTable", name: bytes) -> list[int]:
     """The holder of a lock, then those who came later; empty if it is free."""
     found = claims(table, name)
     for place, lease in enumerate(found):
-        if lives(table, lease):
+        if is_alive(table, lease):
             return found[place:]
     return []
 
 
 def _store_claims(table: "KeyTable", name: bytes, leases: list[int]) -> None:
     if leases:
-        table.note(name, LOCKS, pack(f">{len(leases)}Q", *leases))
+        table.put_record(name, LOCKS, pack(f">{len(leases)}Q", *leases))
     else:
         table.discard(name, LOCKS, ChangeKind.DELETED)
     table.changed_locks[name] = None
 
 
-def pass_fence(table: "KeyTable", slot: Slot, name: bytes, token: int) -> bytes:
+def check_fence(table: "KeyTable", slot: Slot, name: bytes, token: int) -> bytes:
     """The key of the fence that `slot` keeps for a lock: tokens of different locks do not compare. Raises: `Fenced`."""
     key = tag_of(slot) + xxh3_128_digest(name)
     fence = table.get(key, FENCES)
     if fence is not None and (highest := int.from_bytes(fence.value)) > token:
         raise Fenced(
-            f"the lock {shown(name)} has passed on: slot {slot} has seen token {highest}, and refuses {token}; nothing was changed"
+            f"the lock {describe_key(name)} has passed on: slot {slot} has seen token {highest}, and refuses {token}; nothing was changed"
         )
     return key
 
 
 def raise_fence(table: "KeyTable", key: bytes, token: int) -> None:
     """From now on lower tokens do not pass."""
-    table.note(key, FENCES, token.to_bytes(8, "big"), Lifetime(table.clock_ms + FENCE_TTL_MS))
+    table.put_record(key, FENCES, token.to_bytes(8, "big"), Lifetime(table.clock_ms + FENCE_TTL_MS))

@@ -8,7 +8,7 @@
     M namespaces      their settings and this shard's shares (`namespaces.py`); at every flush once there are any
 
 Rules of this file: as in `layout.py`, every record is sealed and versioned; a missing one is corruption, because
-`Machine.create` writes all but the last.
+`StateMachine.create` writes all but the last.
 """
 
 from dataclasses import dataclass
@@ -23,10 +23,10 @@ from raftcache.statemachine.model.layout import (
     RECORD_BYTES_MIN,
     TABLE_DATA,
     TABLE_META,
-    damaged,
+    damaged_record_error,
     expiry_of,
     namespace_of,
-    newer,
+    newer_version_error,
     seal,
     table_end,
     unseal,
@@ -41,21 +41,21 @@ STATE_KEY = TABLE_META + b"state"
 OWNERSHIP_KEY = TABLE_META + b"ownership"
 CONFIGURATION_KEY = TABLE_META + b"configuration"
 SESSIONS_KEY = TABLE_META + b"sessions"
-INVENTORY_KEY = TABLE_META + b"inventory"
+USAGE_KEY = TABLE_META + b"inventory"
 NAMESPACES_KEY = TABLE_META + b"namespaces"
-META_KEYS = (CONFIGURATION_KEY, INVENTORY_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
+META_KEYS = (CONFIGURATION_KEY, USAGE_KEY, NAMESPACES_KEY, OWNERSHIP_KEY, SESSIONS_KEY, STATE_KEY)
 
 _STATE = Struct(">BBQQQQQ16sQQ16s")
 _OWNERSHIP = Struct(">BQQH")
 _RANGE = Struct(">HH")
 _CONFIGURATION = Struct(">BQQ")
 _SESSIONS = Struct(">BIQQI")
-_INVENTORY = Struct(">BQ")
+_USAGE_HEAD = Struct(">BQ")
 _USAGE = Struct(">IQQQ")
 
 
 @dataclass(slots=True, kw_only=True)
-class State:
+class AppliedState:
     """`M state`."""
 
     complete: bool
@@ -90,15 +90,15 @@ class State:
         records.put(STATE_KEY, seal(STATE_KEY, body))
 
     @staticmethod
-    def load(records: Records) -> "State":
+    def load(records: Records) -> "AppliedState":
         body = load_body(records, STATE_KEY)
         try:
             _, complete, index, term, revision, clock_ms, count, digest, number, sessions, session_digest = (
                 _STATE.unpack(body)
             )
         except struct_error as error:
-            raise damaged(STATE_KEY, body, f"is no state: {error}") from error
-        return State(
+            raise damaged_record_error(STATE_KEY, body, f"is no state: {error}") from error
+        return AppliedState(
             complete=bool(complete),
             applied_index=Index(index),
             applied_term=Term(term),
@@ -113,7 +113,7 @@ class State:
 
 
 @dataclass(slots=True)
-class Ownership:
+class SlotOwnership:
     """`M ownership`: the slot ranges `[lo, hi)` that the shard owns, as of a catalog epoch."""
 
     shard: ShardId
@@ -126,16 +126,16 @@ class Ownership:
         records.put(OWNERSHIP_KEY, seal(OWNERSHIP_KEY, b"".join(parts)))
 
     @staticmethod
-    def load(records: Records) -> "Ownership":
+    def load(records: Records) -> "SlotOwnership":
         body = load_body(records, OWNERSHIP_KEY)
         try:
             _, shard, epoch, count = _OWNERSHIP.unpack_from(body)
             pairs = list(_RANGE.iter_unpack(body[_OWNERSHIP.size :]))
         except struct_error as error:
-            raise damaged(OWNERSHIP_KEY, body, f"is no ownership: {error}") from error
+            raise damaged_record_error(OWNERSHIP_KEY, body, f"is no ownership: {error}") from error
         if len(pairs) != count:
-            raise damaged(OWNERSHIP_KEY, body, f"has {len(pairs)} ranges and claims {count}")
-        return Ownership(ShardId(shard), epoch, tuple((Slot(lo), Slot(hi)) for lo, hi in pairs))
+            raise damaged_record_error(OWNERSHIP_KEY, body, f"has {len(pairs)} ranges and claims {count}")
+        return SlotOwnership(ShardId(shard), epoch, tuple((Slot(lo), Slot(hi)) for lo, hi in pairs))
 
 
 @dataclass(slots=True)
@@ -156,7 +156,7 @@ class StoredConfiguration:
         try:
             _, index, term = _CONFIGURATION.unpack_from(body)
         except struct_error as error:
-            raise damaged(CONFIGURATION_KEY, body, f"is no configuration: {error}") from error
+            raise damaged_record_error(CONFIGURATION_KEY, body, f"is no configuration: {error}") from error
         return StoredConfiguration(Index(index), Term(term), body[_CONFIGURATION.size :])
 
 
@@ -190,7 +190,7 @@ class SessionLimits:
         try:
             _, window, reply_bytes_max, reply_bytes_total_max, sessions_max = _SESSIONS.unpack(body)
         except struct_error as error:
-            raise damaged(SESSIONS_KEY, body, f"has no session limits: {error}") from error
+            raise damaged_record_error(SESSIONS_KEY, body, f"has no session limits: {error}") from error
         return SessionLimits(
             window=window,
             reply_bytes_max=reply_bytes_max,
@@ -200,7 +200,7 @@ class SessionLimits:
 
 
 @dataclass(slots=True)
-class Usage:
+class NamespaceUsage:
     """What one namespace holds in a shard. Expired keys count until they are removed."""
 
     keys: int = 0
@@ -215,41 +215,41 @@ class Usage:
 
 
 @dataclass(slots=True)
-class Inventory:
+class ShardUsage:
     """The stored record of a shard's wall-clock time and of the keys and bytes in each namespace."""
 
     time_of_day_ms: int
-    """The latest that it can have been at `State.clock_ms`; 0: no entry has told it yet."""
-    usage: dict[int, Usage]
+    """The latest that it can have been at `AppliedState.clock_ms`; 0: no entry has told it yet."""
+    usage: dict[int, NamespaceUsage]
     """By namespace."""
 
     def encode(self) -> bytes:
-        parts = [_INVENTORY.pack(META_VERSION, self.time_of_day_ms)]
+        parts = [_USAGE_HEAD.pack(META_VERSION, self.time_of_day_ms)]
         for namespace, used in sorted(self.usage.items()):
             if used.keys:
                 parts.append(_USAGE.pack(namespace, used.keys, used.record_bytes, used.expiring))
         return b"".join(parts)
 
     def store(self, records: Records) -> None:
-        records.put(INVENTORY_KEY, seal(INVENTORY_KEY, self.encode()))
+        records.put(USAGE_KEY, seal(USAGE_KEY, self.encode()))
 
     @staticmethod
-    def load(records: Records) -> "Inventory":
-        body = load_body(records, INVENTORY_KEY)
+    def load(records: Records) -> "ShardUsage":
+        body = load_body(records, USAGE_KEY)
         try:
-            usage = {row[0]: Usage(*row[1:]) for row in _USAGE.iter_unpack(body[_INVENTORY.size :])}
-            return Inventory(_INVENTORY.unpack_from(body)[1], usage)
+            usage = {row[0]: NamespaceUsage(*row[1:]) for row in _USAGE.iter_unpack(body[_USAGE_HEAD.size :])}
+            return ShardUsage(_USAGE_HEAD.unpack_from(body)[1], usage)
         except struct_error as error:
-            raise damaged(INVENTORY_KEY, body, f"is no inventory: {error}") from error
+            raise damaged_record_error(USAGE_KEY, body, f"is no inventory: {error}") from error
 
 
-def count_usage(records: Records) -> dict[int, Usage]:
+def count_usage(records: Records) -> dict[int, NamespaceUsage]:
     """By reading all records: half a second for a million."""
-    usage: dict[int, Usage] = {}
-    prefix, used = TABLE_META, Usage()
+    usage: dict[int, NamespaceUsage] = {}
+    prefix, used = TABLE_META, NamespaceUsage()
     for record_key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
         if not record_key.startswith(prefix):
-            prefix, used = record_key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(record_key), Usage())
+            prefix, used = record_key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(record_key), NamespaceUsage())
         used.keys += 1
         if len(record) >= RECORD_BYTES_MIN:
             used.record_bytes += record_footprint(len(record_key) - DATA_PREFIX_BYTES, record)
@@ -267,7 +267,7 @@ def load_body(records: Records, key: bytes) -> bytes:
         )
     body = unseal(key, record)
     if body[0] > META_VERSION:
-        raise newer(f"the record {key!r}", found=body[0], known=META_VERSION)
+        raise newer_version_error(f"the record {key!r}", found=body[0], known=META_VERSION)
     if body[0] != META_VERSION:
-        raise damaged(key, record, f"has version {body[0]}, which no release wrote")
+        raise damaged_record_error(key, record, f"has version {body[0]}, which no release wrote")
     return body

@@ -1,13 +1,13 @@
 """The namespaces as one shard knows them: their settings, and the shard's share of their limits.
 
-The directory says which namespaces exist. A shard goes by its own `Allotment`, which reaches it through its log (`SetNamespaces`), so
+The directory says which namespaces exist. A shard goes by its own `QuotaAllocation`, which reaches it through its log (`SetNamespaces`), so
 all replicas refuse the same writes.
 
 Rules of this file:
-- a number is never used again. One below `Allotment.next_number` that is not listed was dropped; a higher one has not arrived yet;
+- a number is never used again. One below `QuotaAllocation.next_number` that is not listed was dropped; a higher one has not arrived yet;
 - without eviction a write is refused if it adds bytes or keys beyond the share. With eviction only a write that the whole namespace
   could not hold is refused, and the leader removes the excess; if it finds nothing to remove, the first rule holds;
-- the cluster's own namespaces, between the default one and `FIRST_NAMED`, have neither settings nor limits.
+- the cluster's own namespaces, between the default one and `FIRST_NAMED_NAMESPACE`, have neither settings nor limits.
 """
 
 from dataclasses import dataclass
@@ -17,16 +17,22 @@ from struct import error as struct_error
 from typing import Final
 
 from raftcache.errors import NamespaceNotFound, QuotaExceeded, Unavailable
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED, MalformedBytes, damaged, seal
+from raftcache.statemachine.model.layout import (
+    DEFAULT_NAMESPACE,
+    FIRST_NAMED_NAMESPACE,
+    MalformedBytes,
+    damaged_record_error,
+    seal,
+)
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import Failure
-from raftcache.statemachine.tables.meta import META_VERSION, NAMESPACES_KEY, Usage, load_body
+from raftcache.statemachine.tables.meta import META_VERSION, NAMESPACES_KEY, NamespaceUsage, load_body
 
 DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
 """The largest number that compiled code keeps in a machine word."""
 
-_ALLOTMENT = Struct(">QQQIH")
+_ALLOCATION = Struct(">QQQIH")
 _SHARE = Struct(">IQQBQQQB")
 _REMOVALS = Struct(">IQQ?")
 
@@ -58,7 +64,7 @@ class Namespace:
 
 
 @dataclass(slots=True, frozen=True)
-class Share:
+class QuotaShare:
     """What one shard may hold of a namespace. 0 is a limit like any other."""
 
     namespace: Namespace
@@ -67,7 +73,7 @@ class Share:
 
 
 @dataclass(slots=True, frozen=True)
-class Allotment:
+class QuotaAllocation:
     """All namespaces of one shard."""
 
     stamp: tuple[int, int]
@@ -75,12 +81,12 @@ class Allotment:
     epoch: int
     """Of the list of namespaces that it was made from."""
     next_number: int
-    shares: tuple[Share, ...]
+    shares: tuple[QuotaShare, ...]
     """The first one is the default namespace's."""
 
     def encode(self) -> bytes:
         """Raises: `struct.error` where a number does not fit."""
-        parts = [_ALLOTMENT.pack(*self.stamp, self.epoch, self.next_number, len(self.shares))]
+        parts = [_ALLOCATION.pack(*self.stamp, self.epoch, self.next_number, len(self.shares))]
         for share in self.shares:
             of, name = share.namespace, share.namespace.name.encode("ascii")
             settings = (of.number, of.bytes_max, of.keys_max, of.eviction, of.default_ttl_ms)
@@ -88,14 +94,14 @@ class Allotment:
         return b"".join(parts)
 
 
-FIRST_ALLOTMENT: Final = Allotment((0, 0), 0, FIRST_NAMED, (Share(Namespace()),))
+FIRST_ALLOCATION: Final = QuotaAllocation((0, 0), 0, FIRST_NAMED_NAMESPACE, (QuotaShare(Namespace()),))
 
 
-def read_allotment(data: bytes, at: int) -> tuple[Allotment, int]:
-    """The inverse of `Allotment.encode`, and where it ends. Raises: `MalformedBytes`, `struct.error`."""
-    term, count, epoch, next_number, listed = _ALLOTMENT.unpack_from(data, at)
-    at += _ALLOTMENT.size
-    shares: list[Share] = []
+def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
+    """The inverse of `QuotaAllocation.encode`, and where it ends. Raises: `MalformedBytes`, `struct.error`."""
+    term, count, epoch, next_number, listed = _ALLOCATION.unpack_from(data, at)
+    at += _ALLOCATION.size
+    shares: list[QuotaShare] = []
     for _ in range(listed):
         number, bytes_max, keys_max, eviction, ttl_ms, own_bytes, own_keys, length = _SHARE.unpack_from(data, at)
         at += _SHARE.size + length
@@ -103,12 +109,12 @@ def read_allotment(data: bytes, at: int) -> tuple[Allotment, int]:
         if eviction > Eviction.TTL or not name.isascii():
             raise MalformedBytes(f"namespace before {at}: the name {name!r} or the eviction {eviction} cannot be")
         namespace = Namespace(number, name.decode(), bytes_max, keys_max, Eviction(eviction), ttl_ms)
-        shares.append(Share(namespace, own_bytes, own_keys))
-    return Allotment((term, count), epoch, next_number, tuple(shares)), at
+        shares.append(QuotaShare(namespace, own_bytes, own_keys))
+    return QuotaAllocation((term, count), epoch, next_number, tuple(shares)), at
 
 
 @dataclass(slots=True)
-class Activity:
+class NamespaceStats:
     """What has happened to a namespace in one shard."""
 
     evictions: int = 0
@@ -123,39 +129,39 @@ class Activity:
     wanted_ms: int = 0
     """Room that a write lacked and has not found since, and its shard time."""
 
-    def want(self, *, size: int, keys: int, now_ms: int) -> None:
+    def record_demand(self, *, size: int, keys: int, now_ms: int) -> None:
         """The shard is to borrow so much room."""
         self.wanted_bytes, self.wanted_keys, self.wanted_ms = max(0, size), max(0, keys), now_ms
 
 
-class Namespaces:
+class NamespaceTable:
     """See the module."""
 
-    def __init__(self, usage: dict[int, Usage]) -> None:
+    def __init__(self, usage: dict[int, NamespaceUsage]) -> None:
         """`usage` is kept up to date by the `KeyTable`."""
         self._usage = usage
-        self.allotment = FIRST_ALLOTMENT
-        self.shares: dict[int, Share] = {}
-        self.activity: dict[int, Activity] = {}
+        self.allocation = FIRST_ALLOCATION
+        self.shares: dict[int, QuotaShare] = {}
+        self.stats: dict[int, NamespaceStats] = {}
         """Both by number, of the default namespace and the named ones."""
         self.limited: set[int] = set()
         """Those with a limit."""
         self.evicting: dict[int, Eviction] = {}
         """Those of them with a policy."""
-        self.adopt(FIRST_ALLOTMENT)
+        self.adopt(FIRST_ALLOCATION)
 
-    def adopt(self, allotment: Allotment) -> None:
+    def adopt(self, allocation: QuotaAllocation) -> None:
         """Go by it from now on."""
-        self.allotment = allotment
-        self.shares = {share.namespace.number: share for share in allotment.shares}
-        self.activity = {number: self.activity.get(number) or Activity() for number in self.shares}
+        self.allocation = allocation
+        self.shares = {share.namespace.number: share for share in allocation.shares}
+        self.stats = {number: self.stats.get(number) or NamespaceStats() for number in self.shares}
         self.limited = {number for number, of in self.shares.items() if min(of.bytes_max, of.keys_max) < UNLIMITED}
         policies = {number: of.namespace.eviction for number, of in self.shares.items() if number in self.limited}
         self.evicting = {number: policy for number, policy in policies.items() if policy is not Eviction.NONE}
 
     def count_get(self, number: int, *, hit: bool) -> None:
         """A get was answered."""
-        activity = self.activity.get(number)
+        activity = self.stats.get(number)
         if activity is not None:
             if hit:
                 activity.hits += 1
@@ -164,38 +170,38 @@ class Namespaces:
 
     # --- What they hold -----------------------------------------------------------------------------------------------
 
-    def usage(self, number: int) -> Usage:
+    def usage(self, number: int) -> NamespaceUsage:
         """What the shard holds of a namespace."""
-        return self._usage.get(number) or Usage()
+        return self._usage.get(number) or NamespaceUsage()
 
     def excess(self, number: int) -> tuple[int, int]:
         """Bytes and keys that a namespace of `shares` holds beyond its share; negative where there is room."""
         share, used = self.shares[number], self.usage(number)
         return used.record_bytes - share.bytes_max, used.keys - share.keys_max
 
-    def is_over(self, number: int) -> bool:
+    def is_over_share(self, number: int) -> bool:
         """Whether it has any excess."""
         excess_bytes, excess_keys = self.excess(number)
         return excess_bytes > 0 or excess_keys > 0
 
     def capacity(self, number: int) -> int:
-        """How many keys of its mean size fit into its share. Fewer than it has, exactly if it `is_over`."""
+        """How many keys of its mean size fit into its share. Fewer than it has, exactly if it `is_over_share`."""
         share, used = self.shares[number], self.usage(number)
         return min(share.keys_max, share.bytes_max * max(1, used.keys) // max(1, used.record_bytes))
 
     def is_dropped(self, number: int) -> bool:
         """Whether the namespace has existed, and does no more."""
-        return FIRST_NAMED <= number < self.allotment.next_number and number not in self.shares
+        return FIRST_NAMED_NAMESPACE <= number < self.allocation.next_number and number not in self.shares
 
-    def leftovers(self) -> list[int]:
+    def dropped_with_keys(self) -> list[int]:
         """The dropped namespaces that still have records."""
         return [number for number, used in self._usage.items() if used.keys and self.is_dropped(number)]
 
     # --- What they refuse ---------------------------------------------------------------------------------------------
 
-    def absence(self, number: int) -> Failure | None:
+    def failure_if_missing(self, number: int) -> Failure | None:
         """Why the namespace cannot be used; None if it can."""
-        if number < FIRST_NAMED or number in self.shares:
+        if number < FIRST_NAMED_NAMESPACE or number in self.shares:
             return None
         if self.is_dropped(number):
             return Failure(NamespaceNotFound.reason, "the namespace was dropped; nothing was changed")
@@ -203,18 +209,18 @@ class Namespaces:
 
     def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
         """Whether a write may add so much to a namespace of `shares`. Room that it takes is wanted no more."""
-        namespace, activity = self.shares[number].namespace, self.activity[number]
+        namespace, activity = self.shares[number].namespace, self.stats[number]
         excess_bytes, excess_keys = self.excess(number)
         if added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys):
             if added_bytes >= activity.wanted_bytes and added_keys >= activity.wanted_keys:
                 activity.wanted_bytes = activity.wanted_keys = 0
             return True
-        evicts = namespace.eviction is not Eviction.NONE and not (activity.exhausted and self.is_over(number))
+        evicts = namespace.eviction is not Eviction.NONE and not (activity.exhausted and self.is_over_share(number))
         return evicts and added_bytes <= namespace.bytes_max
 
     def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
         """The answer to a write without room. Notes what it wanted, so that the shard may borrow it."""
-        share, used, activity = self.shares[number], self.usage(number), self.activity[number]
+        share, used, activity = self.shares[number], self.usage(number), self.stats[number]
         name = share.namespace.name
         if added_bytes > share.namespace.bytes_max:
             return Failure(
@@ -222,7 +228,7 @@ class Namespaces:
                 f"the write counts for {added_bytes} bytes, and namespace {name} is limited to {share.namespace.bytes_max} "
                 f"bytes: `raftcache namespace set {name} --max-bytes SIZE` raises the limit",
             )
-        activity.want(size=added_bytes, keys=added_keys, now_ms=now_ms)
+        activity.record_demand(size=added_bytes, keys=added_keys, now_ms=now_ms)
         unit, limit, own, held = "bytes", share.namespace.bytes_max, share.bytes_max, used.record_bytes
         if added_keys > 0 and used.keys + added_keys > share.keys_max:
             unit, limit, own, held = "keys", share.namespace.keys_max, share.keys_max, used.keys
@@ -245,12 +251,10 @@ class Namespaces:
         """Writes the namespaces' settings, shares and removal counters to `records`, unless all still have the values
         of a new shard.
         """
-        counted = [
-            (number, of) for number, of in self.activity.items() if of.evictions or of.expirations or of.exhausted
-        ]
-        if counted or self.allotment != FIRST_ALLOTMENT:
+        counted = [(number, of) for number, of in self.stats.items() if of.evictions or of.expirations or of.exhausted]
+        if counted or self.allocation != FIRST_ALLOCATION:
             rows = [_REMOVALS.pack(number, of.evictions, of.expirations, of.exhausted) for number, of in counted]
-            body = b"".join([bytes([META_VERSION]), self.allotment.encode(), *rows])
+            body = b"".join([bytes([META_VERSION]), self.allocation.encode(), *rows])
             records.put(NAMESPACES_KEY, seal(NAMESPACES_KEY, body))
 
     def load(self, records: Records) -> None:
@@ -259,8 +263,8 @@ class Namespaces:
             return
         body = load_body(records, NAMESPACES_KEY)
         try:
-            allotment, at = read_allotment(body, 1)
-            self.activity = {row[0]: Activity(row[1], row[2], row[3]) for row in _REMOVALS.iter_unpack(body[at:])}
+            allocation, at = read_allocation(body, 1)
+            self.stats = {row[0]: NamespaceStats(row[1], row[2], row[3]) for row in _REMOVALS.iter_unpack(body[at:])}
         except (struct_error, MalformedBytes) as error:
-            raise damaged(NAMESPACES_KEY, body, f"has no namespaces: {error}") from error
-        self.adopt(allotment)
+            raise damaged_record_error(NAMESPACES_KEY, body, f"has no namespaces: {error}") from error
+        self.adopt(allocation)

@@ -32,9 +32,9 @@ from raftcache.ids import Index, Revision, ShardId
 from raftcache.statemachine.model.layout import (
     TABLE_SESSIONS,
     MalformedBytes,
-    damaged,
+    damaged_record_error,
     hash_of,
-    newer,
+    newer_version_error,
     seal,
     table_end,
     unseal,
@@ -65,7 +65,7 @@ _PLAIN_REPLY = Struct(f">Q{len(_PLAIN_HEAD)}sQ")
 
 IDLE_ROUNDS = 4
 """A session is idle if its last use lies this many times as far back as that of the median session."""
-HEAVIEST = 64
+CLOSE_AT_ONCE_MAX = 64
 """Sessions closed at once for the bytes of their replies. By default each keeps at most 1/32 of the shard's limit."""
 
 SAMPLE_SESSIONS = 128
@@ -109,7 +109,7 @@ class ReplyRun:
 
 
 @dataclass(slots=True)
-class Session:
+class ShardSession:
     """One client's session. Invariant: every number in `replies` is at least `first_unacked`."""
 
     id: int
@@ -135,7 +135,7 @@ class Session:
         self.runs.clear()
 
 
-class Sessions:
+class SessionTable:
     """The sessions of one shard, least recently used first."""
 
     def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
@@ -144,9 +144,9 @@ class Sessions:
         """The number in the id of the newest session, open or not; 0 before the first. The owner stores it."""
         self._shard = shard
         self._limits = limits
-        self._sessions: dict[int, Session] = {}
+        self._sessions: dict[int, ShardSession] = {}
         """By id, in order of use: a dict keeps insertion order, and use means removing and inserting again."""
-        self._latest: Session | None = None
+        self._latest: ShardSession | None = None
         """The most recently used one, if it is still there: a batch of commands uses one session many times."""
         self._reply_bytes = 0
         self._touched: dict[int, None] = {}
@@ -206,7 +206,7 @@ class Sessions:
         elif self._reply_bytes * 4 > limits.reply_bytes_total_max * 3:
             excess = self._reply_bytes - limits.reply_bytes_total_max // 2
             heaviest = sorted(self._sessions.values(), key=lambda session: -session.reply_bytes)
-            for session in heaviest[:HEAVIEST]:
+            for session in heaviest[:CLOSE_AT_ONCE_MAX]:
                 if excess <= 0:
                     break
                 chosen.append(session.id)
@@ -225,7 +225,7 @@ class Sessions:
         assert self.last_number < 1 << (63 - SHARD_BITS), f"session number {self.last_number} does not fit into an id"
         if len(self._sessions) >= self._limits.sessions_max:
             self._remove(next(iter(self._sessions)))
-        session = Session(self.last_number << SHARD_BITS | self._shard, used_index=index, used_position=position)
+        session = ShardSession(self.last_number << SHARD_BITS | self._shard, used_index=index, used_position=position)
         self._sessions[session.id] = session
         self._latest = session
         self._touched[session.id] = None
@@ -238,8 +238,8 @@ class Sessions:
         self._remove(session_id)
         return True
 
-    def admit(self, stamp: SessionStamp, index: Index, position: int) -> Session | Result:
-        """What to do with a stamped command: apply it in this session (and `keep` its reply), or answer this result."""
+    def admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
+        """What to do with a stamped command: apply it in this session (and `cache_reply` its reply), or answer this result."""
         session_id = stamp.session
         session = self._latest
         if session is None or session.id != session_id:
@@ -257,13 +257,13 @@ class Sessions:
         if session.runs:
             session.unfold_runs()
         if sequence in session.replies:
-            return _kept_result(session.replies[sequence])
+            return _cached_result(session.replies[sequence])
         first = session.first_unacked
         if first <= sequence < first + self._limits.window and session.reply_bytes < self._limits.reply_bytes_max:
             return session
         return self._refuse(session, sequence)
 
-    def keep(self, session: Session, sequence: int, result: Result) -> None:
+    def cache_reply(self, session: ShardSession, sequence: int, result: Result) -> None:
         """Keep the reply of a command that `admit` let through."""
         if session is not self._latest and session.id not in self._sessions:
             # The command itself ended its session: by closing it, or by opening one too many.
@@ -281,9 +281,9 @@ class Sessions:
         session.reply_bytes += size
         self._reply_bytes += size
         if self._reply_bytes > self._limits.reply_bytes_total_max:
-            self._shed(session)
+            self._evict_for_bytes(session)
 
-    def admit_run(self, stamp: SessionStamp, count: int, index: Index, position: int) -> Session | None:
+    def admit_run(self, stamp: SessionStamp, count: int, index: Index, position: int) -> ShardSession | None:
         """`admit` for `count` numbers from `stamp` on, where it would let all of them through; None, and nothing done, elsewhere."""
         session = self._sessions.get(stamp.session)
         if session is None:
@@ -309,8 +309,8 @@ class Sessions:
             self._acknowledge(session, first)
         return session
 
-    def keep_run(self, session: Session, sequence: int, revision: int, count: int) -> None:
-        """`keep` for the plain replies of a run, whose revisions follow `revision`."""
+    def cache_run_replies(self, session: ShardSession, sequence: int, revision: int, count: int) -> None:
+        """`cache_reply` for the plain replies of a run, whose revisions follow `revision`."""
         session.runs.append(ReplyRun(sequence, sequence + count, revision + 1 - sequence))
         session.reply_bytes += count * PLAIN_REPLY_BYTES
         self._reply_bytes += count * PLAIN_REPLY_BYTES
@@ -326,7 +326,7 @@ class Sessions:
             "applied is unknown",
         )
 
-    def _refuse(self, session: Session, sequence: int) -> Failure:
+    def _refuse(self, session: ShardSession, sequence: int) -> Failure:
         first, limits = session.first_unacked, self._limits
         if sequence < first:
             why = f"its reply was acknowledged: every number below {first} was"
@@ -342,7 +342,7 @@ class Sessions:
             )
         return Failure(SessionWindow.reason, f"sequence number {sequence} of session {session.id} is refused: {why}")
 
-    def _acknowledge(self, session: Session, first_unacked: int) -> None:
+    def _acknowledge(self, session: ShardSession, first_unacked: int) -> None:
         replies = session.replies
         freed = 0
         # Cost: the smaller of the numbers acknowledged and the replies kept.
@@ -365,7 +365,7 @@ class Sessions:
         session.reply_bytes -= freed
         self._reply_bytes -= freed
 
-    def _shed(self, current: Session) -> None:
+    def _evict_for_bytes(self, current: ShardSession) -> None:
         """Too many bytes of replies: the least recently used sessions that hold any go, until a tenth is free.
 
         A tenth, so that this pass over all sessions is rare.
@@ -377,7 +377,7 @@ class Sessions:
             if session.reply_bytes and session is not current:
                 self._remove(session.id)
 
-    def _use(self, session_id: int) -> Session | None:
+    def _use(self, session_id: int) -> ShardSession | None:
         if session_id in self._unwritten:
             self._write(session_id)
         session = self._sessions.pop(session_id, None)
@@ -433,10 +433,10 @@ class Sessions:
         self._hash += self._flushed[session_id]
 
     @staticmethod
-    def load(records: Records, shard: ShardId, last_number: int) -> "Sessions":
+    def load(records: Records, shard: ShardId, last_number: int) -> "SessionTable":
         """What was flushed. Raises: `Corruption`, `UnsupportedVersion`."""
-        found: list[Session] = []
-        sessions = Sessions(SessionLimits.load(records), shard, last_number)
+        found: list[ShardSession] = []
+        sessions = SessionTable(SessionLimits.load(records), shard, last_number)
         for key, record in records.scan(TABLE_SESSIONS, table_end(TABLE_SESSIONS)):
             session = _decode(key, record)
             found.append(session)
@@ -453,7 +453,7 @@ def shard_of_session(session_id: int) -> ShardId:
     return ShardId(session_id & ((1 << SHARD_BITS) - 1))
 
 
-def _kept_result(reply: bytes | int) -> Result:
+def _cached_result(reply: bytes | int) -> Result:
     if isinstance(reply, int):
         return WriteResult(Revision(reply))
     result = decode_result(reply)
@@ -488,7 +488,7 @@ def session_key(session_id: int) -> bytes:
     return TABLE_SESSIONS + session_id.to_bytes(8, "big")
 
 
-def _encode(session: Session) -> bytes:
+def _encode(session: ShardSession) -> bytes:
     # In the order in which they were decided: that of the log, which reloading keeps.
     parts = [
         _HEAD.pack(
@@ -504,13 +504,13 @@ def _encode(session: Session) -> bytes:
     return b"".join(parts)
 
 
-def _decode(key: bytes, record: bytes) -> Session:
+def _decode(key: bytes, record: bytes) -> ShardSession:
     body = unseal(key, record)
     if body[0] > SESSION_VERSION:
-        raise newer(f"the session record {key!r}", found=body[0], known=SESSION_VERSION)
+        raise newer_version_error(f"the session record {key!r}", found=body[0], known=SESSION_VERSION)
     try:
         version, first_unacked, used_index, used_position, count = _HEAD.unpack_from(body)
-        session = Session(
+        session = ShardSession(
             int.from_bytes(key[1:], "big"), first_unacked, used_index=Index(used_index), used_position=used_position
         )
         at = _HEAD.size
@@ -528,7 +528,7 @@ def _decode(key: bytes, record: bytes) -> Session:
             session.replies[sequence] = reply
             session.reply_bytes += size + REPLY_OVERHEAD_BYTES
     except (struct_error, MalformedBytes) as error:
-        raise damaged(key, record, f"is no session: {error}") from error
+        raise damaged_record_error(key, record, f"is no session: {error}") from error
     if version != SESSION_VERSION or at != len(body) or len(key) != 9:
-        raise damaged(key, record, "is no session")
+        raise damaged_record_error(key, record, "is no session")
     return session

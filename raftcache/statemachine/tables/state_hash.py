@@ -17,7 +17,14 @@ from typing import Final
 
 from raftcache.errors import Corruption
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import TABLE_HASHES, damaged, newer, seal, table_end, unseal
+from raftcache.statemachine.model.layout import (
+    TABLE_HASHES,
+    damaged_record_error,
+    newer_version_error,
+    seal,
+    table_end,
+    unseal,
+)
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
@@ -38,7 +45,7 @@ assert SLOT_COUNT // PAGE_SLOTS <= 1 << 16, "a page's number has two bytes in it
 
 
 @dataclass(slots=True)
-class Tally:
+class SlotHash:
     """The records of one slot: their number, and the sums of the high and of the low 32 bits of their hashes.
 
     Compiled, halves are added as machine words; a sum of whole hashes would be a new object for each write.
@@ -66,60 +73,60 @@ class Tally:
 
 
 @dataclass(slots=True)
-class Page:
+class HashPage:
     """`PAGE_SLOTS` neighbouring slots."""
 
-    tallies: list[Tally]
+    slots: list[SlotHash]
     touched: bool = False
     """Whether it has changed since the last flush began."""
 
 
 class StateHash:
-    """Counts and sums per slot. Writers change the `Tally` that `touch` gives them."""
+    """Counts and sums per slot. Writers change the `SlotHash` that `touch` gives them."""
 
     def __init__(self) -> None:
-        self._pages: list[Page | None] = [None] * (SLOT_COUNT // PAGE_SLOTS)
+        self._pages: list[HashPage | None] = [None] * (SLOT_COUNT // PAGE_SLOTS)
         """By number; None: never written."""
-        self._frozen: dict[int, list[Tally]] = {}
+        self._frozen: dict[int, list[SlotHash]] = {}
         """What that flush still has to write. Nobody changes them."""
         self._stored: dict[int, None] = {}
         """Pages that are in the records. A dict, because sets have no order."""
 
-    def touch(self, slot: int) -> Tally:
+    def touch(self, slot: int) -> SlotHash:
         """The tally of a slot, which may be changed until the next flush begins."""
         number = slot // PAGE_SLOTS
         page = self._pages[number]
         if page is None:
-            page = self._pages[number] = Page([Tally() for _ in range(PAGE_SLOTS)])
+            page = self._pages[number] = HashPage([SlotHash() for _ in range(PAGE_SLOTS)])
         if not page.touched:
             page.touched = True
             if number in self._frozen:
-                self._frozen[number] = [Tally(tally.count, tally.high, tally.low) for tally in page.tallies]
-        return page.tallies[slot % PAGE_SLOTS]
+                self._frozen[number] = [SlotHash(tally.count, tally.high, tally.low) for tally in page.slots]
+        return page.slots[slot % PAGE_SLOTS]
 
     def prefetch(self, slots: list[Slot]) -> None:
         """Brings their tallies into the processor's caches, as `Memtable.prefetch` does records."""
         for slot in slots:
             if (page := self._pages[slot // PAGE_SLOTS]) is not None:
-                _ = page.tallies[slot % PAGE_SLOTS]
+                _ = page.slots[slot % PAGE_SLOTS]
 
-    def _written(self) -> list[tuple[int, Page]]:
+    def _written(self) -> list[tuple[int, HashPage]]:
         return [(number, page) for number, page in enumerate(self._pages) if page is not None]
 
     def total(self) -> int:
         """The hash of all slots."""
         high = low = 0
         for _, page in self._written():
-            for tally in page.tallies:
+            for tally in page.slots:
                 high += tally.high
                 low += tally.low
-        return Tally(0, high, low).hash()
+        return SlotHash(0, high, low).hash()
 
     def record_count(self) -> int:
         """The records of all slots."""
         count = 0
         for _, page in self._written():
-            for tally in page.tallies:
+            for tally in page.slots:
                 count += tally.count
         return count
 
@@ -128,18 +135,18 @@ class StateHash:
         return {
             number * PAGE_SLOTS + at: tally.count
             for number, page in self._written()
-            for at, tally in enumerate(page.tallies)
+            for at, tally in enumerate(page.slots)
             if tally.count
         }
 
     def short_hashes(self) -> dict[int, list[int]]:
         """The low 32 bits of each slot's hash, by the number of its page."""
-        return {number: [tally.low & _LOW_BITS for tally in page.tallies] for number, page in self._written()}
+        return {number: [tally.low & _LOW_BITS for tally in page.slots] for number, page in self._written()}
 
     def of(self, slot: Slot) -> tuple[int, int]:
         """Count and hash of one slot."""
         page = self._pages[slot // PAGE_SLOTS]
-        tally = Tally() if page is None else page.tallies[slot % PAGE_SLOTS]
+        tally = SlotHash() if page is None else page.slots[slot % PAGE_SLOTS]
         return tally.count, tally.hash()
 
     def begin_flush(self) -> None:
@@ -147,7 +154,7 @@ class StateHash:
         assert not self._frozen, "the pages of the flush before are not written yet"
         for number, page in self._written():
             if page.touched:
-                self._frozen[number], page.touched = page.tallies, False
+                self._frozen[number], page.touched = page.slots, False
 
     def flush_some(self, records: Records, most: int) -> bool:
         """Write the next pages, at most so many; whether none is left. A page without records is deleted, so that records depend on
@@ -171,7 +178,7 @@ class StateHash:
         self.begin_flush()
         self.flush_some(records, SLOT_COUNT)
 
-    def withdraw(self, records: Records) -> None:
+    def delete_stored_pages(self, records: Records) -> None:
         """Delete all pages until the next flush. They lie right behind the data, so new keys in ascending order would be
         inserted before them, which leaves LMDB's pages a quarter full."""
         for number in self._stored:
@@ -186,13 +193,13 @@ class StateHash:
         for key, record in records.scan(TABLE_HASHES, table_end(TABLE_HASHES)):
             body = unseal(key, record)
             if body[0] > PAGE_VERSION:
-                raise newer(f"the hash page {key!r}", found=body[0], known=PAGE_VERSION)
+                raise newer_version_error(f"the hash page {key!r}", found=body[0], known=PAGE_VERSION)
             page = int.from_bytes(key[1:], "big")
             if body[0] != PAGE_VERSION or len(body) != _PAGE.size or page >= SLOT_COUNT // PAGE_SLOTS or len(key) != 3:
-                raise damaged(key, record, "is no page of hashes")
+                raise damaged_record_error(key, record, "is no page of hashes")
             state._stored[page] = None
             slots = _SLOT.iter_unpack(body[1:])
-            state._pages[page] = Page([Tally(count, int.from_bytes(high), low) for count, high, low in slots])
+            state._pages[page] = HashPage([SlotHash(count, int.from_bytes(high), low) for count, high, low in slots])
         return state
 
 
@@ -201,7 +208,7 @@ def _u32(data: bytes, at: int) -> int:
     return ((data[at] * 256 + data[at + 1]) * 256 + data[at + 2]) * 256 + data[at + 3]
 
 
-def _encode(number: int, tallies: list[Tally]) -> bytes:
+def _encode(number: int, tallies: list[SlotHash]) -> bytes:
     """All slots of the page at once: one by one, 16,384 slots would block the event loop for 30 ms."""
     counts, sums = [tally.count for tally in tallies], [tally.hash() for tally in tallies]
     if min(counts) <= 0:

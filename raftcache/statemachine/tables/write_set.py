@@ -12,12 +12,12 @@ from raftcache.ids import Revision
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, continued
+from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, lifetime_after_use
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.keys import KeyTable
 
 
-class Evaluation:
+class WriteSet:
     """One command, one evaluation, one revision."""
 
     def __init__(self, keys: KeyTable, namespace: int) -> None:
@@ -51,7 +51,7 @@ class Evaluation:
         else:
             entry = self._keys.stored(key, self._namespace)
             if entry is not None:
-                self._count(entry.value)  # An expired value was read too.
+                self._count_value_bytes(entry.value)  # An expired value was read too.
                 entry = self._keys.if_alive(entry)
             self._stored[key] = entry
         lifetime = self._lifetimes.get(key)
@@ -75,7 +75,7 @@ class Evaluation:
         if kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None):
             return self._keys.fixed_lifetime(ttl_ms, self._namespace)
         if kind is TtlKind.KEEP and entry is not None:
-            return continued(entry, now_ms)
+            return lifetime_after_use(entry, now_ms)
         if kind is TtlKind.SLIDING:
             return Lifetime(now_ms + ttl_ms, ttl_ms)
         if kind is TtlKind.UNTIL:
@@ -89,9 +89,9 @@ class Evaluation:
             return own
         return Lifetime(own.expiry_ms, own.sliding_ms, lease) if ttl_ms or kind else Lifetime(0, 0, lease)
 
-    def guard(self, key: bytes, name: bytes, token: int) -> None:
+    def check_fence(self, key: bytes, name: bytes, token: int) -> None:
         """Show a lock's token to the slot of `key`. Raises: `Fenced`."""
-        self._fence = leases.pass_fence(self._keys, slot_of(key), name, token), token
+        self._fence = leases.check_fence(self._keys, slot_of(key), name, token), token
 
     def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
         """Records a write of `key` for the commit. A `value` of None deletes the key, which must exist.
@@ -99,21 +99,21 @@ class Evaluation:
         Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
         """
         assert key not in self.writes, f"a command writes {key[:80]!r} twice"
-        self._count(value or b"")
+        self._count_value_bytes(value or b"")
         self.writes[key] = value
         self._lifetimes[key] = lifetime
 
-    def retime(self, key: bytes, lifetime: Lifetime) -> None:
+    def set_lifetime(self, key: bytes, lifetime: Lifetime) -> None:
         """Records a new lifetime for an existing key, without changing its version or revisions.
 
         Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
         """
         entry = self._stored.get(key)
         if entry is not None and key not in self._lifetimes:
-            self._count(entry.value)  # Its record is written anew.
+            self._count_value_bytes(entry.value)  # Its record is written anew.
         self._lifetimes[key] = lifetime
 
-    def _count(self, value: bytes) -> None:
+    def _count_value_bytes(self, value: bytes) -> None:
         self._value_bytes += len(value)
         if self._value_bytes > COMMAND_VALUE_BYTES_CEILING:
             raise BatchTooLarge(
@@ -125,7 +125,7 @@ class Evaluation:
         """Make the command's changes. Raises: `LeaseExpired`, `InvalidRequest`, before the first of them."""
         self._check_leases()
         writes, lifetimes = self.writes, self._lifetimes
-        if self._keys.rankings:
+        if self._keys.eviction_policies:
             for key, entry in self._stored.items():
                 if entry is not None and key not in lifetimes:
                     self._keys.count_use(entry, self._namespace, in_log=True)
@@ -134,15 +134,15 @@ class Evaluation:
             self._keys.write(list(writes), list(writes.values()), self._namespace, together=True, lifetimes=each)
         for key, lifetime in lifetimes.items():
             if key not in writes:
-                self._keys.retime(key, self._namespace, lifetime)
+                self._keys.set_lifetime(key, self._namespace, lifetime)
         if self._fence is not None:
             leases.raise_fence(self._keys, *self._fence)
 
     def _check_leases(self) -> None:
         """Those that gain keys must live, and have room. Raises: as `commit`."""
-        joining: dict[int, list[leases.Member]] = {}
+        joining: dict[int, list[leases.LeasedKey]] = {}
         for key, lifetime in self._lifetimes.items():
             if lifetime.lease and ((entry := self._stored.get(key)) is None or entry.lease != lifetime.lease):
                 joining.setdefault(lifetime.lease, []).append((self._namespace, key))
         for lease, keys in joining.items():
-            leases.check_room(self._keys, lease, keys)
+            leases.check_capacity(self._keys, lease, keys)

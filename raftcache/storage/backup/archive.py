@@ -25,8 +25,8 @@ from fsspec.implementations.local import LocalFileSystem
 
 from raftcache.errors import Corruption, PreconditionFailed, RaftCacheError
 from raftcache.statemachine.model.records import Records
-from raftcache.storage.backup.manifest import Manifest, Part, SavedShard, Source
-from raftcache.storage.backup.stream import END, Block, Columns, blocks_of, pack, verified
+from raftcache.storage.backup.manifest import BackupManifest, BackupPart, BackupSource, SavedShard
+from raftcache.storage.backup.stream import END, BackupBlock, Columns, blocks_of, pack, verify_records
 from raftcache.storage.fs.disk import OsDisk
 
 MANIFEST = "manifest.json"
@@ -38,54 +38,58 @@ class ArchiveError(OSError):
     """The directory or object store has failed."""
 
 
-class Archive:
+class BackupArchive:
     """One backup. Threads may save or read different shards at once. Every method may raise `ArchiveError`."""
 
     def __init__(self, location: str, name: str) -> None:
         self.location, self.name = location, name
         self.url = f"{location.rstrip('/')}/{name}"
-        with _translated(location):
+        with _as_archive_error(location):
             self._files, root = url_to_fs(location, use_listings_cache=False)
         self._directory = f"{root.rstrip('/')}/{name}"
         self._manifest_lock = threading.Lock()
 
     @staticmethod
-    def all_in(location: str) -> list["Archive"]:
+    def all_in(location: str) -> list["BackupArchive"]:
         """By name. The folder of one backup, as `url` gives it, holds that one."""
-        with _translated(location):
+        with _as_archive_error(location):
             files, root = url_to_fs(location, use_listings_cache=False)
             paths = files.ls(root, detail=False) if files.exists(root) else []
             names = [Path(path).name for path in paths if files.exists(f"{path}/{MANIFEST}")]
             if not names and files.exists(f"{root}/{MANIFEST}"):
                 folder = os.path.realpath(root) if isinstance(files, LocalFileSystem) else location.rstrip("/")
-                return [Archive(*os.path.split(folder))]
-        return [Archive(location, name) for name in sorted(names)]
+                return [BackupArchive(*os.path.split(folder))]
+        return [BackupArchive(location, name) for name in sorted(names)]
 
     def exists(self) -> bool:
         """Whether a save of this name has begun."""
-        with _translated(self.url):
+        with _as_archive_error(self.url):
             return bool(self._files.exists(f"{self._directory}/{MANIFEST}"))
 
     # --- Saving -------------------------------------------------------------------------------------------------------
 
-    def begin(self, *, cluster: int, settings: dict[str, str], now_ms: int) -> Manifest:
+    def begin(self, *, cluster: int, settings: dict[str, str], now_ms: int) -> BackupManifest:
         """A new backup without shards. Raises: `PreconditionFailed` if the name is taken."""
         if self.exists():
             raise PreconditionFailed(f"{self.url} exists already, and is never overwritten: choose another name")
-        manifest = Manifest(id=secrets.randbits(62) + 1, cluster=cluster, settings=settings, started_ms=now_ms)
+        manifest = BackupManifest(id=secrets.randbits(62) + 1, cluster=cluster, settings=settings, started_ms=now_ms)
         self._write(MANIFEST, manifest.encode())
         return manifest
 
     def save_shard(
-        self, manifest: Manifest, source: Source, blocks: Iterable[Block], begun: SavedShard | None = None
+        self,
+        manifest: BackupManifest,
+        source: BackupSource,
+        blocks: Iterable[BackupBlock],
+        begun: SavedShard | None = None,
     ) -> None:
         """Stores a shard's stream, or the rest of one that was `begun`. Raises: what `blocks` raises."""
         saved = begun
-        for group in _grouped(blocks):
+        for group in _group_into_parts(blocks):
             head, parts = (group[0].head(), []) if saved is None else (saved.head, saved.parts)
             data = b"".join(block.data for block in group)
             digest = sha256(data).hexdigest()
-            part = Part(
+            part = BackupPart(
                 file=f"shard-{head.shard:04}-{len(parts):05}-{digest[:8]}.part",
                 sha256=digest,
                 stored_bytes=len(data),
@@ -99,11 +103,11 @@ class Archive:
                 manifest.shards[head.shard] = saved
                 self._write(MANIFEST, manifest.encode())
 
-    def finish(self, manifest: Manifest) -> None:
+    def finish(self, manifest: BackupManifest) -> None:
         """Removes the parts of abandoned attempts, and declares the backup complete. Raises: `Corruption`."""
         assert all(shard.complete for shard in manifest.shards.values()), f"{self.url} has an unfinished shard"
         self._require_unchanged(manifest)
-        with _translated(self.url):
+        with _as_archive_error(self.url):
             sizes = {Path(file["name"]).name: file["size"] for file in self._files.ls(self._directory, detail=True)}
             for part in manifest.parts:
                 if sizes.pop(part.file, None) != part.stored_bytes:
@@ -113,32 +117,32 @@ class Archive:
         manifest.complete = True
         self._write(MANIFEST, manifest.encode())
 
-    def _require_unchanged(self, manifest: Manifest) -> None:
+    def _require_unchanged(self, manifest: BackupManifest) -> None:
         if self.manifest() != manifest:
             raise ArchiveError(f"{self.url}: another save has taken this backup over")
 
     def save_states(
         self, states: Iterable[Records], *, cluster: int, settings: dict[str, str], now_ms: int
-    ) -> Manifest:
+    ) -> BackupManifest:
         """A whole backup of flushed states, one for each shard. Raises: `Corruption`, `PreconditionFailed`."""
         manifest = self.begin(cluster=cluster, settings=settings, now_ms=now_ms)
         for records in states:
-            self.save_shard(manifest, Source(node=0, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
+            self.save_shard(manifest, BackupSource(node=0, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
         self.finish(manifest)
         return manifest
 
     # --- Reading ------------------------------------------------------------------------------------------------------
 
-    def manifest(self) -> Manifest:
+    def manifest(self) -> BackupManifest:
         """Raises: `Corruption`, `UnsupportedVersion`."""
-        return Manifest.decode(self._read(MANIFEST), path=f"{self.url}/{MANIFEST}")
+        return BackupManifest.decode(self._read(MANIFEST), path=f"{self.url}/{MANIFEST}")
 
     def read_shard(self, shard: SavedShard) -> Iterator[Columns]:
         """Its records. Raises: `Corruption`, perhaps only at the end."""
         blocks = blocks_of(map(self._read_part, shard.parts))
-        return verified(shard.head, (block.columns() for block in blocks if block.records))
+        return verify_records(shard.head, (block.columns() for block in blocks if block.records))
 
-    def _read_part(self, part: Part) -> bytes:
+    def _read_part(self, part: BackupPart) -> bytes:
         data = self._read(part.file)
         if sha256(data).hexdigest() != part.sha256:
             raise Corruption(f"{self.url}/{part.file} fails its checksum ({len(data)} of {part.stored_bytes} bytes)")
@@ -147,21 +151,21 @@ class Archive:
     # --- Files --------------------------------------------------------------------------------------------------------
 
     def _read(self, file: str) -> bytes:
-        with _translated(f"{self.url}/{file}"):
+        with _as_archive_error(f"{self.url}/{file}"):
             try:
                 return bytes(self._files.cat_file(f"{self._directory}/{file}"))
             except FileNotFoundError:
                 raise Corruption(f"{self.url}/{file} is missing") from None
 
     def _write(self, file: str, data: bytes) -> None:
-        with _translated(f"{self.url}/{file}"):
+        with _as_archive_error(f"{self.url}/{file}"):
             if isinstance(self._files, LocalFileSystem):
                 _write_durably(Path(self._directory, file), data)
             else:
                 self._files.pipe_file(f"{self._directory}/{file}", data)
 
 
-def _grouped(blocks: Iterable[Block]) -> Iterator[list[Block]]:
+def _group_into_parts(blocks: Iterable[BackupBlock]) -> Iterator[list[BackupBlock]]:
     """The blocks of each part."""
     group, size = [], 0
     for block in blocks:
@@ -188,7 +192,7 @@ def _write_durably(path: Path, data: bytes) -> None:
 
 
 @contextmanager
-def _translated(url: str) -> Iterator[None]:
+def _as_archive_error(url: str) -> Iterator[None]:
     try:
         yield
     except RaftCacheError:

@@ -8,14 +8,14 @@ from typing import Any
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.namespaces import Namespace
-from raftcache.storage.backup.stream import ShardHead
+from raftcache.storage.backup.stream import BackupShardHeader
 
 FORMAT = 1
 """Of the manifest and the streams."""
 
 
 @dataclass(slots=True, frozen=True)
-class Part:
+class BackupPart:
     """One file: whole blocks of a shard's stream."""
 
     file: str
@@ -26,7 +26,7 @@ class Part:
 
 
 @dataclass(slots=True, frozen=True)
-class Source:
+class BackupSource:
     """The copy from which a shard is saved. Only the same one can be resumed."""
 
     node: int
@@ -39,14 +39,14 @@ class Source:
 class SavedShard:
     """As much of a shard as is stored."""
 
-    head: ShardHead
-    source: Source
-    parts: list[Part]
+    head: BackupShardHeader
+    source: BackupSource
+    parts: list[BackupPart]
     complete: bool
 
 
 @dataclass(slots=True, kw_only=True)
-class Manifest:
+class BackupManifest:
     """See the module. Times are times of day."""
 
     id: int
@@ -59,7 +59,7 @@ class Manifest:
     shards: dict[int, SavedShard] = field(default_factory=dict)
 
     @property
-    def parts(self) -> list[Part]:
+    def parts(self) -> list[BackupPart]:
         """Of all shards."""
         return [part for shard in self.shards.values() for part in shard.parts]
 
@@ -89,7 +89,7 @@ class Manifest:
         return json.dumps(fields | {"sha256": _digest(fields)}, indent=1).encode()
 
     @staticmethod
-    def decode(data: bytes, *, path: str) -> "Manifest":
+    def decode(data: bytes, *, path: str) -> "BackupManifest":
         """Raises: `Corruption`, `UnsupportedVersion`."""
         try:
             fields = json.loads(data)
@@ -101,12 +101,14 @@ class Manifest:
         if (found := fields.pop("format")) > FORMAT:
             raise UnsupportedVersion(f"{path} has format {found}, and this release reads up to {FORMAT}: upgrade it")
         shards = {int(number): _decode_shard(each) for number, each in fields.pop("shards").items()}
-        return Manifest(shards=shards, **fields)
+        return BackupManifest(shards=shards, **fields)
 
 
 def _decode_shard(fields: dict[str, Any]) -> SavedShard:
-    parts = [Part(**part) for part in fields["parts"]]
-    return SavedShard(ShardHead.decode(fields["head"]), Source(**fields["source"]), parts, fields["complete"])
+    parts = [BackupPart(**part) for part in fields["parts"]]
+    return SavedShard(
+        BackupShardHeader.decode(fields["head"]), BackupSource(**fields["source"]), parts, fields["complete"]
+    )
 
 
 def _digest(fields: dict[str, Any]) -> str:

@@ -64,7 +64,7 @@ class BackupCopy:
     def close(self) -> None:
         """Frees everything."""
         self._end_child()
-        _aside(self._file.close)
+        _free_in_thread(self._file.close)
 
     def _start_child(self, offset: int) -> "subprocess.Popen[bytes]":
         # -P: the directory in which the node was started must not decide which code runs.
@@ -84,10 +84,10 @@ class BackupCopy:
         child, self._child = self._child, None
         if child is not None:
             child.kill()
-            _aside(child.communicate)
+            _free_in_thread(child.communicate)
 
 
-def _aside(free: Callable[[], object]) -> None:
+def _free_in_thread(free: Callable[[], object]) -> None:
     """Frees a file or a process beside the event loop: that takes 0.2 ms a MiB."""
 
     def run() -> None:

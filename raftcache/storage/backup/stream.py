@@ -2,7 +2,7 @@
 
     stream      head block | record blocks ... | end block
     block       compressed bytes u32 | plain bytes u32 | records u32 | one Zstandard frame
-    head        JSON: `ShardHead`
+    head        JSON: `BackupShardHeader`
     records     key lengths, u16 each | keys | record lengths, u32 each | records
     end         a block of no bytes
 
@@ -28,8 +28,8 @@ from raftcache.errors import Corruption
 from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_DATA, table_end
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.tables.meta import Inventory, Ownership, State
-from raftcache.statemachine.tables.namespaces import Eviction, Namespace, Namespaces
+from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, SlotOwnership
+from raftcache.statemachine.tables.namespaces import Eviction, Namespace, NamespaceTable
 from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 BLOCK_BYTES = 256 << 10
@@ -46,7 +46,7 @@ Columns = tuple[list[bytes], list[bytes]]
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
-class ShardHead:
+class BackupShardHeader:
     """Which state a stream holds."""
 
     shard: int
@@ -62,12 +62,12 @@ class ShardHead:
     namespaces: list[Namespace]
 
     @staticmethod
-    def of(records: Records) -> "ShardHead":
+    def of(records: Records) -> "BackupShardHeader":
         """Of a flushed state. Raises: `Corruption`, `UnsupportedVersion`."""
-        state, ownership, inventory = State.load(records), Ownership.load(records), Inventory.load(records)
-        namespaces = Namespaces({})
+        state, ownership, inventory = AppliedState.load(records), SlotOwnership.load(records), ShardUsage.load(records)
+        namespaces = NamespaceTable({})
         namespaces.load(records)
-        return ShardHead(
+        return BackupShardHeader(
             shard=ownership.shard,
             ranges=[list(pair) for pair in ownership.ranges],
             index=state.applied_index,
@@ -75,19 +75,19 @@ class ShardHead:
             records=state.record_count,
             state_hash=state.state_hash,
             day_offset_ms=inventory.time_of_day_ms - state.clock_ms if inventory.time_of_day_ms else 0,
-            namespaces_epoch=namespaces.allotment.epoch,
-            namespaces=[share.namespace for share in namespaces.allotment.shares],
+            namespaces_epoch=namespaces.allocation.epoch,
+            namespaces=[share.namespace for share in namespaces.allocation.shares],
         )
 
     @staticmethod
-    def decode(fields: dict[str, Any]) -> "ShardHead":
+    def decode(fields: dict[str, Any]) -> "BackupShardHeader":
         """The inverse of `asdict`."""
         namespaces = [Namespace(**each | {"eviction": Eviction(each["eviction"])}) for each in fields["namespaces"]]
-        return ShardHead(**fields | {"namespaces": namespaces})
+        return BackupShardHeader(**fields | {"namespaces": namespaces})
 
 
 @dataclass(slots=True)
-class Block:
+class BackupBlock:
     """One block, still compressed."""
 
     data: bytes
@@ -95,9 +95,9 @@ class Block:
     plain_bytes: int
     records: int
 
-    def head(self) -> ShardHead:
+    def head(self) -> BackupShardHeader:
         """Of the first block. Raises: `Corruption`."""
-        return ShardHead.decode(json.loads(self._plain()))
+        return BackupShardHeader.decode(json.loads(self._plain()))
 
     def columns(self) -> Columns:
         """Of a record block. Raises: `Corruption`."""
@@ -124,9 +124,9 @@ def pack(records: Records) -> Iterator[bytes]:
         frame = compress(plain)
         return _BLOCK.pack(len(frame), len(plain), count) + frame
 
-    head = ShardHead.of(records)
+    head = BackupShardHeader.of(records)
     yield block(json.dumps(asdict(head)).encode(), 0)
-    for keys, values in verified(head, _columns_of(records)):
+    for keys, values in verify_records(head, _columns_of(records)):
         lengths = struct.pack(f">{len(values)}I", *map(len, values))
         yield block(b"".join([encode_column(keys), lengths, *values]), len(keys))
     yield END
@@ -145,7 +145,7 @@ def _columns_of(records: Records) -> Iterator[Columns]:
         yield keys, values
 
 
-def verified(head: ShardHead, columns: Iterable[Columns]) -> Iterator[Columns]:
+def verify_records(head: BackupShardHeader, columns: Iterable[Columns]) -> Iterator[Columns]:
     """Passes all records of a shard on. Raises: `Corruption` at a damaged record, and at the end if any is missing or stale."""
     count = total = 0
     for keys, records in columns:
@@ -162,7 +162,7 @@ def verified(head: ShardHead, columns: Iterable[Columns]) -> Iterator[Columns]:
         )
 
 
-def blocks_of(pieces: Iterable[bytes]) -> Iterator[Block]:
+def blocks_of(pieces: Iterable[bytes]) -> Iterator[BackupBlock]:
     """The blocks in pieces of any size, up to the end block. Raises: `Corruption` if that does not come."""
     held = bytearray()
     for piece in pieces:
@@ -172,7 +172,7 @@ def blocks_of(pieces: Iterable[bytes]) -> Iterator[Block]:
             size = _BLOCK.size + compressed_bytes
             if len(held) < size:
                 break
-            yield Block(bytes(held[:size]), plain_bytes, records)
+            yield BackupBlock(bytes(held[:size]), plain_bytes, records)
             if not compressed_bytes:
                 return
             del held[:size]

@@ -1,9 +1,9 @@
 """Work that would hold up the loop, run beside it, with its outcome back on the loop.
 
 A job is a function that runs elsewhere and returns a *continuation*, which runs on the loop. Whoever started the job
-may cancel it: after `Job.cancel` the work has ended and its continuation will not run.
+may cancel it: after `BackgroundTask.cancel` the work has ended and its continuation will not run.
 
-`ThreadBackground` has a thread per job: jobs are checkpoints and removals, a handful a minute. The simulator does the work at
+`ThreadRunner` has a thread per job: jobs are checkpoints and removals, a handful a minute. The simulator does the work at
 once, and the continuation comes later through `post`.
 
 Rules of this file:
@@ -21,11 +21,11 @@ Post = Callable[[Callable[[], None]], object]
 Continuation = Callable[[], None]
 
 
-class Cancelled(Exception):
+class TaskCancelled(Exception):
     """Raised inside a job's work, at its next `check` or `pause`, after the job was cancelled."""
 
 
-class Job:
+class BackgroundTask:
     """One piece of work, as both sides see it."""
 
     def __init__(self) -> None:
@@ -37,14 +37,14 @@ class Job:
     # --- The work's side ---
 
     def check(self) -> None:
-        """Raises: `Cancelled`."""
+        """Raises: `TaskCancelled`."""
         if self._cancelled.is_set():
-            raise Cancelled
+            raise TaskCancelled
 
     def pause(self, seconds: float) -> None:
-        """Wait, unless cancelled. Raises: `Cancelled`."""
+        """Wait, unless cancelled. Raises: `TaskCancelled`."""
         if self._cancelled.wait(seconds):
-            raise Cancelled
+            raise TaskCancelled
 
     def wait(self) -> None:
         """Until the work has ended; for another job that goes on from there."""
@@ -58,13 +58,13 @@ class Job:
         self._ended.wait()
         return not self.delivered
 
-    def run(self, work: "Work", post: Post) -> None:
+    def run(self, work: "TaskFunction", post: Post) -> None:
         """Do the work, and post what follows."""
         failure: BaseException | None = None
         continuation: Continuation | None = None
         try:
             continuation = work(self)
-        except Cancelled:
+        except TaskCancelled:
             pass
         except BaseException as error:  # noqa: BLE001 - carried to the loop and raised there
             failure = error
@@ -83,64 +83,64 @@ class Job:
         self._ended.set()
 
 
-Work = Callable[[Job], Continuation]
+TaskFunction = Callable[[BackgroundTask], Continuation]
 
 
-class Background(Protocol):
+class BackgroundRunner(Protocol):
     """Who runs the work."""
 
-    def start(self, name: str, work: Work) -> Job: ...
+    def start(self, name: str, work: TaskFunction) -> BackgroundTask: ...
 
 
-class ThreadBackground:
+class ThreadRunner:
     """A named thread per job. Daemonic: a node that exits waits for nothing; half-done work is swept at the start."""
 
     def __init__(self, post: Post) -> None:
         self._post = post
 
-    def start(self, name: str, work: Work) -> Job:
-        job = Job()
-        threading.Thread(target=job.run, args=(work, self._post), name=name, daemon=True).start()
-        return job
+    def start(self, name: str, work: TaskFunction) -> BackgroundTask:
+        task = BackgroundTask()
+        threading.Thread(target=task.run, args=(work, self._post), name=name, daemon=True).start()
+        return task
 
 
-class Jobs:
+class BackgroundTasks:
     """The jobs of one owner: what runs, and what becomes of it when the owner moves on. Loop only."""
 
-    def __init__(self, background: Background, post: Post) -> None:
+    def __init__(self, background: BackgroundRunner, post: Post) -> None:
         self.post = post
         self._background = background
-        self._running: dict[Job, Continuation] = {}
+        self._running: dict[BackgroundTask, Continuation] = {}
         """With what is posted in place of a continuation if all are cancelled."""
 
-    def start(self, name: str, work: Work, cancelled: Continuation) -> Job:
+    def start(self, name: str, work: TaskFunction, cancelled: Continuation) -> BackgroundTask:
         """Run `work` beside the loop and its continuation on it; `cancelled` instead after `cancel_all`."""
 
-        def tracked(job: Job) -> Continuation:
-            continuation = work(job)
+        def tracked(task: BackgroundTask) -> Continuation:
+            continuation = work(task)
 
             def finish() -> None:
-                del self._running[job]
+                del self._running[task]
                 continuation()
 
             return finish
 
-        job = self._background.start(name, tracked)
-        self._running[job] = cancelled
-        return job
+        task = self._background.start(name, tracked)
+        self._running[task] = cancelled
+        return task
 
-    def cancel(self, job: Job) -> None:
+    def cancel(self, task: BackgroundTask) -> None:
         """End one job and wait for that; nothing is posted."""
-        job.cancel()
-        self._running.pop(job, None)
+        task.cancel()
+        self._running.pop(task, None)
 
     def cancel_all(self) -> None:
         """End every job and wait for that, so that none touches anything any more; whoever waits for one is told."""
         running, self._running = self._running, {}
-        for job, cancelled in running.items():
-            job.cancel()
+        for task, cancelled in running.items():
+            task.cancel()
             self.post(cancelled)
 
 
-def nothing() -> None:
+def do_nothing() -> None:
     """The continuation of a job that nobody waits for."""

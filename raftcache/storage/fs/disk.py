@@ -263,7 +263,7 @@ def make_directory(disk: Disk, path: str) -> None:
         disk.fsync_directory(parent_of(path))
 
 
-def own_directory(disk: Disk, path: str) -> None:
+def make_durable_directory(disk: Disk, path: str) -> None:
     """`make_directory` where the parent is ours as well, and whatever has a name in either of them keeps it from now on.
 
     What a killed process had created or renamed is there to be seen, and not durable: a power cut would take it, and what

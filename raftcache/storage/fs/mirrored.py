@@ -14,7 +14,7 @@ from crc32c import crc32c
 
 from raftcache.errors import Corruption
 from raftcache.storage.fs.disk import Disk, read_file
-from raftcache.storage.fs.small_files import KeptFiles
+from raftcache.storage.fs.small_files import SmallFiles
 
 MIRROR = ".mirror"
 
@@ -37,7 +37,7 @@ def unseal(data: bytes) -> Facts:
     return facts
 
 
-def write_mirrored(files: KeptFiles, path: str, facts: Mapping[str, object]) -> None:
+def write_mirrored(files: SmallFiles, path: str, facts: Mapping[str, object]) -> None:
     """Both are durable on return. Raises: OSError."""
     data = seal(facts)
     for copy in (path, path + MIRROR):

@@ -5,11 +5,11 @@ import errno
 from raftcache.errors import Corruption
 from raftcache.storage.fs.disk import Disk, read_file, write_file_atomically
 
-SHORTAGES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+RESOURCE_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """A read that fails for one of these says nothing about its file."""
 
 
-class KeptFiles:
+class SmallFiles:
     """Those of one data directory."""
 
     def __init__(self, disk: Disk) -> None:
@@ -21,9 +21,9 @@ class KeptFiles:
         # After a failure the file may have either content.
         self._contents.pop(path, None)
         write_file_atomically(self._disk, path, content)
-        self.keep(path, content)
+        self.remember(path, content)
 
-    def keep(self, path: str, content: bytes) -> None:
+    def remember(self, path: str, content: bytes) -> None:
         """The file has this content, and the caller has verified it."""
         self._contents[path] = content
 
@@ -31,7 +31,7 @@ class KeptFiles:
         """The files that differ. May run in a thread, so they may just have been written."""
         return [path for path, content in self._contents.copy().items() if differs(self._disk, path, content)]
 
-    def mend(self, path: str) -> bool:
+    def repair(self, path: str) -> bool:
         """Writes a suspect again if it still differs; whether it did. Raises: `OSError`."""
         content = self._contents.get(path)
         if content is None or not differs(self._disk, path, content):
@@ -47,4 +47,4 @@ def differs(disk: Disk, path: str, content: bytes) -> bool:
     except Corruption:
         return True
     except OSError as error:
-        return error.errno not in SHORTAGES
+        return error.errno not in RESOURCE_ERRNOS

@@ -23,7 +23,7 @@ class Suspendable(Protocol):
         ...
 
 
-class OpenStates:
+class OpenEnvironments:
     """See the module."""
 
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
@@ -35,10 +35,10 @@ class OpenStates:
     def add(self, state: Suspendable) -> None:
         """The state has opened its files. At the limit another one is suspended."""
         if len(self._queue) >= self._open_max:
-            self.make_room()
+            self.suspend_one()
         self._queue[state] = None
 
-    def make_room(self) -> None:
+    def suspend_one(self) -> None:
         """Frees the descriptors for one more state."""
         count = len(self._queue)
         # In the second round none has been used since.

@@ -7,17 +7,17 @@ import sys
 
 from raftcache.errors import RaftCacheError
 from raftcache.storage.backup.stream import pack
-from raftcache.storage.lmdb.records import ClosedFile
-from raftcache.storage.state.engine import Damaged
+from raftcache.storage.lmdb.records import ReadOnlyRecords
+from raftcache.storage.state.engine import StateDamaged
 
 
 def main(offset: int) -> None:
     """Blocks while the pipe is full, so the reader sets the pace."""
     try:
-        for block in pack(ClosedFile("/proc/self/fd/0")):
+        for block in pack(ReadOnlyRecords("/proc/self/fd/0")):
             sys.stdout.buffer.write(block[offset:])
             offset = max(0, offset - len(block))
-    except (Damaged, RaftCacheError) as error:
+    except (StateDamaged, RaftCacheError) as error:
         sys.exit(str(error))
 
 

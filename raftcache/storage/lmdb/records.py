@@ -31,8 +31,8 @@ from typing import NoReturn
 
 import lmdb
 
-from raftcache.storage.lmdb.open_envs import OpenStates
-from raftcache.storage.state.engine import Damaged, StateLost
+from raftcache.storage.lmdb.open_envs import OpenEnvironments
+from raftcache.storage.state.engine import StateDamaged, StateLost
 
 KEY_BYTES_MAX = 511
 """LMDB 0.9's compiled-in maximum. User keys are capped far below (`limits.key_bytes_max`), so exceeding it is a bug,
@@ -43,7 +43,7 @@ ENGINE = 0
 
 DATA_FILE = "data.mdb"
 
-MAP_ROOM = 2
+MAP_SIZE_FACTOR = 2
 """The map, in sizes of the largest state. While a checkpoint is copied no page that is given up may be used again, and a state
 that is rewritten meanwhile takes new ones: without room for them a state was lost at 85 % of its limit."""
 
@@ -53,7 +53,7 @@ class LmdbConfig:
     """How environments are opened."""
 
     map_bytes: int = 64 << 30
-    """What the records may take. Address space is reserved for `MAP_ROOM` times as much; sparse, so it costs nothing until
+    """What the records may take. Address space is reserved for `MAP_SIZE_FACTOR` times as much; sparse, so it costs nothing until
     used. 64 GiB times 64 shards is 8 TiB of 128 TiB of user address space."""
     waste_bytes_min: int = 256 << 20
     """Free pages below this are not worth replacing an environment for: a checkpoint
@@ -62,7 +62,7 @@ class LmdbConfig:
     readers_max: int = 16
     """Reader slots. A replica has a reader for a checkpoint and one for a backup; the rest is headroom for a slot that LMDB
     frees late."""
-    open_states: OpenStates | None = None
+    open_states: OpenEnvironments | None = None
     """Of the node. None: the environment is never suspended."""
 
 
@@ -100,7 +100,7 @@ class LmdbRecords:
         try:
             self._environment: lmdb.Environment = lmdb.open(
                 os.fspath(directory),
-                map_size=config.map_bytes * MAP_ROOM,
+                map_size=config.map_bytes * MAP_SIZE_FACTOR,
                 sync=False,
                 metasync=False,
                 writemap=False,
@@ -112,12 +112,12 @@ class LmdbRecords:
                 lib_version=ENGINE,
             )
         except (lmdb.Error, OSError) as error:
-            raise _lost(directory, "open", error) from error
+            raise _state_lost_error(directory, "open", error) from error
         try:
             self._transaction: lmdb.Transaction[bytes] = self._environment.begin(write=True)
         except lmdb.Error as failure:
             self._environment.close()
-            raise _lost(directory, "begin", failure) from failure
+            raise _state_lost_error(directory, "begin", failure) from failure
         if config.open_states is not None:
             config.open_states.add(self)
 
@@ -134,7 +134,7 @@ class LmdbRecords:
             except StateLost:
                 # A process that is out of descriptors must not discard an intact state.
                 if self._config.open_states is not None:
-                    self._config.open_states.make_room()
+                    self._config.open_states.suspend_one()
                 self._open()
             commit = self._environment.info()["last_txnid"]
             if commit == suspended.commit:
@@ -142,8 +142,8 @@ class LmdbRecords:
                 return
             # LMDB makes an empty environment where the file is gone, and takes the older of its two roots where that seems newer.
             self._environment.close()
-            suspended.lost = _lost(
-                self.directory, "reopen", Damaged(f"it is at commit {commit}, not {suspended.commit}")
+            suspended.lost = _state_lost_error(
+                self.directory, "reopen", StateDamaged(f"it is at commit {commit}, not {suspended.commit}")
             )
         raise suspended.lost
 
@@ -278,7 +278,7 @@ class LmdbRecords:
                 self._config.open_states.remove(self)
 
     def _fail(self, action: str, error: lmdb.Error) -> NoReturn:
-        raise _lost(self.directory, action, error) from error
+        raise _state_lost_error(self.directory, action, error) from error
 
 
 class PinnedCopy:
@@ -291,7 +291,7 @@ class PinnedCopy:
         """Of the file, when the copy began."""
         self.released = False
 
-    def crowds(self) -> bool:
+    def is_map_nearly_full(self) -> bool:
         """Whether the file has grown into the last tenth of its map since the copy began: the state would be lost next."""
         information = self._environment.info()
         used = (information["last_pgno"] + 1) * self._environment.stat()["psize"]
@@ -301,14 +301,14 @@ class PinnedCopy:
         """Write the whole state to `descriptor`, compacted. Blocks, without the GIL, at the pace of the pipe's reader.
 
         Compact only: LMDB's plain copy waits for the writer, and our writer never ends. Raises: `OSError` where the
-        pipe was closed by its reader, `Damaged` where LMDB finds its own pages inconsistent.
+        pipe was closed by its reader, `StateDamaged` where LMDB finds its own pages inconsistent.
         """
         try:
             self._environment.copyfd(descriptor, compact=True, txn=self._transaction)
         except lmdb.Error as error:
             if error.code > 0:
                 raise OSError(error.code, os.strerror(error.code)) from error
-            raise Damaged(f"LMDB cannot copy the live state: {error}") from error
+            raise StateDamaged(f"LMDB cannot copy the live state: {error}") from error
 
     def release(self) -> None:
         """End the read transaction, so that LMDB may reuse pages again. The environment must still be open."""
@@ -316,10 +316,10 @@ class PinnedCopy:
         self.released = True
 
 
-class ClosedFile:
+class ReadOnlyRecords:
     """Read-only `kv.Records` over a closed LMDB file, for the verifier's process; never a live one, it takes no lock.
 
-    Raises: `Damaged` from every method where LMDB finds the file inconsistent. Damage that LMDB does not notice may
+    Raises: `StateDamaged` from every method where LMDB finds the file inconsistent. Damage that LMDB does not notice may
     end the process by a signal; that is why it has one to itself.
     """
 
@@ -331,13 +331,13 @@ class ClosedFile:
             )
             self._transaction = self._environment.begin()
         except lmdb.Error as error:
-            raise Damaged(f"LMDB cannot open {path}: {error}") from error
+            raise StateDamaged(f"LMDB cannot open {path}: {error}") from error
 
     def get(self, key: bytes) -> bytes | None:
         try:
             return self._transaction.get(key)
         except lmdb.Error as error:
-            raise Damaged(f"{self._path}: {error}") from error
+            raise StateDamaged(f"{self._path}: {error}") from error
 
     def put(self, key: bytes, value: bytes) -> None:
         raise AssertionError("a closed file is not written to")
@@ -349,16 +349,16 @@ class ClosedFile:
         try:
             yield from _scan(self._transaction, lo, hi)
         except lmdb.Error as error:
-            raise Damaged(f"{self._path}: {error}") from error
+            raise StateDamaged(f"{self._path}: {error}") from error
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         try:
             return _keys(self._transaction, lo, hi, most)
         except lmdb.Error as error:
-            raise Damaged(f"{self._path}: {error}") from error
+            raise StateDamaged(f"{self._path}: {error}") from error
 
     def check_lookups(self) -> int:
-        """Look up every key that a scan finds; the number of keys. Raises: `Damaged`.
+        """Look up every key that a scan finds; the number of keys. Raises: `StateDamaged`.
 
         A scan follows the pointers of the tree and passes by its separators, a lookup follows the separators: a
         damaged one hides keys that a scan, and so a hash over a scan, still sees. If every key is found by lookup,
@@ -371,11 +371,13 @@ class ClosedFile:
             with self._transaction.cursor() as cursor:
                 for key in cursor.iternext(keys=True, values=False):
                     if key <= last or get(key) is None:
-                        raise Damaged(f"{self._path}: the key {key[:80]!r} cannot be looked up, or is out of order")
+                        raise StateDamaged(
+                            f"{self._path}: the key {key[:80]!r} cannot be looked up, or is out of order"
+                        )
                     last = key
                     count += 1
         except lmdb.Error as error:
-            raise Damaged(f"{self._path}: {error}") from error
+            raise StateDamaged(f"{self._path}: {error}") from error
         return count
 
     def close(self) -> None:
@@ -405,7 +407,7 @@ def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int)
     return keys[: bisect_left(keys, hi)]
 
 
-def _lost(directory: Path, action: str, error: Exception) -> StateLost:
+def _state_lost_error(directory: Path, action: str, error: Exception) -> StateLost:
     return StateLost(
         f"live state in {directory}: LMDB {action} failed: {error}. The replica discards it and rebuilds from its "
         "newest checkpoint and the log; if this repeats, check the disk and `storage.map_bytes`"

@@ -24,12 +24,12 @@ from pathlib import Path
 from raftcache.errors import StorageFull, Unavailable
 from raftcache.ids import Index, Term
 from raftcache.statemachine.model.records import Records
-from raftcache.storage.fs.background import Cancelled, Job, Post, ThreadBackground
+from raftcache.storage.fs.background import BackgroundTask, Post, TaskCancelled, ThreadRunner
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords, PinnedCopy, page_bytes
 from raftcache.storage.state.checkpoint_file import BlockDigest, lmdb_format
 from raftcache.storage.state.checkpoints import checked_blocks
-from raftcache.storage.state.engine import Damaged, Verified
+from raftcache.storage.state.engine import StateDamaged, VerifiedState
 from raftcache.storage.state.store import StateConfig, StateStore
 
 PIPE_BYTES = 1 << 20
@@ -55,16 +55,16 @@ def lmdb_state_store(
     return StateStore(
         directory,
         disk=disk,
-        live=LmdbLive(directory, lmdb_config or LmdbConfig(), disk),
-        verifier=ChildVerifier(),
-        background=ThreadBackground(post),
+        live=LmdbEngine(directory, lmdb_config or LmdbConfig(), disk),
+        verifier=SubprocessVerifier(),
+        background=ThreadRunner(post),
         post=post,
         config=config or StateConfig(),
     )
 
 
-class LmdbLive:
-    """`LiveState` in LMDB."""
+class LmdbEngine:
+    """`StateEngine` in LMDB."""
 
     def __init__(self, directory: str, config: LmdbConfig, disk: Disk) -> None:
         self.format = lmdb_format(page_bytes())
@@ -137,7 +137,7 @@ class LmdbLive:
         # Without free pages: they are taken again, so that what was deleted makes room at once.
         return self._open().live_bytes(), self._config.map_bytes
 
-    def grown(self) -> bool:
+    def is_fragmented(self) -> bool:
         records = self._open()
         live = records.live_bytes()
         waste = records.used_bytes() - live
@@ -162,14 +162,14 @@ class LmdbCopy:
     def __init__(self, pinned: PinnedCopy) -> None:
         self._pinned = pinned
 
-    def draw(self, write: Callable[[bytes], None]) -> None:
+    def stream_to(self, write: Callable[[bytes], None]) -> None:
         reading, writing = os.pipe()
         failures: list[Exception] = []
 
         def copy() -> None:
             try:
                 self._pinned.write_to(writing)
-            except (Damaged, OSError) as error:
+            except (StateDamaged, OSError) as error:
                 failures.append(error)
             finally:
                 os.close(writing)
@@ -183,7 +183,7 @@ class LmdbCopy:
         try:
             while block := os.read(reading, PIPE_BYTES):
                 write(block)
-                if self._pinned.crowds():
+                if self._pinned.is_map_nearly_full():
                     raise StorageFull(
                         "the checkpoint gave way: the state was rewritten faster than copied, and would be lost"
                     )
@@ -198,12 +198,12 @@ class LmdbCopy:
         self._pinned.release()
 
 
-class ChildVerifier:
-    """`Verifier` by `verify_checkpoint` in a child process."""
+class SubprocessVerifier:
+    """`StateVerifier` by `verify_checkpoint` in a child process."""
 
-    def verify(self, path: str, job: Job) -> Verified:
-        found = self._run(["verify", path], job)
-        return Verified(
+    def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
+        found = self._run(["verify", path], task)
+        return VerifiedState(
             index=Index(int(found["index"])),
             term=Term(int(found["term"])),
             configuration=bytes.fromhex(found["configuration"]),
@@ -212,10 +212,10 @@ class ChildVerifier:
             digest=bytes.fromhex(found["digest"]),
         )
 
-    def convert(self, source: str, target: str, *, to_logical: bool, job: Job) -> None:
-        self._run(["dump" if to_logical else "load", source, target], job)
+    def convert(self, source: str, target: str, *, to_logical: bool, task: BackgroundTask) -> None:
+        self._run(["dump" if to_logical else "load", source, target], task)
 
-    def _run(self, arguments: list[str], job: Job) -> dict[str, str]:
+    def _run(self, arguments: list[str], task: BackgroundTask) -> dict[str, str]:
         # -P: the directory in which the node was started must not decide which code verifies.
         command = [sys.executable, "-P", "-m", "raftcache.storage.lmdb.verify_checkpoint", *arguments]
         with subprocess.Popen(
@@ -227,17 +227,17 @@ class ChildVerifier:
                     break
                 except subprocess.TimeoutExpired:
                     try:
-                        job.check()
-                    except Cancelled:
+                        task.check()
+                    except TaskCancelled:
                         child.kill()
                         raise
         if -child.returncode in _SIGNALS_OF_DAMAGE:
-            raise Damaged(
+            raise StateDamaged(
                 f"{arguments[1]}: the verifier died of {signal.Signals(-child.returncode).name} while it read it"
             )
         if child.returncode != 0:
             raise Unavailable(f"verifying {arguments[1]} ended with status {child.returncode}: {errors[-500:]}")
         answer: dict[str, str] = json.loads(output)
         if "damaged" in answer:
-            raise Damaged(answer["damaged"])
+            raise StateDamaged(answer["damaged"])
         return answer

@@ -26,9 +26,9 @@ from pathlib import Path
 
 from raftcache.errors import Corruption
 from raftcache.statemachine.logical_dump import dump, load
-from raftcache.storage.lmdb.records import ClosedFile, LmdbConfig, LmdbRecords
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords, ReadOnlyRecords
 from raftcache.storage.state.checkpoint_file import BlockDigest
-from raftcache.storage.state.engine import Damaged, Verified
+from raftcache.storage.state.engine import StateDamaged, VerifiedState
 
 NICE = 10
 """Enough that the node's loop always comes first, not so much that a busy machine starves the check."""
@@ -44,22 +44,22 @@ FLUSH_RECORDS = 10_000
 """Bounds the dirty pages in memory while a stream is loaded."""
 
 
-def verify(path: str) -> Verified:
-    """Everything about one state file. Raises: `Damaged`, `OSError`."""
+def verify(path: str) -> VerifiedState:
+    """Everything about one state file. Raises: `StateDamaged`, `OSError`."""
     digest = BlockDigest()
     for block in _blocks(path):
         digest.update(block)
     check_size(path)
-    file = ClosedFile(path)
+    file = ReadOnlyRecords(path)
     try:
         file.check_lookups()
-        return Verified.of(file, digest.digest())
+        return VerifiedState.of(file, digest.digest())
     finally:
         file.close()
-        _forget(path)
+        _drop_cache(path)
 
 
-def _forget(path: str) -> None:
+def _drop_cache(path: str) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -70,7 +70,7 @@ def _forget(path: str) -> None:
 def check_size(path: str) -> None:
     """Check that a file is as long as its meta pages say, before it is mapped: LMDB meets a short one with SIGBUS.
 
-    Raises: `Damaged`. The meta page, of 64-bit LMDB 0.9: page header of 16 bytes, magic u32, version u32, address u64,
+    Raises: `StateDamaged`. The meta page, of 64-bit LMDB 0.9: page header of 16 bytes, magic u32, version u32, address u64,
     map size u64, two databases of 48 bytes, last page u64, transaction u64. The page size stands in the first
     database's first field.
     """
@@ -78,13 +78,13 @@ def check_size(path: str) -> None:
     with Path(path).open("rb") as file:
         page_bytes = int.from_bytes(_at(file.read(160), 40, 4), sys.byteorder)
         if page_bytes not in (1 << shift for shift in range(9, 17)):
-            raise Damaged(f"{path}: not an LMDB file: page size {page_bytes}")
+            raise StateDamaged(f"{path}: not an LMDB file: page size {page_bytes}")
         for page in (0, 1):
             file.seek(page * page_bytes)
             meta = file.read(160)
             last_page = int.from_bytes(_at(meta, 136, 8), sys.byteorder)
             if (last_page + 1) * page_bytes > size:
-                raise Damaged(
+                raise StateDamaged(
                     f"{path}: {size} bytes, but meta page {page} claims {last_page + 1} pages of {page_bytes}"
                 )
 
@@ -94,9 +94,9 @@ def _at(meta: bytes, offset: int, length: int) -> bytes:
 
 
 def dump_file(state: str, stream: str) -> None:
-    """Native to logical. Raises: `Damaged`, `OSError`."""
+    """Native to logical. Raises: `StateDamaged`, `OSError`."""
     check_size(state)
-    file = ClosedFile(state)
+    file = ReadOnlyRecords(state)
     try:
         with Path(stream).open("wb") as target:
             for chunk in dump(file):
@@ -106,13 +106,13 @@ def dump_file(state: str, stream: str) -> None:
 
 
 def load_file(stream: str, state: str) -> None:
-    """Logical to native. Raises: `Damaged`, `OSError`."""
+    """Logical to native. Raises: `StateDamaged`, `OSError`."""
     directory = Path(f"{state}.loading")
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
     records = LmdbRecords(directory, LmdbConfig())
     try:
-        load(_blocks(stream), _Flushing(records))
+        load(_blocks(stream), _AutoFlushRecords(records))
         records.flush()
         copy = records.pin()
         try:
@@ -121,13 +121,13 @@ def load_file(stream: str, state: str) -> None:
         finally:
             copy.release()
     except Corruption as error:
-        raise Damaged(error.message) from error
+        raise StateDamaged(error.message) from error
     finally:
         records.close(synced=False)
         shutil.rmtree(directory)
 
 
-class _Flushing:
+class _AutoFlushRecords:
     """`Records` that are flushed now and then."""
 
     def __init__(self, records: LmdbRecords) -> None:
@@ -177,7 +177,7 @@ def main(arguments: list[str]) -> None:
                 answer = {}
             case _:
                 sys.exit(__doc__)
-    except Damaged as error:
+    except StateDamaged as error:
         answer = {"damaged": str(error)}
     sys.stdout.write(json.dumps(answer) + "\n")
 

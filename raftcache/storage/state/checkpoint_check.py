@@ -6,7 +6,7 @@ The files are read by their names and past the page cache, as the next start wou
 from contextlib import closing
 
 from raftcache.storage.fs.disk import Disk
-from raftcache.storage.fs.small_files import SHORTAGES, differs
+from raftcache.storage.fs.small_files import RESOURCE_ERRNOS, differs
 from raftcache.storage.state.checkpoint_file import HEADER_FILE, STATE_FILE, BlockDigest, CheckpointHeader
 
 
@@ -41,6 +41,6 @@ class CheckpointCheck:
                 elif self.done and differs(self._disk, self._header_path, header.encode()):
                     self.damage = f"{self._header_path} is not what was written"
         except OSError as error:
-            if error.errno not in SHORTAGES:
+            if error.errno not in RESOURCE_ERRNOS:
                 self.damage = f"{self._path} cannot be read: {error.strerror}"
         return found.size - before

@@ -69,14 +69,14 @@ class OutgoingCheckpoint(Protocol):
 OnConverted = Callable[[OutgoingCheckpoint | CheckpointFailed], None]
 
 
-def failed(meta: SnapshotMeta, error: RaftCacheError | OSError) -> CheckpointFailed:
+def failed_result(meta: SnapshotMeta, error: RaftCacheError | OSError) -> CheckpointFailed:
     """The result for an error on the way."""
     if isinstance(error, OSError):
         error = storage_error(error, action=f"checkpoint at index {meta.index}")
     return CheckpointFailed(meta, error, fatal=isinstance(error, SyncFailed))
 
 
-def cancelled(meta: SnapshotMeta) -> CheckpointFailed:
+def cancelled_result(meta: SnapshotMeta) -> CheckpointFailed:
     """The result for a checkpoint whose replica moved on."""
     return CheckpointFailed(
         meta, Unavailable(f"the checkpoint at index {meta.index} was cancelled: its replica moved on")

@@ -21,8 +21,8 @@ from dataclasses import dataclass
 
 from raftcache.errors import Corruption, RaftCacheError, StorageFull
 from raftcache.raft.messages import SnapshotMeta
-from raftcache.storage.fs.disk import Disk, DiskFile, make_directory, own_directory, read_file, remove_tree
-from raftcache.storage.fs.small_files import SHORTAGES
+from raftcache.storage.fs.disk import Disk, DiskFile, make_directory, make_durable_directory, read_file, remove_tree
+from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
 from raftcache.storage.state.checkpoint_check import CheckpointCheck
 from raftcache.storage.state.checkpoint_file import (
     HEADER_BYTES_MAX,
@@ -67,15 +67,15 @@ def storage_error(error: OSError, *, action: str) -> RaftCacheError:
 
 
 @dataclass(slots=True)
-class Known:
+class KnownCheckpoint:
     """A checkpoint in the table."""
 
     header: CheckpointHeader
     readers: int = 0
-    """Open `Outgoing`s; it is not pruned while there are any."""
+    """Open `CheckpointReader`s; it is not pruned while there are any."""
 
 
-class Draft:
+class CheckpointDraft:
     """A checkpoint being written. Invisible until `publish`, gone after `discard` or a crash."""
 
     def __init__(self, disk: Disk, parent: str, number: int, *, sync_inline: bool) -> None:
@@ -87,7 +87,7 @@ class Draft:
         """Of what was appended."""
         self.unsynced = 0
         """Bytes appended since the last sync; reset by whoever syncs."""
-        self.proven = False
+        self.verified = False
         """`read_back` went to its end; set by its reader."""
         self._synced_bytes = 0
         self._discarded = False
@@ -137,7 +137,7 @@ class Draft:
                 f"{self.state_path}: read back with digest {found.digest().hex()}, not {header.digest.hex()}"
             )
 
-    def adopt(self) -> None:
+    def digest_existing_file(self) -> None:
         """The state file was written by somebody else: take its digest. Raises: `OSError`."""
         assert self.digest.size == 0, f"{self.digest.size} bytes were appended here"
         while block := self.file.pread(READ_BYTES, self.digest.size):
@@ -167,7 +167,7 @@ class Draft:
         target = f"{self._parent}/{directory_name(header.meta)}"
         if self._disk.exists(target):
             # It was found damaged: over an intact one nobody publishes, so nothing is lost by a crash in between.
-            set_aside(self._disk, self._parent, directory_name(header.meta))
+            retire_checkpoint(self._disk, self._parent, directory_name(header.meta))
         self._disk.rename(self.directory, target)
         self._sync_directory(self._parent)
 
@@ -193,14 +193,14 @@ class Draft:
             raise SyncFailed(f"{path}: fsync: {error}") from error
 
 
-class Checkpoints:
+class CheckpointTable:
     """The table of one replica's checkpoints. Call `sweep` once before anything else."""
 
     def __init__(self, disk: Disk, directory: str, on_damage: OnDamage = lambda path, found: None) -> None:
         self.on_damage = on_damage
         self._disk = disk
         self.directory = directory
-        self._known: list[Known] = []
+        self._known: list[KnownCheckpoint] = []
         """Newest first; headers intact, state files checked by whoever reads them."""
         self._drafts = 0
         self.refused: dict[str, str] = {}
@@ -211,14 +211,14 @@ class Checkpoints:
 
         Raises: `OSError`; `UnsupportedVersion`, because what a newer release wrote is not to be replaced but kept.
         """
-        own_directory(self._disk, self.directory)
+        make_durable_directory(self._disk, self.directory)
         self._known.clear()
         for name in self._disk.listdir(self.directory):
             if parse_directory_name(name) is None:
                 remove_tree(self._disk, f"{self.directory}/{name}")
                 continue
             try:
-                self._known.append(Known(self._read_header(name)))
+                self._known.append(KnownCheckpoint(self._read_header(name)))
             except (Corruption, FileNotFoundError) as error:
                 self.refused[name] = str(error)
                 self.on_damage(f"{self.directory}/{name}", str(error))
@@ -240,7 +240,7 @@ class Checkpoints:
         known = self._find(meta)
         return known.header if known else None
 
-    def _find(self, meta: SnapshotMeta) -> Known | None:
+    def _find(self, meta: SnapshotMeta) -> KnownCheckpoint | None:
         for known in self._known:
             if (known.header.meta.index, known.header.meta.term) == (meta.index, meta.term):
                 return known
@@ -250,17 +250,17 @@ class Checkpoints:
         """Where its state file lies."""
         return f"{self.directory}/{directory_name(header.meta)}/{STATE_FILE}"
 
-    def draft(self, *, sync_inline: bool = True) -> Draft:
+    def draft(self, *, sync_inline: bool = True) -> CheckpointDraft:
         """Begin to write one. Raises: `OSError`."""
         self._drafts += 1
         make_directory(self._disk, self.directory)
-        return Draft(self._disk, self.directory, self._drafts, sync_inline=sync_inline)
+        return CheckpointDraft(self._disk, self.directory, self._drafts, sync_inline=sync_inline)
 
     def add(self, header: CheckpointHeader) -> None:
         """Take a published draft into the table."""
         self.refused.pop(directory_name(header.meta), None)
         self._known = [known for known in self._known if known.header.meta != header.meta]
-        self._known.append(Known(header))
+        self._known.append(KnownCheckpoint(header))
         self._known.sort(key=lambda known: (known.header.meta.index, known.header.meta.term), reverse=True)
 
     def refuse(self, header: CheckpointHeader, found: str) -> None:
@@ -273,7 +273,7 @@ class Checkpoints:
         """For the scrub."""
         return CheckpointCheck(self._disk, f"{self.directory}/{directory_name(header.meta)}", header)
 
-    def superseded(self) -> list[str]:
+    def retire_superseded(self) -> list[str]:
         """Rename away what the newest one supersedes, but for those being read, and everything found damaged.
 
         The caller removes the returned directories, at leisure. Raises: `OSError`.
@@ -292,7 +292,7 @@ class Checkpoints:
                 removed.append(f"{self.directory}/{name}")
             elif name not in keep and (older or name in self.refused):
                 self.refused.pop(name, None)
-                removed.append(set_aside(self._disk, self.directory, name))
+                removed.append(retire_checkpoint(self._disk, self.directory, name))
         return removed
 
     def blocks(self, header: CheckpointHeader) -> Iterator[bytes]:
@@ -302,7 +302,7 @@ class Checkpoints:
         """
         yield from checked_blocks(self._disk, self.state_path(header), size=header.state_bytes, digest=header.digest)
 
-    def reader(self, header: CheckpointHeader, *, on_closed: Callable[[], None]) -> "Outgoing":
+    def reader(self, header: CheckpointHeader, *, on_closed: Callable[[], None]) -> "CheckpointReader":
         """Send it; it is kept until then.
 
         Raises: `Corruption` where it is not as long as its header says or cannot be read.
@@ -313,7 +313,7 @@ class Checkpoints:
         try:
             file = _open_sized(self._disk, path, header.state_bytes)
         except Corruption as damage:
-            if getattr(damage.__cause__, "errno", 0) not in SHORTAGES:
+            if getattr(damage.__cause__, "errno", 0) not in RESOURCE_ERRNOS:
                 self.refuse(header, damage.message)
             raise
 
@@ -325,11 +325,11 @@ class Checkpoints:
             on_closed()
 
         known.readers += 1
-        outgoing = Outgoing(file, path, header, release)
+        outgoing = CheckpointReader(file, path, header, release)
         return outgoing
 
 
-class Outgoing:
+class CheckpointReader:
     """A checkpoint as a stream of chunks: see `checkpoint_file` for the form. `store.OutgoingCheckpoint`."""
 
     def __init__(self, file: DiskFile, path: str, header: CheckpointHeader, release: Callable[[], None]) -> None:
@@ -373,8 +373,8 @@ class Outgoing:
             release()
 
 
-class StreamParser:
-    """The receiving end of `Outgoing`: takes the header off the front, passes on the state's bytes, counts both."""
+class CheckpointStreamParser:
+    """The receiving end of `CheckpointReader`: takes the header off the front, passes on the state's bytes, counts both."""
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -445,7 +445,7 @@ def _open_sized(disk: Disk, path: str, size: int) -> DiskFile:
     return file
 
 
-def set_aside(disk: Disk, parent: str, name: str) -> str:
+def retire_checkpoint(disk: Disk, parent: str, name: str) -> str:
     """Rename a checkpoint to a name that is never read and swept at start; the new path. Raises: `OSError`."""
     number = 1
     while disk.exists(f"{parent}/{_OLD}{number}"):

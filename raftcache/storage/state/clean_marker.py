@@ -11,7 +11,7 @@ import crc32c
 
 from raftcache.errors import RaftCacheError
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.tables.meta import State
+from raftcache.statemachine.tables.meta import AppliedState
 from raftcache.storage.fs.disk import Disk, read_file, write_file_atomically
 
 MARKER_FILE = "clean"
@@ -20,7 +20,7 @@ MARKER_VERSION = "1"
 
 def position_of(records: Records) -> dict[str, str] | None:
     """Where a state says it is; None where it was not flushed completely. Raises: `Corruption`."""
-    state = State.load(records)
+    state = AppliedState.load(records)
     if not state.complete:
         return None
     return {

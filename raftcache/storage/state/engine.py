@@ -10,9 +10,9 @@ from typing import ClassVar, Protocol
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, Term
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.tables.meta import State, StoredConfiguration
+from raftcache.statemachine.tables.meta import AppliedState, StoredConfiguration
 from raftcache.statemachine.verification import verify
-from raftcache.storage.fs.background import Job
+from raftcache.storage.fs.background import BackgroundTask
 
 PROBLEMS_SHOWN = 3
 """The first findings say what kind of damage it is; the replica is rebuilt whatever the rest say."""
@@ -28,12 +28,12 @@ class StateLost(RaftCacheError):
     reason: ClassVar[str] = "STATE_LOST"
 
 
-class Damaged(Exception):
+class StateDamaged(Exception):
     """A state file holds what was written to it, and that does not add up. Says what was found."""
 
 
 @dataclass(slots=True, frozen=True)
-class Verified:
+class VerifiedState:
     """What was found in a state, all of it read or recomputed from the state itself."""
 
     index: Index
@@ -45,27 +45,27 @@ class Verified:
     """Of the file's bytes."""
 
     @staticmethod
-    def of(records: Records, digest: bytes) -> "Verified":
-        """Scan everything. Raises: `Damaged`, and what reading `records` raises."""
+    def of(records: Records, digest: bytes) -> "VerifiedState":
+        """Scan everything. Raises: `StateDamaged`, and what reading `records` raises."""
         found = verify(records)
         if found.problems:
             rest = len(found.problems) - PROBLEMS_SHOWN
-            raise Damaged("; ".join(found.problems[:PROBLEMS_SHOWN]) + (f"; and {rest} more" if rest > 0 else ""))
-        state = State.load(records)
+            raise StateDamaged("; ".join(found.problems[:PROBLEMS_SHOWN]) + (f"; and {rest} more" if rest > 0 else ""))
+        state = AppliedState.load(records)
         configuration = StoredConfiguration.load(records).data
-        return Verified(
+        return VerifiedState(
             state.applied_index, state.applied_term, configuration, found.record_count, found.state_hash, digest
         )
 
 
-class Verifier(Protocol):
+class StateVerifier(Protocol):
     """Reads closed state files. Called from jobs."""
 
-    def verify(self, path: str, job: Job) -> Verified:
-        """Recompute everything. Raises: `Damaged`, `RaftCacheError` (it could not be done), `Cancelled`."""
+    def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
+        """Recompute everything. Raises: `StateDamaged`, `RaftCacheError` (it could not be done), `TaskCancelled`."""
         ...
 
-    def convert(self, source: str, target: str, *, to_logical: bool, job: Job) -> None:
+    def convert(self, source: str, target: str, *, to_logical: bool, task: BackgroundTask) -> None:
         """Fill `target`, an empty file, from `source`: native to logical, or back. Raises: as `verify`."""
         ...
 
@@ -73,10 +73,10 @@ class Verifier(Protocol):
 class LiveCopy(Protocol):
     """The live state as of one flush."""
 
-    def draw(self, write: Callable[[bytes], None]) -> None:
+    def stream_to(self, write: Callable[[bytes], None]) -> None:
         """Pass it all to `write`, in the native format. Runs in a job.
 
-        Raises: what `write` raises, `Damaged`, `OSError`.
+        Raises: what `write` raises, `StateDamaged`, `OSError`.
         """
         ...
 
@@ -85,7 +85,7 @@ class LiveCopy(Protocol):
         ...
 
 
-class LiveState(Protocol):
+class StateEngine(Protocol):
     """The live records and the engine that holds them.
 
     More than six methods, because it is the engine's whole life cycle, and nothing else names an engine.
@@ -135,7 +135,7 @@ class LiveState(Protocol):
         """
         ...
 
-    def grown(self) -> bool:
+    def is_fragmented(self) -> bool:
         """Whether more than half of its space is waste, and the waste worth a rebuild."""
         ...
 

@@ -11,17 +11,23 @@ from functools import partial
 
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.raft.messages import SnapshotMeta
-from raftcache.storage.fs.background import Continuation, Job, Jobs, nothing
+from raftcache.storage.fs.background import BackgroundTask, BackgroundTasks, Continuation, do_nothing
 from raftcache.storage.state.checkpoint_file import CheckpointHeader
-from raftcache.storage.state.checkpoint_result import OnCheckpoint, failed
-from raftcache.storage.state.checkpoints import SYNC_EVERY_BYTES, Draft, StreamParser, SyncFailed, storage_error
+from raftcache.storage.state.checkpoint_result import OnCheckpoint, failed_result
+from raftcache.storage.state.checkpoints import (
+    SYNC_EVERY_BYTES,
+    CheckpointDraft,
+    CheckpointStreamParser,
+    SyncFailed,
+    storage_error,
+)
 
 UNSYNCED_BYTES_MAX = 2 * SYNC_EVERY_BYTES
 """Written while the piece before is being synced."""
 
-Follow = Callable[[Draft, CheckpointHeader], None]
+OnHeader = Callable[[CheckpointDraft, CheckpointHeader], None]
 """Is shown a draft whose header has come."""
-Receive = Callable[[Draft, SnapshotMeta, CheckpointHeader, Callable[[], None], OnCheckpoint], None]
+OnReceived = Callable[[CheckpointDraft, SnapshotMeta, CheckpointHeader, Callable[[], None], OnCheckpoint], None]
 """Takes over a draft whose bytes are all there. Before it touches the draft it calls the function, which waits for the last piece's
 sync and raises `SyncFailed` if any has failed."""
 
@@ -31,25 +37,25 @@ class IncomingCheckpoint:
 
     def __init__(
         self,
-        draft: Draft,
+        draft: CheckpointDraft,
         meta: SnapshotMeta,
         *,
         size: int,
         digest: bytes,
-        jobs: Jobs,
-        follow: Follow,
-        receive: Receive,
+        tasks: BackgroundTasks,
+        follow: OnHeader,
+        receive: OnReceived,
     ) -> None:
         self._follow = follow
         self._draft = draft
         self._meta = meta
         self._digest = digest
-        self._jobs = jobs
+        self._tasks = tasks
         self._receive = receive
-        self._parser = StreamParser(size)
+        self._parser = CheckpointStreamParser(size)
         self._open = True
-        self._syncing: Job | None = None
-        self._resume: Continuation = nothing
+        self._syncing: BackgroundTask | None = None
+        self._resume: Continuation = do_nothing
         self._sync_failures: list[SyncFailed] = []
         """Appended to by the job itself: a failed sync must not be forgotten, the next one succeeds (see `disk`)."""
 
@@ -78,9 +84,9 @@ class IncomingCheckpoint:
     def _maybe_sync(self) -> None:
         if self._open and self._draft.unsynced >= SYNC_EVERY_BYTES and self._syncing is None:
             self._draft.unsynced = 0
-            self._syncing = self._jobs.start("incoming sync", self._sync, nothing)
+            self._syncing = self._tasks.start("incoming sync", self._sync, do_nothing)
 
-    def _sync(self, job: Job) -> Continuation:
+    def _sync(self, task: BackgroundTask) -> Continuation:
         try:
             self._draft.sync()
         except SyncFailed as error:
@@ -90,7 +96,7 @@ class IncomingCheckpoint:
     def _on_synced(self) -> None:
         self._syncing = None
         self._maybe_sync()
-        resume, self._resume = self._resume, nothing
+        resume, self._resume = self._resume, do_nothing
         resume()
 
     def _await_syncs(self) -> None:
@@ -112,7 +118,7 @@ class IncomingCheckpoint:
                 )
         except RaftCacheError as error:
             self.abandon()
-            self._jobs.post(partial(on_done, failed(self._meta, next(iter(self._sync_failures), error))))
+            self._tasks.post(partial(on_done, failed_result(self._meta, next(iter(self._sync_failures), error))))
             return
         self._open = False
         self._receive(self._draft, self._meta, header, self._await_syncs, on_done)
@@ -122,6 +128,6 @@ class IncomingCheckpoint:
         if self._open:
             self._open = False
             if self._syncing is not None:
-                self._jobs.cancel(self._syncing)
+                self._tasks.cancel(self._syncing)
             self._draft.discard()
             self._on_synced()

@@ -4,7 +4,7 @@
                         ▲                                 │                                         │
                         └───────── open, install ─────────┘◄──────────── begin_incoming ────────────┘
 
-    <directory>/live/, live-next/     the live records and their successor being prepared; the `LiveState`'s business
+    <directory>/live/, live-next/     the live records and their successor being prepared; the `StateEngine`'s business
     <directory>/checkpoints/          see `checkpoints.py`
     <directory>/clean                 the marker of a clean shutdown
 
@@ -39,7 +39,15 @@ from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records
 from raftcache.storage.backup.state_copy import BackupCopy
-from raftcache.storage.fs.background import Background, Cancelled, Continuation, Job, Jobs, Post, nothing
+from raftcache.storage.fs.background import (
+    BackgroundRunner,
+    BackgroundTask,
+    BackgroundTasks,
+    Continuation,
+    Post,
+    TaskCancelled,
+    do_nothing,
+)
 from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
 from raftcache.storage.state.checkpoint_check import CheckpointCheck
 from raftcache.storage.state.checkpoint_file import LOGICAL_FORMAT, CheckpointHeader
@@ -51,20 +59,20 @@ from raftcache.storage.state.checkpoint_result import (
     OnCheckpoint,
     OnConverted,
     OutgoingCheckpoint,
-    cancelled,
-    failed,
+    cancelled_result,
+    failed_result,
 )
 from raftcache.storage.state.checkpoints import (
     SYNC_EVERY_BYTES,
-    Checkpoints,
-    Draft,
+    CheckpointDraft,
+    CheckpointReader,
+    CheckpointTable,
     OnDamage,
-    Outgoing,
     SyncFailed,
     storage_error,
 )
 from raftcache.storage.state.clean_marker import MARKER_FILE, consume_marker, position_of, read_marker, write_marker
-from raftcache.storage.state.engine import Damaged, LiveState, StateLost, Verified, Verifier
+from raftcache.storage.state.engine import StateDamaged, StateEngine, StateLost, StateVerifier, VerifiedState
 from raftcache.storage.state.incoming_snapshot import IncomingCheckpoint
 
 __all__ = [
@@ -104,9 +112,9 @@ class StateStore:
         directory: str,
         *,
         disk: Disk,
-        live: LiveState,
-        verifier: Verifier,
-        background: Background,
+        live: StateEngine,
+        verifier: StateVerifier,
+        background: BackgroundRunner,
         post: Post,
         config: StateConfig,
     ) -> None:
@@ -116,13 +124,13 @@ class StateStore:
         self._disk = disk
         self._live = live
         self._verifier = verifier
-        self._jobs = Jobs(background, post)
+        self._tasks = BackgroundTasks(background, post)
         self._config = config
-        self._checkpoints = Checkpoints(disk, f"{directory}/checkpoints")
+        self._checkpoints = CheckpointTable(disk, f"{directory}/checkpoints")
         self._records: Records | None = None
         """The live records while they are open."""
         self._prepared: SnapshotMeta | None = None
-        """The checkpoint that `LiveState.prepare` has made ready. Jobs set it, holding `_preparing`; the loop reads it while
+        """The checkpoint that `StateEngine.prepare` has made ready. Jobs set it, holding `_preparing`; the loop reads it while
         none runs."""
         self._preparing = threading.Lock()
         """There is one place to make a checkpoint ready in, and an own one and a received one may end at once."""
@@ -201,26 +209,26 @@ class StateStore:
         With `afresh` the checkpoints go instead: what they hold adds up, and is wrong all the same.
         """
         if afresh:
-            self._checkpoints = Checkpoints(self._disk, self._checkpoints.directory, self._checkpoints.on_damage)
+            self._checkpoints = CheckpointTable(self._disk, self._checkpoints.directory, self._checkpoints.on_damage)
 
-            def remove(job: Job) -> Continuation:
+            def remove(task: BackgroundTask) -> Continuation:
                 # What a failing disk keeps is found to be wrong once more.
                 with suppress(OSError):
                     remove_tree(self._disk, self._checkpoints.directory)
                 return on_ready
 
-            self._jobs.start("rebuild", remove, on_ready)
+            self._tasks.start("rebuild", remove, on_ready)
             return
         newest = self._checkpoints.newest()
         if newest is None or newest.meta == self._prepared:
-            self._jobs.post(on_ready)
+            self._tasks.post(on_ready)
             return
 
-        def work(job: Job) -> Continuation:
-            self._prepare(newest, job)
+        def work(task: BackgroundTask) -> Continuation:
+            self._prepare(newest, task)
             return on_ready
 
-        self._jobs.start("rebuild", work, on_ready)
+        self._tasks.start("rebuild", work, on_ready)
 
     def _resume(self, proof: dict[str, str]) -> Records | None:
         """The live state, if all that the marker says about it is true."""
@@ -243,11 +251,11 @@ class StateStore:
             self._records = None
             self._records = self._live.load()
 
-        def sweep(job: Job) -> Continuation:
+        def sweep(task: BackgroundTask) -> Continuation:
             self._live.sweep()
-            return nothing
+            return do_nothing
 
-        self._jobs.start("sweep", sweep, nothing)
+        self._tasks.start("sweep", sweep, do_nothing)
         return self._records
 
     def bootstrap(self, meta: SnapshotMeta, write: Callable[[Records], None]) -> Records:
@@ -260,18 +268,18 @@ class StateStore:
         with self._losing_state():
             records = self._live.create()
             write(records)
-            self._checkpoint_now(meta, lambda draft: Verified.of(records, draft.digest.digest()))
+            self._checkpoint_now(meta, lambda draft: VerifiedState.of(records, draft.digest.digest()))
         self._records = records
         return records
 
-    def keep_resumed(self, meta: SnapshotMeta) -> bool:
+    def checkpoint_resumed(self, meta: SnapshotMeta) -> bool:
         """Makes a checkpoint of the state that `open` has just resumed, and blocks for that. False if it does not add up.
 
         Raises: `SyncFailed` (fatal), `StateLost`. A marker that was kept still holds, for a later attempt.
         """
         try:
-            self._checkpoint_now(meta, lambda draft: self._verifier.verify(draft.state_path, Job()))
-        except Damaged:
+            self._checkpoint_now(meta, lambda draft: self._verifier.verify(draft.state_path, BackgroundTask()))
+        except StateDamaged:
             return False
         except SyncFailed:
             raise
@@ -280,19 +288,19 @@ class StateStore:
         self._prune()
         return True
 
-    def _checkpoint_now(self, meta: SnapshotMeta, verify: Callable[[Draft], Verified]) -> None:
+    def _checkpoint_now(self, meta: SnapshotMeta, verify: Callable[[CheckpointDraft], VerifiedState]) -> None:
         self._live.flush()
         draft = self._checkpoints.draft()
         try:
             copy = self._live.copy()
             try:
-                copy.draw(draft.append)
+                copy.stream_to(draft.append)
             finally:
                 copy.release()
             draft.seal()
-            header = self._checked(verify(draft), draft, meta)
+            header = self._build_header(verify(draft), draft, meta)
             draft.publish(header)
-        except (Damaged, RaftCacheError, OSError):
+        except (StateDamaged, RaftCacheError, OSError):
             draft.discard()
             raise
         self._checkpoints.add(header)
@@ -331,15 +339,15 @@ class StateStore:
         Never raises; repeat it after a crash."""
         self.discard_live()
 
-        def work(job: Job) -> Continuation:
+        def work(task: BackgroundTask) -> Continuation:
             try:
                 if self._disk.exists(self.directory):
                     remove_tree(self._disk, self.directory)
             except OSError:
                 pass
-            return nothing
+            return do_nothing
 
-        self._jobs.start("removal", work, nothing)
+        self._tasks.start("removal", work, do_nothing)
 
     @contextmanager
     def _losing_state(self) -> Iterator[None]:
@@ -377,7 +385,7 @@ class StateStore:
         assert self._records is not None, f"{self.directory} has no state to copy"
         assert not self._checkpointing, f"{self.directory}: a checkpoint is in progress"
         self._live.flush()
-        grown = self._live.grown()
+        grown = self._live.is_fragmented()
         try:
             # Found out by writing, it would be the log that meets a full disk. The floor does not count: a checkpoint lets go of log.
             taken, _ = self._live.space()
@@ -388,23 +396,23 @@ class StateStore:
                 raise StorageFull(f"a checkpoint needs {taken} bytes, {free} are free; the old one stays")
             draft = self._checkpoints.draft()
         except (OSError, StorageFull) as error:
-            self._jobs.post(partial(on_done, failed(meta, error)))
+            self._tasks.post(partial(on_done, failed_result(meta, error)))
             return
         copy = self._live.copy()
         self._checkpointing = True
 
-        def make(job: Job) -> CheckpointHeader:
+        def make(task: BackgroundTask) -> CheckpointHeader:
             def write(block: bytes) -> None:
                 draft.append(block)
                 if self._config.copy_bytes_per_second:
-                    job.pause(len(block) / self._config.copy_bytes_per_second)
+                    task.pause(len(block) / self._config.copy_bytes_per_second)
 
             try:
-                copy.draw(write)
+                copy.stream_to(write)
             finally:
                 copy.release()
             draft.seal()
-            return self._checked(self._verifier.verify(draft.state_path, job), draft, meta)
+            return self._build_header(self._verifier.verify(draft.state_path, task), draft, meta)
 
         def done(result: CheckpointResult) -> None:
             self._checkpointing = False
@@ -412,10 +420,10 @@ class StateStore:
 
         self._start_publication("checkpoint", draft, meta, make, done, prepare=grown)
 
-    def _checked(self, found: Verified, draft: Draft, meta: SnapshotMeta) -> CheckpointHeader:
+    def _build_header(self, found: VerifiedState, draft: CheckpointDraft, meta: SnapshotMeta) -> CheckpointHeader:
         """The header of a sealed draft in which `found` was found.
 
-        Raises: `Damaged`, `Corruption` (the disk's doing).
+        Raises: `StateDamaged`, `Corruption` (the disk's doing).
         """
         digest = draft.digest.digest()
         if found.digest != digest:
@@ -423,10 +431,12 @@ class StateStore:
                 f"{draft.state_path}: written with digest {digest.hex()}, read back with {found.digest.hex()}"
             )
         if (found.index, found.term) != (meta.index, meta.term):
-            raise Damaged(f"it holds index {found.index} of term {found.term}, not {meta.index} of term {meta.term}")
+            raise StateDamaged(
+                f"it holds index {found.index} of term {found.term}, not {meta.index} of term {meta.term}"
+            )
         configuration = decode_configuration(found.configuration)
         if configuration != meta.configuration:
-            raise Damaged(f"it holds the configuration {configuration}, not {meta.configuration}")
+            raise StateDamaged(f"it holds the configuration {configuration}, not {meta.configuration}")
         return CheckpointHeader(
             format=self.format,
             meta=meta,
@@ -439,9 +449,9 @@ class StateStore:
     def _start_publication(
         self,
         name: str,
-        draft: Draft,
+        draft: CheckpointDraft,
         meta: SnapshotMeta,
-        make: Callable[[Job], CheckpointHeader],
+        make: Callable[[BackgroundTask], CheckpointHeader],
         on_done: OnCheckpoint,
         *,
         prepare: bool = False,
@@ -449,45 +459,45 @@ class StateStore:
         """A job that makes a verified draft and publishes it; with `prepare` it also makes `install` of it fast."""
         known = self._checkpoints.find(meta) is not None
 
-        def work(job: Job) -> Continuation:
+        def work(task: BackgroundTask) -> Continuation:
             try:
-                header = make(job)
-                job.check()
+                header = make(task)
+                task.check()
                 if known:
                     draft.discard()
                 else:
                     draft.publish(header)
-            except Damaged as error:
+            except StateDamaged as error:
                 draft.discard()
                 return partial(on_done, CheckpointDamaged(meta, str(error)))
             except (RaftCacheError, OSError) as error:
                 draft.discard()
-                return partial(on_done, failed(meta, error))
-            except Cancelled:
+                return partial(on_done, failed_result(meta, error))
+            except TaskCancelled:
                 draft.discard()
                 raise
             if prepare:
-                self._prepare(header, job)
+                self._prepare(header, task)
             return partial(self._published, header, on_done, known=known)
 
-        self._jobs.start(name, work, partial(on_done, cancelled(meta)))
+        self._tasks.start(name, work, partial(on_done, cancelled_result(meta)))
 
-    def _prepare(self, header: CheckpointHeader, job: Job) -> None:
+    def _prepare(self, header: CheckpointHeader, task: BackgroundTask) -> None:
         """Makes the checkpoint ready for `install`, which does this itself where it was not done."""
         with self._preparing, suppress(RaftCacheError, OSError):
-            self._prepare_from(self._checkpoints.blocks(header), header.meta, job)
+            self._prepare_from(self._checkpoints.blocks(header), header.meta, task)
 
-    def _prepare_from(self, blocks: Iterator[bytes], meta: SnapshotMeta, job: Job) -> None:
+    def _prepare_from(self, blocks: Iterator[bytes], meta: SnapshotMeta, task: BackgroundTask) -> None:
         """The caller holds `_preparing`."""
         self._prepared = None
-        self._live.prepare(_cancellable(blocks, job))
+        self._live.prepare(_cancellable(blocks, task))
         self._prepared = meta
 
     def _published(self, header: CheckpointHeader, on_done: OnCheckpoint, *, known: bool) -> None:
         if self._checkpoints.find(header.meta) is None:
             if known:
                 # The draft was discarded for an equal checkpoint, which has been refused or pruned since.
-                on_done(cancelled(header.meta))
+                on_done(cancelled_result(header.meta))
                 return
             self._checkpoints.add(header)
         self._prune()
@@ -496,21 +506,21 @@ class StateStore:
     def _prune(self) -> None:
         """Remove what the newest checkpoint supersedes: renamed away here, unlinked beside the loop."""
         try:
-            directories = self._checkpoints.superseded()
+            directories = self._checkpoints.retire_superseded()
         except OSError:
             return  # Swept at the next start, or tried again after the next checkpoint.
 
-        def work(job: Job) -> Continuation:
+        def work(task: BackgroundTask) -> Continuation:
             for directory in directories:
-                job.check()
+                task.check()
                 try:
                     remove_tree(self._disk, directory)
                 except OSError:
                     pass
-            return nothing
+            return do_nothing
 
         if directories:
-            self._jobs.start("prune", work, nothing)
+            self._tasks.start("prune", work, do_nothing)
 
     # --- Sending --------------------------------------------------------------------------------------------------
 
@@ -530,38 +540,40 @@ class StateStore:
         if source is None:
             raise Corruption(f"{self.directory}: no checkpoint at index {meta.index}, term {meta.term}")
         if self.format == LOGICAL_FORMAT:
-            self._jobs.post(partial(on_done, self.open_checkpoint_for_read(meta)))
+            self._tasks.post(partial(on_done, self.open_checkpoint_for_read(meta)))
             return
         try:
             draft = self._checkpoints.draft()
         except OSError as error:
-            self._jobs.post(partial(on_done, failed(meta, error)))
+            self._tasks.post(partial(on_done, failed_result(meta, error)))
             return
 
-        def work(job: Job) -> Continuation:
+        def work(task: BackgroundTask) -> Continuation:
             try:
-                self._verifier.convert(self._checkpoints.state_path(source), draft.state_path, to_logical=True, job=job)
-                draft.adopt()
-            except Damaged as error:
+                self._verifier.convert(
+                    self._checkpoints.state_path(source), draft.state_path, to_logical=True, task=task
+                )
+                draft.digest_existing_file()
+            except StateDamaged as error:
                 draft.discard()
-                return partial(on_done, failed(meta, Corruption(str(error))))
+                return partial(on_done, failed_result(meta, Corruption(str(error))))
             except (RaftCacheError, OSError) as error:
                 draft.discard()
-                return partial(on_done, failed(meta, error))
-            except Cancelled:
+                return partial(on_done, failed_result(meta, error))
+            except TaskCancelled:
                 draft.discard()
                 raise
             header = replace(source, format=LOGICAL_FORMAT, state_bytes=draft.digest.size, digest=draft.digest.digest())
-            return lambda: on_done(Outgoing(draft.file, draft.state_path, header, draft.discard))
+            return lambda: on_done(CheckpointReader(draft.file, draft.state_path, header, draft.discard))
 
-        self._jobs.start("conversion", work, partial(on_done, cancelled(meta)))
+        self._tasks.start("conversion", work, partial(on_done, cancelled_result(meta)))
 
     def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
         """Copies the live state, whose machine must have been flushed. `on_done` gets the copy, or why there is none."""
         try:
             target = BackupCopy(self.directory)
         except OSError as error:
-            self._jobs.post(partial(on_done, str(error)))
+            self._tasks.post(partial(on_done, str(error)))
             return
 
         def give_up(reason: str) -> None:
@@ -573,24 +585,24 @@ class StateStore:
             copy = self._live.copy()
         except StateLost as error:
             # The replica meets the same error at its next step.
-            self._jobs.post(partial(give_up, error.message))
+            self._tasks.post(partial(give_up, error.message))
             return
 
-        def work(job: Job) -> Continuation:
+        def work(task: BackgroundTask) -> Continuation:
             def write(block: bytes) -> None:
                 target.append(block)
                 pace = self._config.copy_bytes_per_second
-                job.pause(len(block) / pace if pace else 0)
+                task.pause(len(block) / pace if pace else 0)
 
             try:
-                copy.draw(write)
-            except (Damaged, RaftCacheError, OSError) as error:
+                copy.stream_to(write)
+            except (StateDamaged, RaftCacheError, OSError) as error:
                 return partial(give_up, str(error))
             finally:
                 copy.release()
             return partial(on_done, target)
 
-        self._jobs.start("backup copy", work, partial(give_up, "its replica moved on"))
+        self._tasks.start("backup copy", work, partial(give_up, "its replica moved on"))
 
     # --- Receiving ------------------------------------------------------------------------------------------------
 
@@ -611,31 +623,37 @@ class StateStore:
         except OSError as error:
             raise storage_error(error, action=f"{self.directory}: begin to receive a snapshot") from error
         self._incoming = IncomingCheckpoint(
-            draft, meta, size=size, digest=digest, jobs=self._jobs, follow=self._follow, receive=self._receive
+            draft,
+            meta,
+            size=size,
+            digest=digest,
+            tasks=self._tasks,
+            follow=self._verify_while_receiving,
+            receive=self._receive,
         )
         return self._incoming
 
-    def _follow(self, draft: Draft, header: CheckpointHeader) -> None:
+    def _verify_while_receiving(self, draft: CheckpointDraft, header: CheckpointHeader) -> None:
         """Proves a large snapshot while it arrives. Where that fails, `_receive` tries again and reports why."""
 
-        def work(job: Job) -> Continuation:
+        def work(task: BackgroundTask) -> Continuation:
             with suppress(RaftCacheError, OSError):
-                self._prove(draft, header, job)
-            return nothing
+                self._verify_and_prepare(draft, header, task)
+            return do_nothing
 
         if header.format == self.format and 0 < self._config.follow_bytes_min <= header.state_bytes:
-            self._jobs.start("incoming copy", work, nothing)
+            self._tasks.start("incoming copy", work, do_nothing)
 
-    def _prove(self, draft: Draft, header: CheckpointHeader, job: Job) -> None:
+    def _verify_and_prepare(self, draft: CheckpointDraft, header: CheckpointHeader, task: BackgroundTask) -> None:
         """One pass proves what the disk holds, and copies it for the live state. Raises: `Corruption`, `OSError`."""
         with self._preparing:
-            if not draft.proven:
-                self._prepare_from(draft.read_back(header, partial(job.pause, FOLLOW_SECONDS)), header.meta, job)
-                draft.proven = True
+            if not draft.verified:
+                self._prepare_from(draft.read_back(header, partial(task.pause, FOLLOW_SECONDS)), header.meta, task)
+                draft.verified = True
 
     def _receive(
         self,
-        draft: Draft,
+        draft: CheckpointDraft,
         meta: SnapshotMeta,
         header: CheckpointHeader,
         await_syncs: Callable[[], None],
@@ -649,11 +667,11 @@ class StateStore:
             if draft.digest.digest() != header.digest:
                 raise Corruption(f"the snapshot at index {meta.index} was damaged on its way: its digest differs")
 
-        def take(job: Job) -> CheckpointHeader:
+        def take(task: BackgroundTask) -> CheckpointHeader:
             seal()
             if header.format != self.format:
                 raise UnsupportedVersion(f"a snapshot came as '{header.format}'; this node takes '{self.format}'")
-            self._prove(draft, header, job)
+            self._verify_and_prepare(draft, header, task)
             return header
 
         if header.format == LOGICAL_FORMAT != self.format:
@@ -661,7 +679,9 @@ class StateStore:
         else:
             self._start_publication("incoming checkpoint", draft, meta, take, on_done)
 
-    def _convert(self, draft: Draft, header: CheckpointHeader, seal: Callable[[], None], on_done: OnCheckpoint) -> None:
+    def _convert(
+        self, draft: CheckpointDraft, header: CheckpointHeader, seal: Callable[[], None], on_done: OnCheckpoint
+    ) -> None:
         """Makes a checkpoint of a received logical stream, and verifies it like an own one."""
         meta = header.meta
         try:
@@ -669,24 +689,24 @@ class StateStore:
         except OSError as error:
             refusal = error
 
-            def refuse(job: Job) -> CheckpointHeader:
+            def refuse(task: BackgroundTask) -> CheckpointHeader:
                 seal()
                 raise refusal
 
             self._start_publication("incoming checkpoint", draft, meta, refuse, on_done)
             return
 
-        def make(job: Job) -> CheckpointHeader:
+        def make(task: BackgroundTask) -> CheckpointHeader:
             try:
                 seal()
-                self._verifier.convert(draft.state_path, native.state_path, to_logical=False, job=job)
-                native.adopt()
+                self._verifier.convert(draft.state_path, native.state_path, to_logical=False, task=task)
+                native.digest_existing_file()
                 native.seal()
             finally:
                 draft.discard()
-            found = self._checked(self._verifier.verify(native.state_path, job), native, meta)
+            found = self._build_header(self._verifier.verify(native.state_path, task), native, meta)
             if (found.record_count, found.state_hash) != (header.record_count, header.state_hash):
-                raise Damaged(
+                raise StateDamaged(
                     f"it holds {found.record_count} records, hash {found.state_hash:032x}; the header differs"
                 )
             return found
@@ -721,21 +741,21 @@ class StateStore:
         Then: take a checkpoint, `install` it, apply the log from there. A checkpoint that was begun in this state makes
         its `install` fast. Not urgent: a replica that leads hands leadership off first.
         """
-        return self._records is not None and self._live.grown()
+        return self._records is not None and self._live.is_fragmented()
 
     def _cancel_all(self) -> None:
         """End what is in progress and wait for that: nothing touches the live records or drafts any more."""
         if self._incoming is not None:
             self._incoming.abandon()
             self._incoming = None
-        self._jobs.cancel_all()
+        self._tasks.cancel_all()
 
     def _prune_if_open(self) -> None:
         if self._records is not None:
             self._prune()
 
 
-def _cancellable(blocks: Iterator[bytes], job: Job) -> Iterator[bytes]:
+def _cancellable(blocks: Iterator[bytes], task: BackgroundTask) -> Iterator[bytes]:
     for block in blocks:
-        job.check()
+        task.check()
         yield block

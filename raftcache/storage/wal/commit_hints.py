@@ -16,23 +16,23 @@ from raftcache.errors import Corruption
 from raftcache.ids import ClusterId, Index, ReplicaId, Term
 from raftcache.storage.fs.disk import Disk, read_file
 
-MARKS_FILE = "committed"
-MARKS_VERSION = 1
+COMMIT_HINTS_FILE = "committed"
+COMMIT_HINTS_VERSION = 1
 
-Marks = Mapping[ReplicaId, tuple[Index, Term]]
+CommitHints = Mapping[ReplicaId, tuple[Index, Term]]
 """Index and term of an entry that is committed."""
 
 
-def save_marks(disk: Disk, directory: str, cluster: ClusterId, marks: Marks) -> None:
+def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hints: CommitHints) -> None:
     """Never raises: without marks a node waits for a leader."""
     facts = {
-        "version": MARKS_VERSION,
+        "version": COMMIT_HINTS_VERSION,
         "cluster": cluster,
-        "replicas": {str(replica): mark for replica, mark in marks.items()},
+        "replicas": {str(replica): mark for replica, mark in commit_hints.items()},
     }
     body = json.dumps(facts).encode()
     try:
-        file = disk.open(f"{directory}/{MARKS_FILE}", create=True)
+        file = disk.open(f"{directory}/{COMMIT_HINTS_FILE}", create=True)
         try:
             # What an earlier, longer one leaves behind the second line is not read.
             file.pwrite(b"%s\n%08x\n" % (body, crc32c(body)), 0)
@@ -42,14 +42,14 @@ def save_marks(disk: Disk, directory: str, cluster: ClusterId, marks: Marks) -> 
         pass
 
 
-def load_marks(disk: Disk, directory: str, cluster: ClusterId) -> Marks:
+def load_commit_hints(disk: Disk, directory: str, cluster: ClusterId) -> CommitHints:
     """What was saved for this cluster; empty where there is nothing, or nothing intact."""
     try:
-        body, checksum, *_ = read_file(disk, f"{directory}/{MARKS_FILE}").split(b"\n", 2)
+        body, checksum, *_ = read_file(disk, f"{directory}/{COMMIT_HINTS_FILE}").split(b"\n", 2)
         if checksum != b"%08x" % crc32c(body):
             return {}
         facts = json.loads(body)
-        if (facts["version"], facts["cluster"]) != (MARKS_VERSION, cluster):
+        if (facts["version"], facts["cluster"]) != (COMMIT_HINTS_VERSION, cluster):
             return {}
         return {
             ReplicaId(int(replica)): (Index(index), Term(term)) for replica, (index, term) in facts["replicas"].items()

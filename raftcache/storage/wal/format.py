@@ -10,9 +10,9 @@ Rules of this file:
   a block that was written to (or copied from) another place fails;
 - `previous crc` and `sequence` chain the batches: one that is missing, stale or out of order cannot go unnoticed;
 - a batch that was torn by a crash can be told from one that was written completely and damaged later (`is_damaged_batch`);
-- the first batch of a segment holds an `Opening` and nothing else. It repeats where its predecessor ended (the seal),
+- the first batch of a segment holds an `OpeningRecord` and nothing else. It repeats where its predecessor ended (the seal),
   and states every replica's log as it was then, so that recovery may begin at any segment;
-- entries name the term of their predecessor, and `Ends` records repeat where all logs end.
+- entries name the term of their predecessor, and `LogEndsRecord` records repeat where all logs end.
   With both, what lies behind a damaged batch can be used (`salvage`).
 
 Any change needs a new `FORMAT_VERSION`. The place of magic, version and crc in the header stays for ever.
@@ -29,31 +29,31 @@ from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration, encode_configuration
 from raftcache.raft.log_repair import LogEnd
-from raftcache.raft.messages import Entry, SnapshotMeta, data_bytes_of
+from raftcache.raft.messages import LogEntry, SnapshotMeta, data_bytes_of
 from raftcache.storage.fs.file_header import check_format, check_owner
 
 FORMAT_VERSION = 1
 
-Position = NewType("Position", int)
+WalPosition = NewType("WalPosition", int)
 """A place in the node's log: segment number in the high bits, offset in its file in the low 32. Grows for ever."""
 
-NOWHERE_YET = Position(0)
+NO_POSITION = WalPosition(0)
 """Before the first segment (which has number 1)."""
 
 OFFSET_BITS = 32
 
 
-def position_of(segment: int, offset: int) -> Position:
+def position_of(segment: int, offset: int) -> WalPosition:
     assert 0 <= offset < 1 << OFFSET_BITS, f"offset {offset} does not fit into {OFFSET_BITS} bits"
-    return Position(segment << OFFSET_BITS | offset)
+    return WalPosition(segment << OFFSET_BITS | offset)
 
 
-def place_of(position: Position) -> tuple[int, int]:
+def split_position(position: WalPosition) -> tuple[int, int]:
     """The segment's number and the offset."""
     return position >> OFFSET_BITS, position & ((1 << OFFSET_BITS) - 1)
 
 
-def describe_position(position: Position) -> str:
+def describe_position(position: WalPosition) -> str:
     """For messages to people."""
     return f"segment {position >> OFFSET_BITS}, offset {position & ((1 << OFFSET_BITS) - 1)}"
 
@@ -81,7 +81,7 @@ def owner_of_segment(header: bytes) -> tuple[ClusterId, NodeId] | None:
     return ClusterId(cluster), NodeId(node)
 
 
-def size_at_birth(header: bytes) -> int:
+def size_at_creation(header: bytes) -> int:
     """Returns the size in bytes that a segment file had when it was created, as its valid `header` records it."""
     return int(_SEGMENT_HEADER.unpack_from(header)[2])
 
@@ -142,7 +142,7 @@ def segment_seed(node: NodeId, number: int) -> int:
 
 
 @dataclass(slots=True, frozen=True)
-class BatchHeader:
+class WalBatchHeader:
     """A batch that was read and whose checksum is right."""
 
     offset: int
@@ -151,7 +151,7 @@ class BatchHeader:
     crc: int
     previous_crc: int
     sequence: int
-    synced_upto: Position
+    synced_upto: WalPosition
     """Everything before this position was proven to be on the disk when this batch was written."""
 
 
@@ -160,7 +160,7 @@ def claimed_size(header: bytes) -> int:
     return BATCH_HEADER_BYTES + (int(_BATCH_HEADER.unpack(header)[2]) if len(header) == BATCH_HEADER_BYTES else 0)
 
 
-def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHeader | None:
+def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> WalBatchHeader | None:
     """The batch at `offset` of a segment's content from `base` on, or None where there is no valid one."""
     if offset + BATCH_HEADER_BYTES > len(content):
         return None
@@ -171,7 +171,7 @@ def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> BatchHe
     with memoryview(content) as view:
         if crc32c(view[offset + 4 : end], crc32c(_OFFSET.pack(base + offset), seed)) != crc:
             return None
-    return BatchHeader(offset, end, crc, previous_crc, sequence, Position(synced_upto))
+    return WalBatchHeader(offset, end, crc, previous_crc, sequence, WalPosition(synced_upto))
 
 
 def is_damaged_batch(content: bytes, offset: int) -> bool:
@@ -215,7 +215,7 @@ def _blank_sectors(batch: bytes | bytearray, offset: int) -> int:
 
 # --- Records --------------------------------------------------------------------------------------------------------
 
-_ENTRIES, _MOVED, _SNAPSHOT, _COMPACT, _CREATE, _REMOVE, _OPENING, _RENOUNCE, _REMNANT, _ENDS = range(1, 11)
+_ENTRIES, _MOVED, _SNAPSHOT, _COMPACT, _CREATE, _REMOVE, _OPENING, _RELEASE, _REMNANT, _ENDS = range(1, 11)
 
 _ENTRIES_HEADER: Final = struct.Struct("<BQQIIQ")  # kind, replica, first index, count, bytes of data, previous term
 _ENDS_HEADER: Final = struct.Struct("<BI")  # kind, replicas
@@ -226,7 +226,7 @@ _COMPACT_RECORD: Final = struct.Struct("<BQQQ")  # kind, replica, index, term
 _CREATE_RECORD: Final = struct.Struct("<BQQ")  # kind, replica, shard
 _REMOVE_RECORD: Final = struct.Struct("<BQ")  # kind, replica
 _OPENING_HEADER: Final = struct.Struct("<BQQII")  # kind, previous end, first segment, replicas, removed replicas
-_RENOUNCE_RECORD: Final = struct.Struct("<BQ")  # kind, first segment
+_RELEASE_RECORD: Final = struct.Struct("<BQ")  # kind, first segment
 _LOG_STATE: Final = struct.Struct(
     "<QQQQQQQI"
 )  # replica, shard, start index, start term, last index, snapshot index and term, length
@@ -235,11 +235,11 @@ _REPLICA: Final = struct.Struct("<Q")
 ENTRY_BYTES: Final = _ENTRY.size
 """What an entry costs in the log beside its data."""
 END_BYTES: Final = _LOG_END.size
-"""What a log costs in an `Ends` record."""
+"""What a log costs in an `LogEndsRecord` record."""
 
 
 @dataclass(slots=True)
-class Entries:
+class EntriesRecord:
     """Entries appended to a replica's log; where they overlap it, the log is first cut at `first_index`.
 
     With `moved`, the same entries as the log has, written again so that an old segment can go: nothing is cut.
@@ -262,7 +262,7 @@ class Entries:
 
 
 @dataclass(slots=True)
-class Snapshot:
+class SnapshotRecord:
     """The replica's log restarts after `meta`; all entries are dropped."""
 
     replica: ReplicaId
@@ -270,7 +270,7 @@ class Snapshot:
 
 
 @dataclass(slots=True)
-class Compact:
+class CompactRecord:
     """Entries up to and including `index` are dropped."""
 
     replica: ReplicaId
@@ -279,7 +279,7 @@ class Compact:
 
 
 @dataclass(slots=True)
-class Create:
+class CreateRecord:
     """A new replica, with an empty log."""
 
     replica: ReplicaId
@@ -287,7 +287,7 @@ class Create:
 
 
 @dataclass(slots=True)
-class Remove:
+class RemoveRecord:
     """The tombstone of a replica: its log is gone, its id will never be used again."""
 
     replica: ReplicaId
@@ -295,7 +295,7 @@ class Remove:
 
 @dataclass(slots=True, frozen=True)
 class LogState:
-    """A replica's log as an `Opening` states it: entries `(start_index, last_index]`, wherever they lie."""
+    """A replica's log as an `OpeningRecord` states it: entries `(start_index, last_index]`, wherever they lie."""
 
     replica: ReplicaId
     shard: ShardId
@@ -303,14 +303,14 @@ class LogState:
     start_term: Term
     last_index: Index
     snapshot: SnapshotMeta | None
-    """The last `Snapshot` record's; where the log began, not the newest checkpoint."""
+    """The last `SnapshotRecord` record's; where the log began, not the newest checkpoint."""
 
 
 @dataclass(slots=True)
-class Opening:
+class OpeningRecord:
     """The first record of a segment."""
 
-    previous_end: Position
+    previous_end: WalPosition
     """Where the log went on from: what its predecessor holds beyond was cut, and is dead. 0: the first segment ever."""
     first_segment: int
     """No record in an older segment is needed any more."""
@@ -319,14 +319,14 @@ class Opening:
 
 
 @dataclass(slots=True)
-class Renounce:
+class ReleaseRecord:
     """Older segments than `first_segment` may be deleted from here on, once this record is proven to be on the disk."""
 
     first_segment: int
 
 
 @dataclass(slots=True)
-class Ends:
+class LogEndsRecord:
     """All replicas of the node, and where each log ended *before* this batch."""
 
     encoded: bytes
@@ -336,15 +336,24 @@ class Ends:
         return {each[0]: (each[1], each[2]) for each in _LOG_END.iter_unpack(self.encoded)}
 
 
-Record = Entries | Snapshot | Compact | Create | Remove | Opening | Renounce | Ends
+WalRecord = (
+    EntriesRecord
+    | SnapshotRecord
+    | CompactRecord
+    | CreateRecord
+    | RemoveRecord
+    | OpeningRecord
+    | ReleaseRecord
+    | LogEndsRecord
+)
 
 
 def encode_end(replica: ReplicaId, end: LogEnd) -> bytes:
-    """One log's part of an `Ends` record."""
+    """One log's part of an `LogEndsRecord` record."""
     return _LOG_END.pack(replica, end[0], end[1])
 
 
-class BatchBuilder:
+class WalBatchBuilder:
     """Collects the records of one batch as pieces of bytes; entries' data is not copied until `frame`."""
 
     __slots__ = ("_pieces", "size")
@@ -357,7 +366,7 @@ class BatchBuilder:
     def entries(
         self,
         replica: ReplicaId,
-        entries: Sequence[Entry],
+        entries: Sequence[LogEntry],
         *,
         previous_term: Term,
         moved: bool = False,
@@ -387,14 +396,14 @@ class BatchBuilder:
     def remove(self, replica: ReplicaId) -> None:
         self._add(_REMOVE_RECORD.pack(_REMOVE, replica))
 
-    def renounce(self, first_segment: int) -> None:
-        self._add(_RENOUNCE_RECORD.pack(_RENOUNCE, first_segment))
+    def release(self, first_segment: int) -> None:
+        self._add(_RELEASE_RECORD.pack(_RELEASE, first_segment))
 
     def ends(self, encoded: Collection[bytes]) -> None:
         """`encoded`: by `encode_end`."""
         self._add(_ENDS_HEADER.pack(_ENDS, len(encoded)) + b"".join(encoded))
 
-    def opening(self, opening: Opening) -> None:
+    def opening(self, opening: OpeningRecord) -> None:
         logs, removed = opening.logs, opening.removed
         self._add(_OPENING_HEADER.pack(_OPENING, opening.previous_end, opening.first_segment, len(logs), len(removed)))
         for log in logs:
@@ -416,7 +425,7 @@ class BatchBuilder:
         return (self.size // BATCH_ALIGNMENT + 1) * BATCH_ALIGNMENT
 
     def frame(
-        self, *, seed: int, offset: int, previous_crc: int, sequence: int, synced_upto: Position
+        self, *, seed: int, offset: int, previous_crc: int, sequence: int, synced_upto: WalPosition
     ) -> tuple[bytearray, int]:
         """The batch's bytes for this place in the log, joined once, and its crc."""
         length = self.padded_size()
@@ -433,9 +442,9 @@ class BatchBuilder:
         return framed, crc
 
 
-def decode_records(content: bytes, batch: BatchHeader, path: str) -> list[Record]:
+def decode_records(content: bytes, batch: WalBatchHeader, path: str) -> list[WalRecord]:
     """The records of a batch whose checksum is right. Raises `Corruption` where they make no sense all the same."""
-    records: list[Record] = []
+    records: list[WalRecord] = []
     at = batch.offset + BATCH_HEADER_BYTES
     try:
         while at < batch.end and content[at] != _END:
@@ -452,7 +461,7 @@ def decode_records(content: bytes, batch: BatchHeader, path: str) -> list[Record
     return records
 
 
-def _decode_record(content: bytes, at: int) -> tuple[Record, int]:
+def _decode_record(content: bytes, at: int) -> tuple[WalRecord, int]:
     kind = content[at]
     match kind:
         case 1 | 2 | 9:
@@ -461,30 +470,30 @@ def _decode_record(content: bytes, at: int) -> tuple[Record, int]:
             _, replica, index, term, length = _SNAPSHOT_HEADER.unpack_from(content, at)
             at += _SNAPSHOT_HEADER.size
             meta = SnapshotMeta(Index(index), Term(term), decode_configuration(content[at : at + length]))
-            return Snapshot(ReplicaId(replica), meta), at + length
+            return SnapshotRecord(ReplicaId(replica), meta), at + length
         case 4:
             _, replica, index, term = _COMPACT_RECORD.unpack_from(content, at)
-            return Compact(ReplicaId(replica), Index(index), Term(term)), at + _COMPACT_RECORD.size
+            return CompactRecord(ReplicaId(replica), Index(index), Term(term)), at + _COMPACT_RECORD.size
         case 5:
             _, replica, shard = _CREATE_RECORD.unpack_from(content, at)
-            return Create(ReplicaId(replica), ShardId(shard)), at + _CREATE_RECORD.size
+            return CreateRecord(ReplicaId(replica), ShardId(shard)), at + _CREATE_RECORD.size
         case 6:
             _, replica = _REMOVE_RECORD.unpack_from(content, at)
-            return Remove(ReplicaId(replica)), at + _REMOVE_RECORD.size
+            return RemoveRecord(ReplicaId(replica)), at + _REMOVE_RECORD.size
         case 7:
             return _decode_opening(content, at)
         case 8:
-            _, first_segment = _RENOUNCE_RECORD.unpack_from(content, at)
-            return Renounce(first_segment), at + _RENOUNCE_RECORD.size
+            _, first_segment = _RELEASE_RECORD.unpack_from(content, at)
+            return ReleaseRecord(first_segment), at + _RELEASE_RECORD.size
         case 10:
             start = at + _ENDS_HEADER.size
             end = start + _ENDS_HEADER.unpack_from(content, at)[1] * END_BYTES
-            return Ends(content[start:end]), end
+            return LogEndsRecord(content[start:end]), end
         case _:
             raise ValueError(f"record kind {kind} is unknown")
 
 
-def _decode_entries(content: bytes, at: int) -> tuple[Entries, int]:
+def _decode_entries(content: bytes, at: int) -> tuple[EntriesRecord, int]:
     kind, replica, first_index, count, data_bytes, previous_term = _ENTRIES_HEADER.unpack_from(content, at)
     heads_at = at + _ENTRIES_HEADER.size
     data_at = heads_at + count * _ENTRY.size
@@ -497,7 +506,7 @@ def _decode_entries(content: bytes, at: int) -> tuple[Entries, int]:
     for length in lengths:
         crcs.append(crc32c(content[start : start + length]))
         start += length
-    entries = Entries(
+    entries = EntriesRecord(
         replica=ReplicaId(replica),
         first_index=Index(first_index),
         moved=kind != _ENTRIES,
@@ -512,10 +521,10 @@ def _decode_entries(content: bytes, at: int) -> tuple[Entries, int]:
     return entries, start
 
 
-def _decode_opening(content: bytes, at: int) -> tuple[Opening, int]:
+def _decode_opening(content: bytes, at: int) -> tuple[OpeningRecord, int]:
     _, previous_end, first_segment, logs, removed = _OPENING_HEADER.unpack_from(content, at)
     at += _OPENING_HEADER.size
-    opening = Opening(Position(previous_end), first_segment, [], [])
+    opening = OpeningRecord(WalPosition(previous_end), first_segment, [], [])
     for _ in range(logs):
         replica, shard, start_index, start_term, last_index, index, term, length = _LOG_STATE.unpack_from(content, at)
         at += _LOG_STATE.size

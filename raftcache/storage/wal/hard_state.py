@@ -13,7 +13,7 @@ Either copy bad: the other is used and the bad one rewritten. Both bad: the node
 voted for what it no longer knows; it comes back as a new member.
 
 The files also carry the log's watermark (see `wal.py`) at the time they were written: a second place, in another file,
-that says how far the log is proven to be on the disk. They carry the `Ledger`, too.
+that says how far the log is proven to be on the disk. They carry the `LogSummary`, too.
 
 Caveat: a copy of the directory from an earlier day (a restored disk image) is whole, consistent and wrong. Nothing in
 it can tell; other nodes can (`boot_ids.py`).
@@ -33,13 +33,13 @@ from raftcache.raft.log_repair import LogEnd
 from raftcache.raft.messages import HardState
 from raftcache.storage.fs.disk import Disk, DiskFile, read_file, write_file_atomically
 from raftcache.storage.fs.file_header import check_format, check_owner
-from raftcache.storage.wal.format import NOWHERE_YET, Position
+from raftcache.storage.wal.format import NO_POSITION, WalPosition
 
 HARD_STATE_VERSION = 2
 _MAGIC = b"RAFTHARD"
 _HEADER = struct.Struct("<8sIIQQQQQ")  # magic, version, replicas, sequence, cluster, node, incarnation, watermark
 _SLOT = struct.Struct("<QQQ")  # replica, term, vote
-_LEDGER = struct.Struct("<I?")  # logs, closed
+_SUMMARY = struct.Struct("<I?")  # logs, closed
 _LOG = struct.Struct("<QQQQ?QQ")  # replica, shard, term and index of its end, has a floor, term and index of that
 _CRC = struct.Struct("<I")
 
@@ -54,7 +54,7 @@ def hard_state_paths(directory: str) -> tuple[str, str]:
 
 
 @dataclass(slots=True)
-class Ledger:
+class LogSummary:
     """The logs as of the watermark. It lies apart from them, so that damage cannot take entries together with their names."""
 
     shards: dict[ReplicaId, ShardId] = field(default_factory=dict)
@@ -71,9 +71,9 @@ class HardStateTable:
 
     sequence: int
     """+1 at each save; the copy with the higher one is newer."""
-    watermark: Position
+    watermark: WalPosition
     states: dict[ReplicaId, HardState]
-    ledger: Ledger | None = None
+    summary: LogSummary | None = None
     """None only where nothing was read from the files: in a new table, or if both copies are damaged."""
 
 
@@ -153,7 +153,7 @@ class HardStateFiles:
     @staticmethod
     def create(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId, incarnation: int) -> None:
         """The first pair of a new log, durable. Raises OSError."""
-        empty = HardStateTable(sequence=1, watermark=NOWHERE_YET, states={})
+        empty = HardStateTable(sequence=1, watermark=NO_POSITION, states={})
         for copy, path in enumerate(hard_state_paths(directory)):
             _create_copy(disk, path, _encode(empty, copy, cluster=cluster, node=node, incarnation=incarnation))
 
@@ -192,7 +192,7 @@ class HardStateFiles:
 
         Raises: `StorageFull`, with nothing changed.
         """
-        needed = _HEADER.size + _LEDGER.size + replicas * (_SLOT.size + _LOG.size) + _CRC.size
+        needed = _HEADER.size + _SUMMARY.size + replicas * (_SLOT.size + _LOG.size) + _CRC.size
         for path, file in zip(self._paths, self._files, strict=True):
             try:
                 if file.size() < needed:
@@ -203,9 +203,9 @@ class HardStateFiles:
                     self._fatal(f"{path}: {error}")
                 raise StorageFull(f"{path}: no space for the hard state of {replicas} replicas") from error
 
-    def save(self, watermark: Position, ledger: Ledger | None = None) -> None:
+    def save(self, watermark: WalPosition, summary: LogSummary | None = None) -> None:
         """Write and sync both copies, one after the other. Any error is fatal."""
-        table = HardStateTable(self.sequence + 1, watermark, dict(self._states), ledger)
+        table = HardStateTable(self.sequence + 1, watermark, dict(self._states), summary)
         for copy, (path, file) in enumerate(zip(self._paths, self._files, strict=True)):
             data = _encode(table, copy, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
             try:
@@ -218,9 +218,9 @@ class HardStateFiles:
         self.saved = table
         self._changed = False
 
-    def mend(self) -> list[str]:
+    def repair(self) -> list[str]:
         """Read both copies by their names, and replace those that are not as last saved. Returns their paths."""
-        mended = []
+        repaired = []
         for copy, path in enumerate(self._paths):
             data = _encode(self.saved, copy, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
             try:
@@ -233,8 +233,8 @@ class HardStateFiles:
                 self._fatal(f"{path}: repair failed: {error}")
             self._files[copy].close()
             self._files[copy] = self._disk.open(path)
-            mended.append(path)
-        return mended
+            repaired.append(path)
+        return repaired
 
     def close(self) -> None:
         for file in self._files:
@@ -292,21 +292,23 @@ def _begins_with(disk: Disk, path: str, data: bytes) -> bool:
         return False
 
 
-def _encode_ledger(ledger: Ledger) -> bytes:
+def _encode_summary(summary: LogSummary) -> bytes:
     logs = [
-        _LOG.pack(replica, shard, *ledger.ends[replica], replica in ledger.floors, *ledger.floors.get(replica, (0, 0)))
-        for replica, shard in sorted(ledger.shards.items())
+        _LOG.pack(
+            replica, shard, *summary.ends[replica], replica in summary.floors, *summary.floors.get(replica, (0, 0))
+        )
+        for replica, shard in sorted(summary.shards.items())
     ]
-    return b"".join([_LEDGER.pack(len(logs), ledger.closed), *logs])
+    return b"".join([_SUMMARY.pack(len(logs), summary.closed), *logs])
 
 
-def _decode_ledger(data: bytes) -> Ledger:
-    ledger = Ledger(closed=_LEDGER.unpack_from(data)[1])
-    for replica, shard, term, index, has_floor, floor_term, floor_index in _LOG.iter_unpack(data[_LEDGER.size :]):
-        ledger.shards[replica], ledger.ends[replica] = shard, (term, index)
+def _decode_summary(data: bytes) -> LogSummary:
+    summary = LogSummary(closed=_SUMMARY.unpack_from(data)[1])
+    for replica, shard, term, index, has_floor, floor_term, floor_index in _LOG.iter_unpack(data[_SUMMARY.size :]):
+        summary.shards[replica], summary.ends[replica] = shard, (term, index)
         if has_floor:
-            ledger.floors[replica] = (floor_term, floor_index)
-    return ledger
+            summary.floors[replica] = (floor_term, floor_index)
+    return summary
 
 
 def _encode(table: HardStateTable, copy: int, *, cluster: ClusterId, node: NodeId, incarnation: int) -> bytes:
@@ -314,7 +316,7 @@ def _encode(table: HardStateTable, copy: int, *, cluster: ClusterId, node: NodeI
     header = _HEADER.pack(
         _MAGIC, HARD_STATE_VERSION, len(slots), table.sequence, cluster, node, incarnation, table.watermark
     )
-    body = b"".join([header, *slots, _encode_ledger(table.ledger or Ledger())])
+    body = b"".join([header, *slots, _encode_summary(table.summary or LogSummary())])
     # The copy's letter is part of the checksum: one file copied over the other does not pass for the pair.
     return body + _CRC.pack(crc32c(body, copy))
 
@@ -332,9 +334,9 @@ def _load(disk: Disk, path: str, copy: int, *, cluster: ClusterId, node: NodeId)
     if magic != _MAGIC:
         return None
     check_format(path, version, HARD_STATE_VERSION)
-    if end + _LEDGER.size > len(data):
+    if end + _SUMMARY.size > len(data):
         return None
-    end += _LEDGER.size + _LEDGER.unpack_from(data, end)[0] * _LOG.size
+    end += _SUMMARY.size + _SUMMARY.unpack_from(data, end)[0] * _LOG.size
     if end + _CRC.size > len(data) or crc32c(data[:end], copy) != _CRC.unpack_from(data, end)[0]:
         return None
     check_owner(path, found_cluster, found_node, cluster=cluster, node=node)
@@ -342,5 +344,5 @@ def _load(disk: Disk, path: str, copy: int, *, cluster: ClusterId, node: NodeId)
         ReplicaId(replica): HardState(Term(term), ReplicaId(vote))
         for replica, term, vote in _SLOT.iter_unpack(data[_HEADER.size : slots_end])
     }
-    ledger = _decode_ledger(data[slots_end:end])
-    return HardStateTable(sequence, Position(watermark), states, ledger)
+    summary = _decode_summary(data[slots_end:end])
+    return HardStateTable(sequence, WalPosition(watermark), states, summary)

@@ -4,25 +4,27 @@ from collections.abc import Iterator
 
 from raftcache.errors import Corruption
 from raftcache.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId, Term
-from raftcache.raft.log_repair import Span, next_fetch
-from raftcache.raft.messages import Entry
+from raftcache.raft.log_repair import TermSpan, next_fetch
+from raftcache.raft.messages import LogEntry
 from raftcache.storage.fs.disk import Disk
-from raftcache.storage.wal.commit_hints import load_marks
-from raftcache.storage.wal.format import NOWHERE_YET, BatchHeader, Record
+from raftcache.storage.wal.commit_hints import load_commit_hints
+from raftcache.storage.wal.format import NO_POSITION, WalBatchHeader, WalRecord
 from raftcache.storage.wal.hard_state import HardStateTable, hard_state_paths, read_pair
-from raftcache.storage.wal.recovery import Recovered, Scanned, scan
-from raftcache.storage.wal.replica_log import RecentEntries, ReplicaLog, read_span, spans_in
+from raftcache.storage.wal.recovery import RecoveredWal, ScannedSegment, scan
+from raftcache.storage.wal.replica_log import EntryCache, ReplicaLog, read_span, spans_in
 from raftcache.storage.wal.salvage import recover_or_salvage
-from raftcache.storage.wal.segment import Damage, open_segment, segment_numbers
+from raftcache.storage.wal.segment import WalDamage, open_segment, segment_numbers
 
 PAGE_BYTES = 4 << 20
 """Entries in memory at once."""
 
 
-class Survey:
-    """The logs as a node would find them at its start; see `Recovered`. Files stay open until `close`."""
+class WalInspection:
+    """The logs as a node would find them at its start; see `RecoveredWal`. Files stay open until `close`."""
 
-    def __init__(self, scanned: dict[int, Scanned], recovered: Recovered, table: HardStateTable | None) -> None:
+    def __init__(
+        self, scanned: dict[int, ScannedSegment], recovered: RecoveredWal, table: HardStateTable | None
+    ) -> None:
         self.logs = recovered.logs
         self.remnants = recovered.remnants
         self.floors = recovered.floors
@@ -32,11 +34,11 @@ class Survey:
         """None: both copies are unusable."""
         self._scanned = scanned
 
-    def entries_after(self, replica: ReplicaId, index: Index, term: Term) -> Iterator[Entry]:
+    def entries_after(self, replica: ReplicaId, index: Index, term: Term) -> Iterator[LogEntry]:
         """See the function of this name."""
         return entries_after([self.logs[replica], *self.remnants.get(replica, [])], index, term)
 
-    def batches(self) -> Iterator[tuple[str, BatchHeader, list[Record]]]:
+    def batches(self) -> Iterator[tuple[str, WalBatchHeader, list[WalRecord]]]:
         """Every batch whose checksum is right, in order, with the path of its file."""
         for found in self._scanned.values():
             for batch, records in found.batches.values():
@@ -47,9 +49,9 @@ class Survey:
             found.segment.file.close()
 
 
-def entries_after(pieces: list[ReplicaLog], index: Index, term: Term) -> Iterator[Entry]:
+def entries_after(pieces: list[ReplicaLog], index: Index, term: Term) -> Iterator[LogEntry]:
     """The most up-to-date path of sound entries that continues the given one. The pieces may be of any replicas of one group."""
-    offers: dict[ReplicaId, list[Span]] = {NO_REPLICA: spans_in(pieces)}
+    offers: dict[ReplicaId, list[TermSpan]] = {NO_REPLICA: spans_in(pieces)}
     while (fetch := next_fetch((term, index), [], offers, None)) is not None:
         entries = read_span(pieces, fetch.span, PAGE_BYTES)
         if not entries:
@@ -58,7 +60,7 @@ def entries_after(pieces: list[ReplicaLog], index: Index, term: Term) -> Iterato
         term, index = entries[-1].term, entries[-1].index
 
 
-def survey(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -> Survey:
+def inspect_wal(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -> WalInspection:
     """Reads the log in `directory`; writes and syncs nothing.
 
     Raises: `IdentityMismatch`, `UnsupportedVersion`, OSError; `Corruption` only where sound batches make no sense.
@@ -72,10 +74,10 @@ def survey(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -> S
         number: scan(open_segment(disk, directory, number, node=node), cluster=cluster, node=node)
         for number in segment_numbers(disk, directory)
     }
-    recovered = recover_or_salvage(scanned, directory, table or HardStateTable(0, NOWHERE_YET, {}), RecentEntries(0))
-    recovered.damage += [Damage(path, 0, "this copy of the hard state is damaged or missing") for path in bad_copies]
-    for replica, (index, term) in load_marks(disk, directory, cluster).items():
+    recovered = recover_or_salvage(scanned, directory, table or HardStateTable(0, NO_POSITION, {}), EntryCache(0))
+    recovered.damage += [WalDamage(path, 0, "this copy of the hard state is damaged or missing") for path in bad_copies]
+    for replica, (index, term) in load_commit_hints(disk, directory, cluster).items():
         log = recovered.logs.get(replica)
         if log is not None and log.term(index) == term:
             log.committed = index
-    return Survey(scanned, recovered, table)
+    return WalInspection(scanned, recovered, table)

@@ -11,12 +11,12 @@ valid batch (before or behind the break) or the hard-state files say "synced up 
 "A bad batch with a valid one behind it is damage" would be wrong: pages of un-synced batches reach the disk in any
 order. And a valid batch that was never synced may stay: it may become durable late, like a delayed write.
 
-**The cut is recorded.** After recovery the log goes on in a *fresh* segment, whose `Opening` says where the log went on
+**The cut is recorded.** After recovery the log goes on in a *fresh* segment, whose `OpeningRecord` says where the log went on
 from; what the old segment holds beyond is dead for every later recovery, however valid it looks.
 
-How the segments hang together: each `Opening` names the position it continues from. The forward scan therefore hops to
-the segment that claims the place where it stands. Where to begin: at the `first_segment` that the newest `Opening` or
-`Renounce` states that is proven synced, since segments are deleted only after the record that renounces them is.
+How the segments hang together: each `OpeningRecord` names the position it continues from. The forward scan therefore hops to
+the segment that claims the place where it stands. Where to begin: at the `first_segment` that the newest `OpeningRecord` or
+`ReleaseRecord` states that is proven synced, since segments are deleted only after the record that renounces them is.
 
 Before anything is read: `fdatasync` (so that what is read is on the disk: a crash of the process alone leaves dirty
 pages; `Wal.open` has done the same for the names, by fsync of the directory), then `drop_cache` (so that pages which a
@@ -39,35 +39,35 @@ from raftcache.storage.fs.disk import Disk
 from raftcache.storage.wal.format import (
     BATCH_ALIGNMENT,
     BATCH_MAGIC_BYTES,
-    NOWHERE_YET,
+    NO_POSITION,
     OFFSET_BITS,
     SEGMENT_HEADER_BYTES,
-    BatchHeader,
-    Compact,
-    Create,
-    Ends,
-    Entries,
-    Opening,
-    Position,
-    Record,
-    Remove,
-    Renounce,
-    Snapshot,
+    CompactRecord,
+    CreateRecord,
+    EntriesRecord,
+    LogEndsRecord,
+    OpeningRecord,
+    ReleaseRecord,
+    RemoveRecord,
+    SnapshotRecord,
+    WalBatchHeader,
+    WalPosition,
+    WalRecord,
     claimed_number,
     decode_records,
     describe_position,
     is_damaged_batch,
     is_segment_header_valid,
-    place_of,
     position_of,
     read_batch,
     segment_seed,
-    size_at_birth,
+    size_at_creation,
+    split_position,
 )
-from raftcache.storage.wal.replica_log import NOWHERE, RecentEntries, ReplicaLog
+from raftcache.storage.wal.replica_log import UNKNOWN_SEGMENT, EntryCache, ReplicaLog
 from raftcache.storage.wal.segment import (
-    Damage,
     Segment,
+    WalDamage,
     open_segment,
     segment_numbers,
     segment_path,
@@ -88,12 +88,12 @@ ADVICE = (
 
 
 @dataclass(slots=True)
-class Scanned:
+class ScannedSegment:
     """One segment file, read once."""
 
     segment: Segment
     header_valid: bool
-    batches: dict[int, tuple[BatchHeader, list[Record]]]
+    batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]]
     """By offset; every batch whose checksum is right, also those behind a bad one."""
     damaged: set[int]
     """The offsets at which a valid batch is followed by one that was written completely and is invalid now."""
@@ -101,19 +101,19 @@ class Scanned:
     """Nothing but zeros after the header: allocated ahead, never used."""
     whole: bool
     """The file is as long as at its birth, and all of it can be read."""
-    strays: list[Entries]
+    strays: list[EntriesRecord]
     """The entries of another segment, if this file is that segment under a wrong name."""
 
     @property
-    def opening(self) -> tuple[Opening, BatchHeader] | None:
+    def opening(self) -> tuple[OpeningRecord, WalBatchHeader] | None:
         found = self.batches.get(SEGMENT_HEADER_BYTES)
-        if found is None or not found[1] or not isinstance(found[1][0], Opening):
+        if found is None or not found[1] or not isinstance(found[1][0], OpeningRecord):
             return None
         return found[1][0], found[0]
 
 
 @dataclass(slots=True)
-class Recovered:
+class RecoveredWal:
     """The log as it is, and what `Wal` needs to go on with it."""
 
     logs: dict[ReplicaId, ReplicaLog] = field(default_factory=dict)
@@ -124,7 +124,7 @@ class Recovered:
     """Behind the cut, or older than any record that is needed."""
     spare: Segment | None = None
     """Allocated ahead by an earlier life, and blank."""
-    end: Position = NOWHERE_YET
+    end: WalPosition = NO_POSITION
     """Where the log ends. 0: there is no log yet."""
     last_crc: int = 0
     sequence: int = 0
@@ -132,7 +132,7 @@ class Recovered:
     """The highest segment number in use, dead ones included."""
     salvaged: bool = False
     """The segments could not simply be replayed. Only then is there any of the following."""
-    damage: list[Damage] = field(default_factory=list)
+    damage: list[WalDamage] = field(default_factory=list)
     suspects: set[int] = field(default_factory=set)
     """The segments that may hold more than could be read."""
     floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
@@ -156,18 +156,20 @@ def durable_segments(disk: Disk, directory: str, *, node: NodeId, fatal: Callabl
     return segments
 
 
-def recover(scanned: dict[int, Scanned], directory: str, *, watermark: Position, cache: RecentEntries) -> Recovered:
+def recover(
+    scanned: dict[int, ScannedSegment], directory: str, *, watermark: WalPosition, cache: EntryCache
+) -> RecoveredWal:
     """Replay all segments. `watermark` is what the hard-state files know.
 
     Raises:
         Corruption: what was proven synced is damaged or missing; names file and offset, what is lost, what to do.
     """
     watermark = proven_watermark(scanned, watermark)
-    recovered = Recovered(number_max=max(scanned, default=0))
+    recovered = RecoveredWal(number_max=max(scanned, default=0))
     first = first_segment(scanned, watermark)
     replay = _Replay(recovered, directory, cache)
     stop = replay.run(scanned, first)
-    _require(scanned, stop, watermark, directory, recovered)
+    _require_torn_tail(scanned, stop, watermark, directory, recovered)
     replay.check_complete()
     for number, found in scanned.items():
         if number in recovered.segments:
@@ -180,7 +182,7 @@ def recover(scanned: dict[int, Scanned], directory: str, *, watermark: Position,
     return recovered
 
 
-def scan(segment: Segment, *, cluster: ClusterId, node: NodeId) -> Scanned:
+def scan(segment: Segment, *, cluster: ClusterId, node: NodeId) -> ScannedSegment:
     """Read one segment from the disk. Pages that the disk cannot read count as damaged.
 
     Raises:
@@ -199,16 +201,16 @@ def scan(segment: Segment, *, cluster: ClusterId, node: NodeId) -> Scanned:
     valid = is_segment_header_valid(header, path=path, cluster=cluster, node=node, number=number)
     batches = _batches_in(content, segment.seed, path)
     misnamed = {} if valid or batches else _batches_in(content, segment_seed(node, claimed_number(header)), path)
-    strays = [record for _, records in misnamed.values() for record in records if isinstance(record, Entries)]
+    strays = [record for _, records in misnamed.values() for record in records if isinstance(record, EntriesRecord)]
     blank = not batches and content.endswith(bytes(max(0, len(content) - SEGMENT_HEADER_BYTES)))
-    whole = readable and (not valid or segment.size >= size_at_birth(header))
+    whole = readable and (not valid or segment.size >= size_at_creation(header))
     ends = {batch.end for batch, _ in batches.values()}
     damaged = {offset for offset in ends - batches.keys() if is_damaged_batch(content, offset)}
-    return Scanned(segment, valid, batches, damaged, blank, whole, strays)
+    return ScannedSegment(segment, valid, batches, damaged, blank, whole, strays)
 
 
-def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[BatchHeader, list[Record]]]:
-    batches: dict[int, tuple[BatchHeader, list[Record]]] = {}
+def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[WalBatchHeader, list[WalRecord]]]:
+    batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]] = {}
     offset = SEGMENT_HEADER_BYTES
     while offset < len(content):
         batch = read_batch(content, offset, seed)
@@ -233,12 +235,12 @@ def _read_page(segment: Segment, offset: int) -> bytes:
         return b""
 
 
-def proven_watermark(scanned: dict[int, Scanned], watermark: Position) -> Position:
+def proven_watermark(scanned: dict[int, ScannedSegment], watermark: WalPosition) -> WalPosition:
     """The highest of this watermark and those in the batches."""
     return max([watermark, *[batch.synced_upto for found in scanned.values() for batch, _ in found.batches.values()]])
 
 
-def first_segment(scanned: dict[int, Scanned], watermark: Position) -> int:
+def first_segment(scanned: dict[int, ScannedSegment], watermark: WalPosition) -> int:
     """Where the log begins: what the newest proven statement says, or else at the oldest file."""
     proven = [
         record.first_segment
@@ -246,21 +248,25 @@ def first_segment(scanned: dict[int, Scanned], watermark: Position) -> int:
         for batch, records in found.batches.values()
         if position_of(number, batch.end) <= watermark
         for record in records
-        if isinstance(record, Opening | Renounce)
+        if isinstance(record, OpeningRecord | ReleaseRecord)
     ]
     oldest = min(scanned, default=0)
     # Never past the watermark: a spare that is left alone would pass for an empty log.
     return max(proven, default=min(oldest, watermark >> OFFSET_BITS) if watermark else oldest)
 
 
-def ends_at_damaged_batch(scanned: dict[int, Scanned], end: Position) -> bool:
+def ends_at_damaged_batch(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
     """Whether the valid batches stop at `end` because the next batch was damaged after it had been written completely."""
-    number, offset = place_of(end)
+    number, offset = split_position(end)
     return number in scanned and offset in scanned[number].damaged
 
 
-def _require(
-    scanned: dict[int, Scanned], stop: Position, watermark: Position, directory: str, recovered: Recovered
+def _require_torn_tail(
+    scanned: dict[int, ScannedSegment],
+    stop: WalPosition,
+    watermark: WalPosition,
+    directory: str,
+    recovered: RecoveredWal,
 ) -> None:
     """The decision of this file: is the break a torn tail, or damage?"""
     if stop < watermark:
@@ -289,7 +295,7 @@ def _require(
             metadata={"file": path, "offset": str(offset), "watermark": str(watermark)},
         )
     if ends_at_damaged_batch(scanned, stop):
-        number, offset = place_of(stop)
+        number, offset = split_position(stop)
         path = segment_path(directory, number)
         raise Corruption(
             f"{path} is damaged at offset {offset}. The batch there was written completely, so its entries may have been "
@@ -307,16 +313,16 @@ def _require(
 class _Replay:
     """Applies the records in order. Any contradiction between valid records is `Corruption`, too."""
 
-    def __init__(self, recovered: Recovered, directory: str, cache: RecentEntries) -> None:
+    def __init__(self, recovered: RecoveredWal, directory: str, cache: EntryCache) -> None:
         self._recovered = recovered
         self._directory = directory
         self._cache = cache
         self._path = ""
 
-    def run(self, scanned: dict[int, Scanned], first: int) -> Position:
-        """Follow the log from the `Opening` of segment `first` to the break, and return where that is."""
+    def run(self, scanned: dict[int, ScannedSegment], first: int) -> WalPosition:
+        """Follow the log from the `OpeningRecord` of segment `first` to the break, and return where that is."""
         recovered = self._recovered
-        claims: dict[Position, int] = {}
+        claims: dict[WalPosition, int] = {}
         for number, found in scanned.items():
             if found.opening is not None and number > first:
                 # Two claims on one place: the older was torn in a crash during recovery, and the newer replaced it.
@@ -324,7 +330,7 @@ class _Replay:
         number, offset = first, SEGMENT_HEADER_BYTES
         current = scanned.get(first)
         if current is None or current.opening is None:
-            return NOWHERE_YET if not scanned else position_of(first, 0 if current is None else offset)
+            return NO_POSITION if not scanned else position_of(first, 0 if current is None else offset)
         recovered.last_crc = current.opening[1].previous_crc
         recovered.sequence = current.opening[1].sequence - 1
         recovered.segments[number] = current.segment
@@ -352,33 +358,33 @@ class _Replay:
         recovered.end = position_of(number, offset)
         return recovered.end
 
-    def _follows(self, batch: BatchHeader) -> bool:
+    def _follows(self, batch: WalBatchHeader) -> bool:
         return batch.previous_crc == self._recovered.last_crc and batch.sequence == self._recovered.sequence + 1
 
-    def _apply(self, record: Record, segment: int) -> None:
+    def _apply(self, record: WalRecord, segment: int) -> None:
         logs = self._recovered.logs
         match record:
-            case Entries():
+            case EntriesRecord():
                 if not record.remnant:
                     self._entries(record, segment)
-            case Compact():
+            case CompactRecord():
                 logs[record.replica].compact(record.index, record.term)
-            case Snapshot():
+            case SnapshotRecord():
                 logs[record.replica].restart_after(record.meta)
-            case Create():
+            case CreateRecord():
                 assert record.replica not in logs, f"replica {record.replica} created twice"
                 logs[record.replica] = self._new_log(record)
-            case Remove():
+            case RemoveRecord():
                 del logs[record.replica]
                 self._recovered.removed.add(record.replica)
-            case Opening():
+            case OpeningRecord():
                 self._open(record)
-            case Renounce() | Ends():
+            case ReleaseRecord() | LogEndsRecord():
                 pass  # see `first_segment` and `salvage`
             case _:
                 assert_never(record)
 
-    def _entries(self, record: Entries, segment: int) -> None:
+    def _entries(self, record: EntriesRecord, segment: int) -> None:
         log = self._recovered.logs[record.replica]
         if record.moved:
             log.restore_moved(
@@ -396,7 +402,7 @@ class _Replay:
             offset=record.offset,
         )
 
-    def _open(self, opening: Opening) -> None:
+    def _open(self, opening: OpeningRecord) -> None:
         recovered = self._recovered
         if len(recovered.segments) > 1:
             # Not where we began: the opening repeats what was just replayed, which is a check of both.
@@ -407,11 +413,11 @@ class _Replay:
             return
         recovered.removed.update(opening.removed)
         for state in opening.logs:
-            log = self._new_log(Create(state.replica, state.shard))
+            log = self._new_log(CreateRecord(state.replica, state.shard))
             log.expect(state)
             recovered.logs[state.replica] = log
 
-    def _new_log(self, create: Create) -> ReplicaLog:
+    def _new_log(self, create: CreateRecord) -> ReplicaLog:
         return ReplicaLog(
             create.replica, create.shard, cache=self._cache, find_segment=self._recovered.segments.__getitem__
         )
@@ -419,7 +425,7 @@ class _Replay:
     def check_complete(self) -> None:
         """Every entry that an opening announced was seen, moved, or dropped since."""
         for log in self._recovered.logs.values():
-            if log.oldest_segment() == NOWHERE:
+            if log.oldest_segment() == UNKNOWN_SEGMENT:
                 raise Corruption(
                     f"{self._directory}: entries from {log.first_index()} on of replica {log.replica} (shard {log.shard}) "
                     f"are in no segment. {ADVICE}",

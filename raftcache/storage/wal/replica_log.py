@@ -22,16 +22,16 @@ from crc32c import crc32c
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration
-from raftcache.raft.log_repair import LogEnd, Span, spans_of
-from raftcache.raft.messages import Configuration, Entry, EntryKind, SnapshotMeta, data_bytes_of
+from raftcache.raft.log_repair import LogEnd, TermSpan, spans_of
+from raftcache.raft.messages import Configuration, EntryKind, LogEntry, SnapshotMeta, data_bytes_of
 from raftcache.storage.wal.format import LogState
-from raftcache.storage.wal.segment import Damage, Segment
+from raftcache.storage.wal.segment import Segment, WalDamage
 
-NOWHERE = 0
-"""The segment of an entry that an `Opening` mentions and no record has shown yet. Only during recovery."""
+UNKNOWN_SEGMENT = 0
+"""The segment of an entry that an `OpeningRecord` mentions and no record has shown yet. Only during recovery."""
 
 ENTRY_OVERHEAD_BYTES = 128
-"""An `Entry` object, its integers and the header of its bytes object, as counted against the cache's limit."""
+"""An `LogEntry` object, its integers and the header of its bytes object, as counted against the cache's limit."""
 
 READ_GAP_BYTES_MAX = 16 << 10
 """Two entries no further apart than this are read by one call: 16 KiB are copied in the time of two system calls."""
@@ -64,7 +64,7 @@ class ReplicaLog:
     )
 
     def __init__(
-        self, replica: ReplicaId, shard: ShardId, *, cache: "RecentEntries", find_segment: Callable[[int], Segment]
+        self, replica: ReplicaId, shard: ShardId, *, cache: "EntryCache", find_segment: Callable[[int], Segment]
     ) -> None:
         self.replica = replica
         self.shard = shard
@@ -88,7 +88,7 @@ class ReplicaLog:
         self._crcs = array("I")
         self._runs: list[tuple[Index, int]] = []
         """(index, segment): from this index on, up to the next run, entries lie in this segment."""
-        self._cached: list[Entry] = []
+        self._cached: list[LogEntry] = []
         self._cache = cache
         self._find_segment = find_segment
 
@@ -127,7 +127,7 @@ class ReplicaLog:
         """The replica's state is opened anew: whether the checkpoint is still good is about to be found out."""
         self._newest_checkpoint = None
 
-    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[Entry]:
+    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
         """Entries `[lo, hi)`: the first in any case, then as many as keep the sum of their data within `bytes_max`.
 
         Raises:
@@ -200,24 +200,24 @@ class ReplicaLog:
     def segment_of(self, index: Index) -> int:
         return self._runs[bisect_right(self._runs, index, key=_run_index) - 1][1]
 
-    def damage(self) -> Damage:
+    def damage(self) -> WalDamage:
         """Where the `unreadable` entry lies."""
         index = self.unreadable
-        return Damage(
+        return WalDamage(
             self._find_segment(self.segment_of(index)).path,
             self._offsets[index - self.start_index - 1],
             f"entry {index} of replica {self.replica} (shard {self.shard}) cannot be read as it was written",
         )
 
     def state(self) -> LogState:
-        """For a segment's `Opening`."""
+        """For a segment's `OpeningRecord`."""
         return LogState(
             self.replica, self.shard, self.start_index, self.start_term, self.last_index(), self.recorded_snapshot
         )
 
     # --- Changes, each after its record in the log ----------------------------------------------------------------------
 
-    def append(self, entries: Sequence[Entry], *, segment: int, offset: int) -> None:
+    def append(self, entries: Sequence[LogEntry], *, segment: int, offset: int) -> None:
         """Entries just written; `offset` is that of the first one's data in the segment's file."""
         first = entries[0]
         if len(entries) == 1 and first.index == self.start_index + len(self._terms) + 1:
@@ -345,7 +345,7 @@ class ReplicaLog:
     # --- Recovery ------------------------------------------------------------------------------------------------------
 
     def expect(self, state: LogState) -> None:
-        """Begin as an `Opening` states: its entries are somewhere, and must be seen, moved or dropped by later records."""
+        """Begin as an `OpeningRecord` states: its entries are somewhere, and must be seen, moved or dropped by later records."""
         self._reset(state.start_index, state.start_term, entries=state.last_index - state.start_index)
         self.recorded_snapshot = state.snapshot
 
@@ -366,7 +366,7 @@ class ReplicaLog:
         if place < 0 or place + len(terms) > len(self._terms):
             raise ValueError(f"moved entries [{first_index}, {first_index + len(terms)}) are not in the log")
         for term, kind, length, crc in zip(terms, kinds, lengths, crcs, strict=True):
-            if self.segment_of(Index(self.start_index + 1 + place)) != NOWHERE and self._terms[place] != term:
+            if self.segment_of(Index(self.start_index + 1 + place)) != UNKNOWN_SEGMENT and self._terms[place] != term:
                 raise ValueError(f"entry {self.start_index + 1 + place} has term {self._terms[place]}, moved as {term}")
             self.data_bytes += length - self._lengths[place]
             self._terms[place] = term
@@ -387,7 +387,7 @@ class ReplicaLog:
         self._lengths = array("I", bytes(4 * entries))
         self._offsets = array("I", bytes(4 * entries))
         self._crcs = array("I", bytes(4 * entries))
-        self._runs = [(Index(index + 1), NOWHERE)] if entries else []
+        self._runs = [(Index(index + 1), UNKNOWN_SEGMENT)] if entries else []
 
     def _truncate_from(self, index: Index) -> None:
         place = index - self.start_index - 1
@@ -399,14 +399,14 @@ class ReplicaLog:
             self.unreadable = Index(0)
         dropped = self._cached[max(0, index - 1 - cached_from) :]
         del self._cached[len(self._cached) - len(dropped) :]
-        self._cache.give_back(dropped)
+        self._cache.release(dropped)
         self.data_bytes -= sum(self._lengths[place:])
         del self._terms[place:], self._kinds[place:], self._lengths[place:], self._offsets[place:], self._crcs[place:]
         while self._runs and self._runs[-1][0] >= index:
             self._runs.pop()
 
     def _forget(self, count: int) -> None:
-        self._cache.give_back(self._cached[:count])
+        self._cache.release(self._cached[:count])
         del self._cached[:count]
 
     def _set_run(self, lo: Index, hi: Index, segment: int) -> None:
@@ -419,10 +419,10 @@ class ReplicaLog:
         # Neighbours in the same segment are one run.
         self._runs = [run for place, run in enumerate(runs) if place == 0 or runs[place - 1][1] != run[1]]
 
-    def _read(self, lo: Index, hi: Index) -> list[Entry]:
+    def _read(self, lo: Index, hi: Index) -> list[LogEntry]:
         """Entries `[lo, hi)` from the files, one call per stretch of neighbours."""
         base = self.start_index + 1
-        found: list[Entry] = []
+        found: list[LogEntry] = []
         while lo < hi:
             run = bisect_right(self._runs, lo, key=_run_index) - 1
             limit = min(hi, self._runs[run + 1][0]) if run + 1 < len(self._runs) else hi
@@ -435,7 +435,7 @@ class ReplicaLog:
             lo = Index(stop)
         return found
 
-    def _read_stretch(self, lo: Index, hi: Index, segment: Segment, end: int) -> list[Entry]:
+    def _read_stretch(self, lo: Index, hi: Index, segment: Segment, end: int) -> list[LogEntry]:
         base = self.start_index + 1
         start = self._offsets[lo - base]
         try:
@@ -454,7 +454,7 @@ class ReplicaLog:
             index = Index(base + place)
             if len(data) != self._lengths[place] or crc32c(data) != self._crcs[place]:
                 raise self._damaged(segment, offset, index, "is not what was written")
-            found.append(Entry(Term(self._terms[place]), index, _KINDS[self._kinds[place]], data))
+            found.append(LogEntry(Term(self._terms[place]), index, _KINDS[self._kinds[place]], data))
         return found
 
     def _is_readable(self, index: Index) -> bool:
@@ -473,7 +473,7 @@ class ReplicaLog:
         )
 
 
-class RecentEntries:
+class EntryCache:
     """What all logs of a node keep in memory together: the newest entries, within a byte limit, oldest first out."""
 
     __slots__ = ("_queue", "bytes_held", "bytes_max", "read_failed")
@@ -496,17 +496,17 @@ class RecentEntries:
             oldest, upto = self._queue.popleft()
             oldest.forget_through(upto)
 
-    def give_back(self, entries: Sequence[Entry]) -> None:
+    def release(self, entries: Sequence[LogEntry]) -> None:
         self.bytes_held -= data_bytes_of(entries) + len(entries) * ENTRY_OVERHEAD_BYTES
         assert self.bytes_held >= 0, f"{self.bytes_held} bytes of recent entries"
 
 
-def spans_in(pieces: list[ReplicaLog]) -> list[Span]:
+def spans_in(pieces: list[ReplicaLog]) -> list[TermSpan]:
     """What these logs or remnants hold."""
     return [span for log in pieces for span in spans_of(log.term, after=log.start_index, last=log.last_index())]
 
 
-def read_span(pieces: list[ReplicaLog], span: Span, bytes_max: int) -> list[Entry]:
+def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[LogEntry]:
     """The first entries of `span`, as `ReplicaLog.entries` limits them; none if no piece can read them."""
     for log in pieces:
         if span.first > log.start_index and log.term(span.first) == span.term:

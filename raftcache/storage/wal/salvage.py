@@ -7,7 +7,7 @@ collected, each with the term of its predecessor, and joined by that alone (see 
     remnants        all its other sound entries
     a floor         its end, where the log does not reach it
 
-After a gap the end of every log is in doubt, until a record of that replica, an `Ends` record or the `Ledger` states it again.
+After a gap the end of every log is in doubt, until a record of that replica, an `LogEndsRecord` record or the `LogSummary` states it again.
 If nothing does, the floor is open: the replica may have acknowledged anything up to its current term.
 
 Rules of this file:
@@ -28,43 +28,43 @@ from raftcache.storage.wal.format import (
     BATCH_HEADER_BYTES,
     SECTOR_BYTES,
     SEGMENT_HEADER_BYTES,
-    BatchHeader,
-    Compact,
-    Create,
-    Ends,
-    Entries,
+    CompactRecord,
+    CreateRecord,
+    EntriesRecord,
+    LogEndsRecord,
     LogState,
-    Opening,
-    Position,
-    Record,
-    Remove,
-    Renounce,
-    Snapshot,
-    place_of,
+    OpeningRecord,
+    ReleaseRecord,
+    RemoveRecord,
+    SnapshotRecord,
+    WalBatchHeader,
+    WalPosition,
+    WalRecord,
     position_of,
+    split_position,
 )
-from raftcache.storage.wal.hard_state import HardStateTable, Ledger
+from raftcache.storage.wal.hard_state import HardStateTable, LogSummary
 from raftcache.storage.wal.recovery import (
     ADVICE,
-    Recovered,
-    Scanned,
+    RecoveredWal,
+    ScannedSegment,
     ends_at_damaged_batch,
     first_segment,
     proven_watermark,
     recover,
 )
-from raftcache.storage.wal.replica_log import RecentEntries, ReplicaLog
-from raftcache.storage.wal.segment import Damage, Segment, segment_path
+from raftcache.storage.wal.replica_log import EntryCache, ReplicaLog
+from raftcache.storage.wal.segment import Segment, WalDamage, segment_path
 
 _EMPTY: LogEnd = (Term(0), Index(0))
 
 
 def recover_or_salvage(
-    scanned: dict[int, Scanned], directory: str, table: HardStateTable, cache: RecentEntries
-) -> Recovered:
+    scanned: dict[int, ScannedSegment], directory: str, table: HardStateTable, cache: EntryCache
+) -> RecoveredWal:
     """The log in these segments, whole or not. Raises: `Corruption` where they mix two histories of the node."""
     # A replica with a floor has remnants, which a replay passes over.
-    if table.ledger is None or not table.ledger.floors:
+    if table.summary is None or not table.summary.floors:
         try:
             recovered = recover(scanned, directory, watermark=table.watermark, cache=cache)
         except Corruption:
@@ -76,29 +76,29 @@ def recover_or_salvage(
 
 
 @dataclass(slots=True)
-class _Found:
+class _SalvagedEntry:
     """A sound entry."""
 
     previous: LogEnd
-    record: Entries
+    record: EntriesRecord
     segment: int
     offset: int
 
 
 @dataclass(slots=True)
-class _Tree:
+class _EntryTree:
     """All that the sound batches say of one replica's entries."""
 
     start: LogEnd = _EMPTY
     snapshot: SnapshotMeta | None = None
-    entries: dict[LogEnd, _Found] = field(default_factory=dict)
+    entries: dict[LogEnd, _SalvagedEntry] = field(default_factory=dict)
 
-    def add(self, record: Entries, segment: int) -> LogEnd:
+    def add(self, record: EntriesRecord, segment: int) -> LogEnd:
         """Returns the last entry of the record."""
         previous, offset = (record.previous_term, Index(record.first_index - 1)), record.offset
         for place, length in enumerate(record.lengths):
             entry = (Term(record.terms[place]), Index(record.first_index + place))
-            self.entries[entry] = _Found(previous, record, segment, offset)
+            self.entries[entry] = _SalvagedEntry(previous, record, segment, offset)
             previous, offset = entry, offset + length
         return previous
 
@@ -134,7 +134,7 @@ class _Salvage:
     """See the module."""
 
     def __init__(
-        self, scanned: dict[int, Scanned], directory: str, table: HardStateTable, cache: RecentEntries
+        self, scanned: dict[int, ScannedSegment], directory: str, table: HardStateTable, cache: EntryCache
     ) -> None:
         self._scanned = scanned
         self._directory = directory
@@ -142,20 +142,20 @@ class _Salvage:
         self._cache = cache
         self._watermark = proven_watermark(scanned, table.watermark)
         self._first = first_segment(scanned, self._watermark)
-        self._ledger = table.ledger or Ledger()
-        self._ledger_due = table.ledger is not None
-        self._shards = dict(self._ledger.shards)
-        self._trees: dict[ReplicaId, _Tree] = {}
+        self._summary = table.summary or LogSummary()
+        self._summary_due = table.summary is not None
+        self._shards = dict(self._summary.shards)
+        self._trees: dict[ReplicaId, _EntryTree] = {}
         self._ends: dict[ReplicaId, LogEnd] = {}
         """The replicas that exist, and where each log was last said to end."""
         self._certain: set[ReplicaId] = set()
         """Those of which that was said after the last gap."""
-        self._recovered = Recovered(salvaged=True)
+        self._recovered = RecoveredWal(salvaged=True)
 
-    def run(self) -> Recovered:
+    def run(self) -> RecoveredWal:
         recovered = self._recovered
         self._read_batches()
-        self._read_ledger()
+        self._read_summary()
         if (
             recovered.end < self._watermark
             or ends_at_damaged_batch(self._scanned, recovered.end)
@@ -163,12 +163,12 @@ class _Salvage:
         ):
             self._report(max(recovered.end, self._watermark))
             self._suspect(max(recovered.end, self._watermark))
-            if not self._ledger.closed and not _ends_visibly(self._scanned, max(recovered.end, self._watermark)):
+            if not self._summary.closed and not _ends_visibly(self._scanned, max(recovered.end, self._watermark)):
                 recovered.tail_lost = True
                 self._certain.clear()
         # Positions never go back, and no number names a second file.
         recovered.end = max(recovered.end, self._watermark)
-        recovered.number_max = max([place_of(recovered.end)[0], *self._scanned])
+        recovered.number_max = max([split_position(recovered.end)[0], *self._scanned])
         for number, found in self._scanned.items():
             for record in found.strays:
                 self._tree(record.replica).add(record, number)
@@ -179,7 +179,7 @@ class _Salvage:
             if number not in recovered.segments:
                 recovered.dead.append(found.segment)
             elif not found.header_valid:
-                recovered.damage.append(Damage(found.segment.path, 0, "the header is damaged"))
+                recovered.damage.append(WalDamage(found.segment.path, 0, "the header is damaged"))
         # A replica that neither the ledger nor a record gives a shard was being created, and has promised nothing.
         for replica in sorted(self._ends.keys() & self._shards.keys()):
             self._build(replica)
@@ -194,14 +194,14 @@ class _Salvage:
             for batch, records in found.batches.values():
                 if not self._arrive(found, batch):
                     return
-                # `Ends` speaks of the moment before its batch.
-                for record in sorted(records, key=lambda each: not isinstance(each, Ends)):
+                # `LogEndsRecord` speaks of the moment before its batch.
+                for record in sorted(records, key=lambda each: not isinstance(each, LogEndsRecord)):
                     self._read(record, number)
                 recovered.segments[number] = found.segment
                 recovered.end, found.segment.used = position_of(number, batch.end), batch.end
                 recovered.last_crc, recovered.sequence = batch.crc, batch.sequence
 
-    def _arrive(self, found: Scanned, batch: BatchHeader) -> bool:
+    def _arrive(self, found: ScannedSegment, batch: WalBatchHeader) -> bool:
         """Goes from the last batch to this one. False: it lies behind a torn tail."""
         recovered, path = self._recovered, found.segment.path
         position = position_of(found.segment.number, batch.offset)
@@ -216,25 +216,25 @@ class _Salvage:
                 metadata={"file": path, "offset": str(batch.offset)},
             )
         if self._table.watermark < continues:
-            self._read_ledger()
+            self._read_summary()
         if not follows:
             self._certain.clear()
             self._suspect(continues)
             if position > position_of(self._first, SEGMENT_HEADER_BYTES):
                 self._report(continues)
         if self._table.watermark <= position:
-            self._read_ledger()
+            self._read_summary()
         return True
 
-    def _suspect(self, upto: Position) -> None:
+    def _suspect(self, upto: WalPosition) -> None:
         """Notes the segments of the gap between the last batch and `upto`, renounced ones too."""
-        first, last = sorted((place_of(self._recovered.end)[0], place_of(upto)[0]))
+        first, last = sorted((split_position(self._recovered.end)[0], split_position(upto)[0]))
         self._recovered.suspects.update(number for number in self._scanned if first <= number <= last)
 
-    def _report(self, upto: Position) -> None:
+    def _report(self, upto: WalPosition) -> None:
         """Names the files of the gap between the last batch and `upto`."""
-        number, offset = place_of(self._recovered.end)
-        last = place_of(upto)[0]
+        number, offset = split_position(self._recovered.end)
+        last = split_position(upto)[0]
         if number < self._first or not number:
             number, offset = self._first or last, SEGMENT_HEADER_BYTES
         elif number < last and _is_blank(self._scanned[number].segment, offset):
@@ -242,52 +242,52 @@ class _Salvage:
         for each in range(number, last + 1):
             path = segment_path(self._directory, each)
             if each in self._scanned:
-                self._recovered.damage.append(Damage(path, offset, "synced batches are damaged or missing"))
+                self._recovered.damage.append(WalDamage(path, offset, "synced batches are damaged or missing"))
             elif each in (number, last):
                 # Numbers in between may never have been used.
-                self._recovered.damage.append(Damage(path, 0, "the file is missing"))
+                self._recovered.damage.append(WalDamage(path, 0, "the file is missing"))
             offset = SEGMENT_HEADER_BYTES
 
-    def _read_ledger(self) -> None:
+    def _read_summary(self) -> None:
         """Once, at the position of which it speaks."""
-        if self._ledger_due:
-            self._ledger_due = False
-            self._read_ends(self._ledger.ends)
+        if self._summary_due:
+            self._summary_due = False
+            self._read_ends(self._summary.ends)
 
     def _read_ends(self, ends: dict[ReplicaId, LogEnd]) -> None:
         # A replica that is no longer named was removed, though the gap has taken its tombstone.
         self._recovered.removed = (self._recovered.removed | set(self._ends)) - set(ends)
         self._ends, self._certain = dict(ends), set(ends)
 
-    def _read(self, record: Record, segment: int) -> None:
+    def _read(self, record: WalRecord, segment: int) -> None:
         match record:
-            case Entries():
+            case EntriesRecord():
                 last = self._tree(record.replica).add(record, segment)
                 if not record.moved:
                     self._set_end(record.replica, last)
-            case Ends():
+            case LogEndsRecord():
                 self._read_ends(record.decoded())
-            case Compact():
+            case CompactRecord():
                 tree = self._tree(record.replica)
                 tree.start = max(tree.start, (record.term, record.index))
-            case Snapshot():
+            case SnapshotRecord():
                 tree = self._tree(record.replica)
                 tree.start, tree.snapshot = (record.meta.term, record.meta.index), record.meta
                 self._set_end(record.replica, tree.start)
-            case Create():
+            case CreateRecord():
                 self._shards[record.replica] = record.shard
                 self._set_end(record.replica, _EMPTY)
-            case Remove():
+            case RemoveRecord():
                 self._ends.pop(record.replica, None)
                 self._recovered.removed.add(record.replica)
-            case Opening():
+            case OpeningRecord():
                 self._recovered.removed = set(record.removed)
                 for state in record.logs:
                     tree = self._tree(state.replica)
                     tree.start, tree.snapshot = (state.start_term, state.start_index), state.snapshot
                     self._shards[state.replica] = state.shard
                     self._ends.setdefault(state.replica, tree.start)
-            case Renounce():
+            case ReleaseRecord():
                 pass
             case _:
                 assert_never(record)
@@ -297,16 +297,16 @@ class _Salvage:
         self._certain.add(replica)
         self._recovered.removed.discard(replica)
 
-    def _tree(self, replica: ReplicaId) -> _Tree:
+    def _tree(self, replica: ReplicaId) -> _EntryTree:
         if replica not in self._trees:
-            self._trees[replica] = _Tree()
+            self._trees[replica] = _EntryTree()
         return self._trees[replica]
 
     # --- Building -----------------------------------------------------------------------------------------------------
 
     def _build(self, replica: ReplicaId) -> None:
         recovered, tree, end = self._recovered, self._tree(replica), self._ends[replica]
-        floors = [self._ledger.floors[replica]] if replica in self._ledger.floors else []
+        floors = [self._summary.floors[replica]] if replica in self._summary.floors else []
         if replica not in self._certain:
             # An acknowledgement leaves only after its term is in the hard-state files.
             term = self._table.states.get(replica, HardState()).term
@@ -341,18 +341,18 @@ class _Salvage:
         return log
 
 
-def _is_cut_short(scanned: dict[int, Scanned], end: Position) -> bool:
+def _is_cut_short(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
     """Whether the log ends because the rest of its file is gone or unreadable. No crash does that."""
-    number, offset = place_of(end)
+    number, offset = split_position(end)
     found = scanned.get(number)
     if found is None or found.whole:
         return False
     return offset + BATCH_HEADER_BYTES > found.segment.size or not _is_blank(found.segment, offset)
 
 
-def _ends_visibly(scanned: dict[int, Scanned], end: Position) -> bool:
+def _ends_visibly(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
     """Whether the damage lies within the last batches: their last sector is there, with data up to `end` and none after it."""
-    number, offset = place_of(end)
+    number, offset = split_position(end)
     found = scanned.get(number)
     if found is None or not found.whole or not found.header_valid:
         return False

@@ -17,7 +17,7 @@ _TEMPORARY_SUFFIX = ".wal.tmp"
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
+class WalDamage:
     """A place in a file of the log that is not as it was written."""
 
     path: str

@@ -6,7 +6,7 @@ The file is read by its name and past the page cache: the log's own descriptor w
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ClusterId, NodeId
 from raftcache.storage.fs.disk import Disk, DiskFile
-from raftcache.storage.fs.small_files import SHORTAGES
+from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
 from raftcache.storage.wal.format import (
     BATCH_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
@@ -14,7 +14,7 @@ from raftcache.storage.wal.format import (
     is_segment_header_valid,
     read_batch,
 )
-from raftcache.storage.wal.segment import Damage, Segment
+from raftcache.storage.wal.segment import Segment, WalDamage
 
 
 class SegmentCheck:
@@ -22,7 +22,7 @@ class SegmentCheck:
 
     def __init__(self, disk: Disk, segment: Segment, *, cluster: ClusterId, node: NodeId) -> None:
         self.number = segment.number
-        self.damage: Damage | None = None
+        self.damage: WalDamage | None = None
         self.batches = 0
         """Verified so far."""
         self._disk = disk
@@ -52,7 +52,7 @@ class SegmentCheck:
                 file.close()
         except OSError as error:
             # Other errors, such as too many open files, say nothing about the file: the next step tries again.
-            if error.errno not in SHORTAGES:
+            if error.errno not in RESOURCE_ERRNOS:
                 self._fail(f"the file cannot be read ({error.strerror})")
         except RaftCacheError:
             self._fail("the file is of another node or release")
@@ -82,4 +82,4 @@ class SegmentCheck:
             self._fail("a batch is damaged or missing")
 
     def _fail(self, what: str) -> None:
-        self.damage = Damage(self._path, self._offset, what)
+        self.damage = WalDamage(self._path, self._offset, what)

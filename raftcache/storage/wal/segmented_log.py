@@ -4,9 +4,9 @@
 
 Rules of this file:
 - a batch goes into one segment. A full segment is followed by the spare, which was created ahead of time, and whose
-  first batch is an `Opening` (the owner states it); the switch costs one more write and one more fdatasync;
+  first batch is an `OpeningRecord` (the owner states it); the switch costs one more write and one more fdatasync;
 - room is made for all batches of a write *before* the first is written, so that a full disk refuses the write as a
-  whole (`StorageFull`, `full`) and in-flight batches still fit; the last `HOUSEKEEPING_BYTES` of a segment are kept for
+  whole (`StorageFull`, `full`) and in-flight batches still fit; the last `RESERVED_TAIL_BYTES` of a segment are kept for
   batches that free space;
 - any other error ends the process (`fatal`): after a failed fsync the page cache shows what the disk lacks.
 
@@ -25,17 +25,17 @@ from raftcache.ids import ClusterId, NodeId
 from raftcache.storage.fs.disk import Disk
 from raftcache.storage.wal.format import (
     BATCH_HEADER_BYTES,
-    NOWHERE_YET,
+    NO_POSITION,
     OFFSET_BITS,
     SEGMENT_HEADER_BYTES,
-    BatchBuilder,
-    Position,
+    WalBatchBuilder,
+    WalPosition,
     position_of,
 )
-from raftcache.storage.wal.recovery import Recovered
+from raftcache.storage.wal.recovery import RecoveredWal
 from raftcache.storage.wal.segment import Segment, create_segment
 
-HOUSEKEEPING_BYTES = 4096
+RESERVED_TAIL_BYTES = 4096
 """Kept free at the end of each segment for removals and for renouncing other segments: a full disk can be freed."""
 
 SMALL_SEGMENTS = 8
@@ -56,7 +56,7 @@ class WalConfig:
     """Past it, entries that hold the oldest segment are written again further on, where the rest is small."""
 
     def __post_init__(self) -> None:
-        assert self.segment_bytes >= 2 * HOUSEKEEPING_BYTES, f"segment_bytes {self.segment_bytes}"
+        assert self.segment_bytes >= 2 * RESERVED_TAIL_BYTES, f"segment_bytes {self.segment_bytes}"
         assert self.segment_bytes < 1 << OFFSET_BITS, f"segment_bytes {self.segment_bytes}"
         assert self.batch_bytes_max > BATCH_HEADER_BYTES, f"batch_bytes_max {self.batch_bytes_max}"
 
@@ -84,12 +84,12 @@ class SegmentedLog:
         disk: Disk,
         directory: str,
         config: WalConfig,
-        recovered: Recovered,
+        recovered: RecoveredWal,
         *,
         cluster: ClusterId,
         node: NodeId,
         fatal: Callable[[str], NoReturn],
-        opening: Callable[[Position, int], BatchBuilder],
+        opening: Callable[[WalPosition, int], WalBatchBuilder],
     ) -> None:
         """`opening(previous_end, number)` is the first batch of segment `number`."""
         self.cluster = cluster
@@ -100,7 +100,7 @@ class SegmentedLog:
         """Oldest first; the same dict that the logs look their segments up in."""
         self.spares: list[Segment] = [] if recovered.spare is None else [recovered.spare]
         self.suspects = recovered.suspects
-        """Segments that may hold lost entries. They are never cut, and only `delete_kept` deletes them."""
+        """Segments that may hold lost entries. They are never cut, and only `delete_suspects` deletes them."""
         self._kept: list[Segment] = []
         """The suspects that the log has left; closed."""
         self.current: Segment | None = None
@@ -108,7 +108,7 @@ class SegmentedLog:
         """In the current segment, where the next batch goes."""
         self.synced = recovered.end
         """Proven to be on the disk. Recovery synced all that it read."""
-        self.vouched = NOWHERE_YET
+        self.durable_watermark = NO_POSITION
         """The highest watermark that is itself on the disk: in a synced batch, or (the owner says so) in another file."""
         self._disk = disk
         self._directory = directory
@@ -123,7 +123,7 @@ class SegmentedLog:
         self._last_crc = recovered.last_crc
         self._sequence = recovered.sequence
         self._unsynced: list[Segment] = []
-        self._last_watermark = NOWHERE_YET
+        self._last_watermark = NO_POSITION
         """The watermark in the last batch written."""
 
     def begin(self, dead: Sequence[Segment]) -> None:
@@ -132,7 +132,7 @@ class SegmentedLog:
         Raises: OSError, `StorageFull`.
         """
         # Dead segments go first: once the new opening is durable, numbers alone say what was proven.
-        self._give_up(dead)
+        self._drop_segments(dead)
         cut = self.synced
         if not self.spares:
             try:
@@ -140,7 +140,7 @@ class SegmentedLog:
             except StorageFull:
                 # A node that restarts on a full disk votes. What the last segment has left is given back below.
                 self._add_spare(self._config.segment_bytes // SMALL_SEGMENTS)
-        self._roll()
+        self._switch_segment()
         self.sync()
         left = self.segments.get(cut >> OFFSET_BITS)
         if left is not None and left.number not in self.suspects:
@@ -153,7 +153,7 @@ class SegmentedLog:
                 left.size = used
 
     @property
-    def end(self) -> Position:
+    def end(self) -> WalPosition:
         """Where the next batch goes."""
         return self._previous_end if self.current is None else position_of(self.current.number, self.offset)
 
@@ -162,20 +162,20 @@ class SegmentedLog:
         return sum(segment.size for segment in (*self.segments.values(), *self.spares))
 
     @property
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """What can be written without allocating."""
         room = sum(spare.size for spare in self.spares)
-        return room if self.current is None else room + self.current.size - self.offset - HOUSEKEEPING_BYTES
+        return room if self.current is None else room + self.current.size - self.offset - RESERVED_TAIL_BYTES
 
-    def make_room(self, sizes: Sequence[int], *, last_room: bool = True) -> None:
+    def reserve_space(self, sizes: Sequence[int], *, use_reserve: bool = True) -> None:
         """See that batches of these (padded) sizes fit, in this order, allocating where they do not.
 
-        Without `last_room`, half a segment is left where there will be no other. Raises: `StorageFull`; nothing was written then.
+        Without `use_reserve`, half a segment is left where there will be no other. Raises: `StorageFull`; nothing was written then.
         """
         assert self.current is not None, "the log has not begun"
-        if self.full and not last_room and self.room_bytes - sum(sizes) < self._config.segment_bytes // 2:
+        if self.full and not use_reserve and self.free_bytes - sum(sizes) < self._config.segment_bytes // 2:
             raise self._no_space()
-        room = self.current.size - self.offset - HOUSEKEEPING_BYTES
+        room = self.current.size - self.offset - RESERVED_TAIL_BYTES
         used_spares = 0
         for size in sizes:
             if size > room:
@@ -187,7 +187,7 @@ class SegmentedLog:
                 spare = self.spares[used_spares]
                 used_spares += 1
                 opening = self._opening(self.end, spare.number).padded_size()
-                needed = SEGMENT_HEADER_BYTES + opening + size + HOUSEKEEPING_BYTES
+                needed = SEGMENT_HEADER_BYTES + opening + size + RESERVED_TAIL_BYTES
                 try:
                     if needed > spare.size:
                         spare.file.allocate(needed)
@@ -197,16 +197,16 @@ class SegmentedLog:
                 room = spare.size - needed + size
             room -= size
 
-    def append(self, builder: BatchBuilder, *, reserve: int = HOUSEKEEPING_BYTES) -> tuple[int, int]:
+    def append(self, builder: WalBatchBuilder, *, reserve: int = RESERVED_TAIL_BYTES) -> tuple[int, int]:
         """Write one batch, for which there is room. Returns the segment's number and the batch's offset in it.
 
-        With `reserve` 0 it may fill the segment to the end without `make_room`. Raises `StorageFull` then, at worst.
+        With `reserve` 0 it may fill the segment to the end without `reserve_space`. Raises `StorageFull` then, at worst.
         """
         size = builder.padded_size()
         assert self.current is not None, "the log has not begun"
         if self.offset + size > self.current.size - reserve:
             if self.spares:
-                self._roll()
+                self._switch_segment()
             self._enlarge(self.current, self.offset + size, may_refuse=reserve == 0)
         offset = self.offset
         self._write(builder, self.current, offset)
@@ -215,7 +215,7 @@ class SegmentedLog:
     def leave(self, number: int) -> bool:
         """Go on in a later segment than `number`. False while there is no spare."""
         if self.end >> OFFSET_BITS <= number and self.spares:
-            self._roll()
+            self._switch_segment()
         return self.end >> OFFSET_BITS > number
 
     def sync(self) -> None:
@@ -229,7 +229,7 @@ class SegmentedLog:
             self.stats.fdatasyncs += 1
         self._unsynced.clear()
         self.synced = end
-        self.vouched = max(self.vouched, watermark)
+        self.durable_watermark = max(self.durable_watermark, watermark)
 
     def preallocate(self) -> None:
         """Have a spare. May run in a thread. Raises: `StorageFull` (and sets `full`)."""
@@ -239,14 +239,14 @@ class SegmentedLog:
 
     def delete_before(self, number: int) -> None:
         """Unlink older segments, which a proven record has renounced."""
-        self._give_up([self.segments.pop(older) for older in tuple(self.segments) if older < number])
+        self._drop_segments([self.segments.pop(older) for older in tuple(self.segments) if older < number])
 
-    def delete_kept(self) -> None:
+    def delete_suspects(self) -> None:
         """Unlink the suspects that the log has left."""
         kept, self._kept = self._kept, []
         self._unlink(kept)
 
-    def _give_up(self, segments: Sequence[Segment]) -> None:
+    def _drop_segments(self, segments: Sequence[Segment]) -> None:
         for segment in segments:
             segment.file.close()
         self._kept += [segment for segment in segments if segment.number in self.suspects]
@@ -270,7 +270,7 @@ class SegmentedLog:
 
     # --- Inside -------------------------------------------------------------------------------------------------------
 
-    def _write(self, builder: BatchBuilder, segment: Segment, offset: int) -> None:
+    def _write(self, builder: WalBatchBuilder, segment: Segment, offset: int) -> None:
         self._sequence += 1
         self._last_watermark = self.synced
         framed, self._last_crc = builder.frame(
@@ -290,7 +290,7 @@ class SegmentedLog:
         self.stats.batches += 1
         self.stats.bytes += len(framed)
 
-    def _roll(self) -> None:
+    def _switch_segment(self) -> None:
         """Go on in the spare: its opening seals the segment before."""
         segment = self.spares.pop(0)
         assert segment.number > self.end >> OFFSET_BITS, f"spare {segment.number} is older than the end {self.end}"

@@ -11,7 +11,7 @@ Rules of this file:
 - what a batch of records changes in memory is applied when it is written, not when it is synced: the Raft core counts
   what is durable, the logs here say what was appended;
 - a segment is deleted when no replica has an entry in it *and* a later record, proven to be on the disk, renounces it.
-  Every segment's `Opening` repeats starts, snapshots and tombstones of all logs: a COMPACT or REMOVE cannot be lost while
+  Every segment's `OpeningRecord` repeats starts, snapshots and tombstones of all logs: a COMPACT or REMOVE cannot be lost while
   older records that it supersedes are still there;
 - any error of write, fdatasync or rename ends the process (`fatal`): after a failed fsync the page cache shows what the
   disk lacks, and a retry would succeed. Except ENOSPC while allocating ahead: then `full` is set, `StorageFull` raised,
@@ -21,7 +21,7 @@ Rules of this file:
 - segments are deleted oldest first, so a damaged one is vacated together with all before it;
 - a damaged file stays on the disk while any log has a floor. It may be the last copy, and readable at the next start.
 
-Threads: `preallocate` may run in a thread at any time, and one of `sync`, `mark_synced` and `collect`. Meanwhile nothing
+Threads: `preallocate` may run in a thread at any time, and one of `sync`, `mark_synced` and `delete_unneeded_segments`. Meanwhile nothing
 else may be called but what reads.
 
 Caveats: (1) a sector of the last sync that turns into zeros, before anything vouches for it, is taken for a torn tail; call
@@ -38,40 +38,40 @@ from typing import NoReturn
 from raftcache.errors import Corruption, StorageFull
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import LogEnd, next_fetch
-from raftcache.raft.messages import Entry, HardState, SnapshotMeta, data_bytes_of
-from raftcache.storage.fs.disk import Disk, exit_process, own_directory
-from raftcache.storage.wal.commit_hints import Marks, load_marks, save_marks
+from raftcache.raft.messages import HardState, LogEntry, SnapshotMeta, data_bytes_of
+from raftcache.storage.fs.disk import Disk, exit_process, make_durable_directory
+from raftcache.storage.wal.commit_hints import CommitHints, load_commit_hints, save_commit_hints
 from raftcache.storage.wal.format import (
     BATCH_HEADER_BYTES,
     END_BYTES,
     ENTRY_BYTES,
     OFFSET_BITS,
-    BatchBuilder,
-    Opening,
-    Position,
+    OpeningRecord,
+    WalBatchBuilder,
+    WalPosition,
     encode_end,
 )
-from raftcache.storage.wal.hard_state import HardStateFiles, Ledger, hard_state_paths
-from raftcache.storage.wal.recovery import Recovered, durable_segments, scan
-from raftcache.storage.wal.replica_log import RecentEntries, ReplicaLog, read_span, spans_in
+from raftcache.storage.wal.hard_state import HardStateFiles, LogSummary, hard_state_paths
+from raftcache.storage.wal.recovery import RecoveredWal, durable_segments, scan
+from raftcache.storage.wal.replica_log import EntryCache, ReplicaLog, read_span, spans_in
 from raftcache.storage.wal.salvage import recover_or_salvage
-from raftcache.storage.wal.segment import Damage, segment_numbers
+from raftcache.storage.wal.segment import WalDamage, segment_numbers
 from raftcache.storage.wal.segment_check import SegmentCheck
 from raftcache.storage.wal.segmented_log import SegmentedLog, WalConfig, WalStats
 
 __all__ = ["ReplicaLog", "ReplicaWrite", "Wal", "WalConfig", "WalStats"]
 
 MOVE_BYTES_MAX = 1 << 20
-"""Entries written again per `collect`: a few milliseconds of the loop."""
+"""Entries written again per `delete_unneeded_segments`: a few milliseconds of the loop."""
 
 MOVED_BATCH_BYTES_MAX = 16 << 10
 """One flipped bit costs a whole batch. In large ones, damage at different places of two nodes would take the same entries."""
 
 ENDS_SPACING = 2
-"""An `Ends` record is due after this many times its own size of other records: in every second batch of one small entry with
+"""An `LogEndsRecord` record is due after this many times its own size of other records: in every second batch of one small entry with
 five replicas, in every batch under load. Only damage behind the last one leaves the ends of the logs in doubt."""
 
-ANYWHERE = 1 << 62
+UNKNOWN_END = 1 << 62
 """Where a log may have ended whose tail is lost."""
 
 UNDIVIDED = 1 << 60
@@ -83,7 +83,7 @@ class ReplicaWrite:
     """What one replica adds to the log; applied in the order snapshot, entries, compaction."""
 
     replica: ReplicaId
-    entries: Sequence[Entry] = ()
+    entries: Sequence[LogEntry] = ()
     """Consecutive. Where the first one's index is in the log already, the log is cut there first (Raft §5.3)."""
     hard_state: HardState | None = None
     snapshot: SnapshotMeta | None = None
@@ -92,15 +92,15 @@ class ReplicaWrite:
     """Drop the entries up to and including this index."""
 
 
-_Change = SnapshotMeta | tuple[Index, Term] | tuple[Sequence[Entry], int, bool]
+_Change = SnapshotMeta | tuple[Index, Term] | tuple[Sequence[LogEntry], int, bool]
 """What a record does to its log: restart, compact to (index, term), or entries at an offset in the batch (moved?)."""
 
 
 @dataclass(slots=True)
-class _Part:
+class _PendingBatch:
     """One batch to be, and what follows from it in memory."""
 
-    builder: BatchBuilder = field(default_factory=BatchBuilder)
+    builder: WalBatchBuilder = field(default_factory=WalBatchBuilder)
     changes: list[tuple[ReplicaLog, _Change]] = field(default_factory=list)
 
 
@@ -112,19 +112,19 @@ class Wal:
         disk: Disk,
         directory: str,
         config: WalConfig,
-        recovered: Recovered,
+        recovered: RecoveredWal,
         *,
         cluster: ClusterId,
         node: NodeId,
         hard_state: HardStateFiles,
-        cache: RecentEntries,
+        cache: EntryCache,
         fatal: Callable[[str], NoReturn],
     ) -> None:
         """Use `Wal.open`."""
         self.cache = cache
         self._disk = disk
         self._directory = directory
-        self._marks: Marks = {}
+        self._commit_hints: CommitHints = {}
         """As last saved."""
         self._config = config
         self._hard_state = hard_state
@@ -135,10 +135,10 @@ class Wal:
         """What was found at `open` or condemned since. Whoever reports it empties the list."""
         self._floors = recovered.floors
         self._remnants = recovered.remnants
-        self._condemned = recovered.number_max if recovered.salvaged else 0
+        self._damaged_through = recovered.number_max if recovered.salvaged else 0
         """Segments up to this number are to be vacated."""
         self._ends = {replica: encode_end(replica, log.end()) for replica, log in self._logs.items()}
-        """Kept encoded, so that an `Ends` record costs one join."""
+        """Kept encoded, so that an `LogEndsRecord` record costs one join."""
         self._bytes_since_ends = 0
         self._tail = SegmentedLog(
             disk, directory, config, recovered, cluster=cluster, node=node, fatal=fatal, opening=self._opening
@@ -169,7 +169,7 @@ class Wal:
         """
         cluster, node = identity
         try:
-            own_directory(disk, directory)
+            make_durable_directory(disk, directory)
             if not segment_numbers(disk, directory) and not any(map(disk.exists, hard_state_paths(directory))):
                 if not create:
                     raise Corruption(
@@ -181,13 +181,13 @@ class Wal:
             hard_state = HardStateFiles.open(
                 disk, directory, cluster=cluster, node=node, incarnation=incarnation, fatal=fatal
             )
-            cache = RecentEntries(config.cache_bytes_max)
+            cache = EntryCache(config.cache_bytes_max)
             scanned = {
                 segment.number: scan(segment, cluster=cluster, node=node)
                 for segment in durable_segments(disk, directory, node=node, fatal=fatal)
             }
             recovered = recover_or_salvage(scanned, directory, hard_state.saved, cache)
-            on_recovered(ANYWHERE if recovered.tail_lost else recovered.end, hard_state.sequence)
+            on_recovered(UNKNOWN_END if recovered.tail_lost else recovered.end, hard_state.sequence)
             wal = Wal(
                 disk,
                 directory,
@@ -206,7 +206,7 @@ class Wal:
             fatal(f"{directory}: {error}")
         return wal
 
-    def _begin(self, recovered: Recovered) -> None:
+    def _begin(self, recovered: RecoveredWal) -> None:
         if recovered.salvaged:
             self._save_hard_state(closed=True)
         self._tail.begin(recovered.dead)
@@ -215,7 +215,7 @@ class Wal:
                 self._hard_state.drop(replica)
         self._save_hard_state()
         self._tail.delete_before(self._oldest_needed())
-        for replica, (index, term) in load_marks(self._disk, self._directory, self._tail.cluster).items():
+        for replica, (index, term) in load_commit_hints(self._disk, self._directory, self._tail.cluster).items():
             log = self._logs.get(replica)
             if log is not None and log.term(index) == term:
                 log.committed = index
@@ -258,16 +258,16 @@ class Wal:
         return self._tail.bytes_allocated
 
     def bytes_needed(self) -> int:
-        """`log_bytes` as the next `collect` will leave it."""
+        """`log_bytes` as the next `delete_unneeded_segments` will leave it."""
         needed = self._oldest_needed()
         # A tuple first, here and below: a thread may be deleting segments.
         unneeded = sum(segment.size for number, segment in tuple(self._tail.segments.items()) if number < needed)
         return self.log_bytes - unneeded
 
     @property
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """What can be written without allocating."""
-        return self._tail.room_bytes
+        return self._tail.free_bytes
 
     @property
     def full(self) -> bool:
@@ -292,24 +292,24 @@ class Wal:
         assert replica not in self._logs, f"replica {replica} has a log"
         assert replica not in self._removed, f"replica {replica} was removed: ids are never used twice"
         self._hard_state.reserve(len(self._logs) + 1)
-        builder = BatchBuilder()
+        builder = WalBatchBuilder()
         builder.create(replica, shard)
         if snapshot is not None:
             builder.snapshot(replica, snapshot)
-        self._tail.make_room([builder.padded_size()])
+        self._tail.reserve_space([builder.padded_size()])
         self._tail.append(builder)
         log = ReplicaLog(replica, shard, cache=self.cache, find_segment=self._tail.segments.__getitem__)
         if snapshot is not None:
             log.restart_after(snapshot)
         self._logs[replica] = log
-        self._note_end(log, in_ledger=True)
+        self._note_end(log, in_summary=True)
 
     def remove(self, replica: ReplicaId) -> None:
         """The replica's log and hard state are gone for good, its tombstone stays. Durable with the next `sync`.
 
         Raises: `StorageFull`, with nothing written, where even the reserve for housekeeping is used up.
         """
-        builder = BatchBuilder()
+        builder = WalBatchBuilder()
         builder.remove(replica)
         # In the reserve if need be: removing a replica is a way out of a full disk.
         self._tail.append(builder, reserve=0)
@@ -319,11 +319,11 @@ class Wal:
         self._removed.add(replica)
         self._hard_state.drop(replica)
 
-    def write(self, batch: Sequence[ReplicaWrite], *, last_room: bool = False) -> None:
+    def write(self, batch: Sequence[ReplicaWrite], *, use_reserve: bool = False) -> None:
         """Append what the replicas of one turn have to say: one pwrite, not durable before `sync`.
 
         What is too much for one batch (`batch_bytes_max`) becomes several; a crash may then keep only the first ones. On a
-        full disk, half a segment is left for what comes with `last_room`.
+        full disk, half a segment is left for what comes with `use_reserve`.
 
         Raises:
             StorageFull: no room left and none to be had; nothing of `batch` was written.
@@ -332,8 +332,8 @@ class Wal:
         if parts and parts[0].builder.size > self._config.batch_bytes_max:
             parts = self._encode(batch, self._config.batch_bytes_max)
         if parts:
-            self._maybe_state_ends(parts[0].builder)
-            self._tail.make_room([part.builder.padded_size() for part in parts], last_room=last_room)
+            self._maybe_add_log_ends(parts[0].builder)
+            self._tail.reserve_space([part.builder.padded_size() for part in parts], use_reserve=use_reserve)
             for part in parts:
                 self._append(part)
         for write in batch:
@@ -353,16 +353,16 @@ class Wal:
         """For a moment of idleness: sync, let the hard-state files vouch for the last batch, and note what is committed. Does
         nothing twice, unless asked to `anyway`: by somebody who wants to know how fast the disk is."""
         self.sync()
-        if anyway or self._tail.vouched < self._tail.synced:
+        if anyway or self._tail.durable_watermark < self._tail.synced:
             self._save_hard_state()
         marks = {
             replica: (index, term)
             for replica, log in self._logs.items()
             if (term := log.term(index := log.committed)) is not None
         }
-        if marks != self._marks:
-            save_marks(self._disk, self._directory, self._tail.cluster, marks)
-            self._marks = marks
+        if marks != self._commit_hints:
+            save_commit_hints(self._disk, self._directory, self._tail.cluster, marks)
+            self._commit_hints = marks
 
     def set_cluster(self, cluster: ClusterId) -> None:
         """The node has joined a cluster; later segments and hard states carry its id."""
@@ -398,15 +398,15 @@ class Wal:
     def cut_at_damage(self, replica: ReplicaId) -> None:
         """End the log before its `unreadable` entry, with a durable floor. No core may be running on it."""
         log = self._logs[replica]
-        self.condemn_unreadable()
+        self.mark_unreadable_damaged()
         self.set_floor(replica, max(log.end(), self._floors.get(replica, log.end())))
         self.sync()
         self._remnants.setdefault(replica, []).append(self._cut(log))
         self._note_end(log)
         # No record says so, hence no replay may begin before this place.
-        self._condemned = self._tail.end >> OFFSET_BITS
+        self._damaged_through = self._tail.end >> OFFSET_BITS
 
-    def rejoin(self, replica: ReplicaId) -> None:
+    def reattach_remnants(self, replica: ReplicaId) -> None:
         """Append the remnants that continue the log, durably, as far as there is room. No core may be running on it."""
         log, remnants = self._logs[replica], self.remnants(replica)
         if not remnants or log.end() >= self._floors[replica]:
@@ -421,44 +421,48 @@ class Wal:
         self._hard_state.touch()
         self.sync()
 
-    def checks(self) -> list[SegmentCheck]:
+    def segment_checks(self) -> list[SegmentCheck]:
         """One for each segment that is not known to be damaged."""
         return [
             SegmentCheck(self._disk, segment, cluster=self._tail.cluster, node=self._node)
             for segment in tuple(self._tail.segments.values())
-            if segment.number > self._condemned
+            if segment.number > self._damaged_through
         ]
 
-    def condemn(self, segment: int, damage: Damage) -> None:
+    def mark_damaged(self, segment: int, damage: WalDamage) -> None:
         """The segment is damaged, and is to be vacated. May be called beside a thread."""
-        if segment > self._condemned and segment in self._tail.segments:
-            self._condemned = segment
+        if segment > self._damaged_through and segment in self._tail.segments:
+            self._damaged_through = segment
             self.damage.append(damage)
 
-    def condemn_unreadable(self) -> None:
-        """`condemn` the segments in which reads have failed."""
+    def mark_unreadable_damaged(self) -> None:
+        """`mark_damaged` the segments in which reads have failed."""
         if self.cache.read_failed:
-            unreadable = [log for log in self._pieces() if log.unreadable]
+            unreadable = [log for log in self._logs_and_remnants() if log.unreadable]
             self.cache.read_failed = bool(unreadable)
             for log in unreadable:
-                self.condemn(log.segment_of(log.unreadable), log.damage())
+                self.mark_damaged(log.segment_of(log.unreadable), log.damage())
 
     @property
-    def vacating(self) -> bool:
+    def evacuating(self) -> bool:
         """Whether a condemned segment is still part of the log."""
-        return min(tuple(self._tail.segments)) <= self._condemned
+        return min(tuple(self._tail.segments)) <= self._damaged_through
 
-    def vacate(self) -> None:
-        """Move `MOVE_BYTES_MAX` out of the condemned segments; `collect` deletes them. A log that is `unreadable` has to wait."""
+    def evacuate(self) -> None:
+        """Move `MOVE_BYTES_MAX` out of the condemned segments; `delete_unneeded_segments` deletes them. A log that is `unreadable` has to wait."""
         for remnants in self._remnants.values():
             remnants.extend([self._cut(remnant) for remnant in remnants if remnant.unreadable])
-        if not self.wants_spare and self._tail.leave(self._condemned) and self._oldest_needed() <= self._condemned:
+        if (
+            not self.wants_spare
+            and self._tail.leave(self._damaged_through)
+            and self._oldest_needed() <= self._damaged_through
+        ):
             with contextlib.suppress(StorageFull):
                 self._move_out_of(self._oldest_needed())
 
-    def mend_hard_state(self) -> list[str]:
-        """See `HardStateFiles.mend`."""
-        return self._hard_state.mend()
+    def repair_hard_state(self) -> list[str]:
+        """See `HardStateFiles.repair`."""
+        return self._hard_state.repair()
 
     # --- Keeping house ------------------------------------------------------------------------------------------------
 
@@ -468,14 +472,14 @@ class Wal:
         return not self._tail.spares
 
     @property
-    def cramped(self) -> bool:
+    def is_low_on_space(self) -> bool:
         """Less than a large write, or a quarter of a segment, can be written without allocating."""
-        return self._tail.room_bytes < min(self._config.batch_bytes_max, self._config.segment_bytes // 4)
+        return self._tail.free_bytes < min(self._config.batch_bytes_max, self._config.segment_bytes // 4)
 
     @property
     def needs_spare(self) -> bool:
         """The next large write would have to allocate a segment, which takes as long as a dozen syncs."""
-        return not self._tail.spares and not self._tail.full and self.cramped
+        return not self._tail.spares and not self._tail.full and self.is_low_on_space
 
     def preallocate(self) -> None:
         """Have a zero-filled spare ready for when the current segment is full. Takes tens of milliseconds.
@@ -484,18 +488,18 @@ class Wal:
         """
         self._tail.preallocate()
 
-    def collect(self) -> None:
+    def delete_unneeded_segments(self) -> None:
         """Delete segments that nobody needs. Call after compactions, every second or so: three syncs, and the unlinks."""
         needed = self._oldest_needed()
         if needed > min(self._tail.segments):
             # Without room it is tried again with the next call; `full` says so to those who ask.
             with contextlib.suppress(StorageFull):
-                self._renounce_before(needed)
+                self._release_segments_before(needed)
         if not self._floors:
-            self._tail.delete_kept()
+            self._tail.delete_suspects()
 
-    def loosen(self) -> None:
-        """Write again what little holds the oldest segment, so that the next `collect` deletes it: `MOVE_BYTES_MAX` at once."""
+    def relocate_oldest(self) -> None:
+        """Write again what little holds the oldest segment, so that the next `delete_unneeded_segments` deletes it: `MOVE_BYTES_MAX` at once."""
         held = sum(segment.size for segment in self._tail.segments.values())
         live = sum(log.data_bytes for log in self._logs.values())
         # It pays only where little is live in much log; else only checkpoints and compaction help (`pinned_by`).
@@ -503,10 +507,10 @@ class Wal:
             with contextlib.suppress(StorageFull):
                 self._move_out_of(self._oldest_needed())
 
-    def _renounce_before(self, needed: int) -> None:
+    def _release_segments_before(self, needed: int) -> None:
         """Say durably that older segments than `needed` are not needed, then delete them. Raises: `StorageFull`."""
-        builder = BatchBuilder()
-        builder.renounce(needed)
+        builder = WalBatchBuilder()
+        builder.release(needed)
         self._tail.append(builder, reserve=0)
         self._tail.sync()
         # Recovery begins where the newest *proven* record says; without proof it would look for what is gone.
@@ -514,10 +518,10 @@ class Wal:
         self._tail.delete_before(needed)
 
     def _move_out_of(self, segment: int) -> None:
-        """Write entries that lie in `segment` again, so that it can go with a later `collect`."""
-        parts = [_Part()]
+        """Write entries that lie in `segment` again, so that it can go with a later `delete_unneeded_segments`."""
+        parts = [_PendingBatch()]
         budget = MOVE_BYTES_MAX
-        for log in self._pieces():
+        for log in self._logs_and_remnants():
             if log.oldest_segment() == segment and budget > 0 and not log.unreadable:
                 lo, hi = log.run_in(segment)
                 try:
@@ -527,7 +531,7 @@ class Wal:
                 remnant = log is not self._logs[log.replica]
                 for chunk in _chunks(entries, MOVED_BATCH_BYTES_MAX):
                     if parts[-1].changes and parts[-1].builder.size + _size_of(chunk) > MOVED_BATCH_BYTES_MAX:
-                        parts.append(_Part())
+                        parts.append(_PendingBatch())
                     previous_term = log.term(Index(chunk[0].index - 1))
                     assert previous_term is not None, f"replica {log.replica} has no entry before {chunk[0].index}"
                     data_at = parts[-1].builder.entries(
@@ -537,21 +541,21 @@ class Wal:
                 budget -= _size_of(entries)
         for part in parts:
             if part.changes:
-                self._maybe_state_ends(part.builder)
-                self._tail.make_room([part.builder.padded_size()])
+                self._maybe_add_log_ends(part.builder)
+                self._tail.reserve_space([part.builder.padded_size()])
                 self._append(part)
                 self.stats.moved_bytes += part.builder.size
 
     def _oldest_needed(self) -> int:
         """The oldest segment in which an entry lies; without entries, the current one."""
-        oldest = [found for log in self._pieces() if (found := log.oldest_segment()) is not None]
+        oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
         current = self._tail.current
         assert current is not None, "the log has not begun"
         return min(oldest, default=current.number)
 
     # --- Inside -------------------------------------------------------------------------------------------------------
 
-    def _pieces(self) -> list[ReplicaLog]:
+    def _logs_and_remnants(self) -> list[ReplicaLog]:
         """All logs and remnants."""
         return [log for replica in self.replicas() for log in [self._logs[replica], *self.remnants(replica)]]
 
@@ -560,32 +564,34 @@ class Wal:
         self._tail.suspects.update(self._tail.segments)
         return log.cut_at_damage()
 
-    def _note_end(self, log: ReplicaLog, *, in_ledger: bool = False) -> None:
-        """`in_ledger`: the log is new, or may have a term that no hard state brought. A lost tail must hide neither."""
+    def _note_end(self, log: ReplicaLog, *, in_summary: bool = False) -> None:
+        """`in_summary`: the log is new, or may have a term that no hard state brought. A lost tail must hide neither."""
         self._ends[log.replica] = encode_end(log.replica, log.end())
-        if in_ledger:
+        if in_summary:
             self._hard_state.touch()
 
-    def _maybe_state_ends(self, builder: BatchBuilder) -> None:
+    def _maybe_add_log_ends(self, builder: WalBatchBuilder) -> None:
         self._bytes_since_ends += builder.size
         if self._bytes_since_ends >= ENDS_SPACING * END_BYTES * len(self._ends):
             builder.ends(self._ends.values())
             self._bytes_since_ends = 0
 
-    def _opening(self, previous_end: Position, number: int) -> BatchBuilder:
+    def _opening(self, previous_end: WalPosition, number: int) -> WalBatchBuilder:
         """The first batch of segment `number`: the state of all logs, on which recovery may begin."""
         logs = [self._logs[replica] for replica in self.replicas()]
-        oldest = [found for log in self._pieces() if (found := log.oldest_segment()) is not None]
-        builder = BatchBuilder()
+        oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
+        builder = WalBatchBuilder()
         builder.opening(
-            Opening(previous_end, min(oldest, default=number), [log.state() for log in logs], sorted(self._removed))
+            OpeningRecord(
+                previous_end, min(oldest, default=number), [log.state() for log in logs], sorted(self._removed)
+            )
         )
         builder.ends(self._ends.values())
         return builder
 
-    def _encode(self, batch: Sequence[ReplicaWrite], bytes_max: int = UNDIVIDED) -> list[_Part]:
+    def _encode(self, batch: Sequence[ReplicaWrite], bytes_max: int = UNDIVIDED) -> list[_PendingBatch]:
         """The batches for these writes, none larger than `bytes_max` (but for a single large entry)."""
-        part = _Part()
+        part = _PendingBatch()
         parts = [part]
         divided = bytes_max != UNDIVIDED
         changed: set[ReplicaId] = set()
@@ -606,7 +612,7 @@ class Wal:
             if write.entries:
                 for entries in _chunks(write.entries, bytes_max):
                     if divided and part.changes and part.builder.size + _size_of(entries) > bytes_max:
-                        part = _Part()
+                        part = _PendingBatch()
                         parts.append(part)
                     before = Index(entries[0].index - 1)
                     link = _term_after(parts, log, before) if log.replica in changed else log.term(before)
@@ -620,7 +626,7 @@ class Wal:
                 part.changes.append((log, (write.compact_to, term)))
         return parts if part.changes else parts[:-1]
 
-    def _append(self, part: _Part) -> None:
+    def _append(self, part: _PendingBatch) -> None:
         """One batch to the disk's cache, then into the logs in memory."""
         segment, offset = self._tail.append(part.builder)
         for log, change in part.changes:
@@ -636,27 +642,27 @@ class Wal:
                     log.compact(index, term)
                 case SnapshotMeta():
                     log.restart_after(change)
-                    self._note_end(log, in_ledger=True)
+                    self._note_end(log, in_summary=True)
 
     def _save_hard_state(self, *, closed: bool = False) -> None:
         """Only right after a sync: the ledger must speak of the logs as they are at the watermark."""
         shards = {replica: log.shard for replica, log in self._logs.items()}
         ends = {replica: log.end() for replica, log in self._logs.items()}
-        ledger = Ledger(shards, ends, dict(self._floors), closed)
-        self._hard_state.save(self._tail.synced, ledger)
-        self._tail.vouched = max(self._tail.vouched, self._tail.synced)
+        summary = LogSummary(shards, ends, dict(self._floors), closed)
+        self._hard_state.save(self._tail.synced, summary)
+        self._tail.durable_watermark = max(self._tail.durable_watermark, self._tail.synced)
         self.stats.hard_state_saves += 1
 
 
-def _size_of(entries: Sequence[Entry]) -> int:
+def _size_of(entries: Sequence[LogEntry]) -> int:
     return data_bytes_of(entries) + len(entries) * ENTRY_BYTES
 
 
-def _chunks(entries: Sequence[Entry], bytes_max: int) -> list[Sequence[Entry]]:
+def _chunks(entries: Sequence[LogEntry], bytes_max: int) -> list[Sequence[LogEntry]]:
     """`entries` in stretches that leave a batch of at most `bytes_max`, or of one entry."""
     if len(entries) == 1 or bytes_max == UNDIVIDED:
         return [entries]
-    chunks: list[Sequence[Entry]] = []
+    chunks: list[Sequence[LogEntry]] = []
     start, size, limit = 0, 0, bytes_max - BATCH_HEADER_BYTES
     for place, entry in enumerate(entries):
         cost = len(entry.data) + ENTRY_BYTES
@@ -668,7 +674,7 @@ def _chunks(entries: Sequence[Entry], bytes_max: int) -> list[Sequence[Entry]]:
     return chunks
 
 
-def _term_after(parts: list[_Part], log: ReplicaLog, index: Index) -> Term | None:
+def _term_after(parts: list[_PendingBatch], log: ReplicaLog, index: Index) -> Term | None:
     """The term at `index` once these parts are written."""
     for part in reversed(parts):
         for changed, change in reversed(part.changes):

@@ -4,11 +4,19 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.changes.disk_space import COPIES, Space, check_capacity
-from raftcache.catalog.changes.job_steps import Facts, advance
-from raftcache.catalog.changes.job_submit import with_cancel
-from raftcache.catalog.jobs import Decommission, Drain, Goal, Label, OpState, Replace, Replicas
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.changes.disk_space import STATE_COPIES, SpaceUsage, check_disk_space
+from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
+from raftcache.catalog.changes.job_submit import cancel_job
+from raftcache.catalog.jobs import (
+    DecommissionSpec,
+    DrainSpec,
+    JobSpec,
+    JobState,
+    LabelSpec,
+    ReplaceSpec,
+    ReplicaChangeSpec,
+)
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import PreconditionFailed
 from raftcache.shard.settings import MIB
 from tests.catalog.changes.test_job_steps import ONE, TWO, A, B, C, D, E, cluster, file
@@ -16,13 +24,13 @@ from tests.controller.balancer.test_balancer import cluster as running_cluster
 from tests.framework.nodes.cluster import SHARD, administer
 
 SIZES = {ONE: 100 * MIB, TWO: 100 * MIB}
-REPLICA_BYTES = COPIES * 100 * MIB
+REPLICA_BYTES = STATE_COPIES * 100 * MIB
 ROOM_FOR_ONE = REPLICA_BYTES + MIB
 
 
-def check(directory: Directory, goal: Goal, free_bytes: dict[int, int]) -> None:
+def check(directory: ClusterMetadata, goal: JobSpec, free_bytes: dict[int, int]) -> None:
     """Checks the filing of `goal` in a cluster with two shards of 100 MiB."""
-    check_capacity(before=directory, after=file(directory, goal), space=Space(free_bytes, SIZES))
+    check_disk_space(before=directory, after=file(directory, goal), space=SpaceUsage(free_bytes, SIZES))
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
@@ -33,16 +41,16 @@ def test_no_op_is_filed_whose_only_receiver_is_full(command: str, lack: str, dry
     nodes = running_cluster()
     setattr(nodes[4], lack, 0)
     nodes.tick(10)
-    asked, epoch = nodes[1].administration, nodes[1].engine.directory.epoch
+    asked, epoch = nodes[1].administration, nodes[1].engine.metadata.epoch
     calls = {
-        "decommission": lambda: asked.ops.file(Decommission((C,)), dry_run=dry_run),
-        "move": lambda: asked.change_replicas(Replicas(SHARD, "move", C, D), dry_run=dry_run),
-        "add": lambda: asked.change_replicas(Replicas(SHARD, "add", D), dry_run=dry_run),
+        "decommission": lambda: asked.jobs.submit(DecommissionSpec((C,)), dry_run=dry_run),
+        "move": lambda: asked.change_replicas(ReplicaChangeSpec(SHARD, "move", C, D), dry_run=dry_run),
+        "add": lambda: asked.change_replicas(ReplicaChangeSpec(SHARD, "add", D), dry_run=dry_run),
         "replace": lambda: asked.node_replace([C], nodes[4].address, dry_run=dry_run, force=True),
     }
     with pytest.raises(PreconditionFailed, match="no room for the replicas of shards"):
         administer(nodes, calls[command]())
-    assert epoch == nodes[1].engine.directory.epoch
+    assert epoch == nodes[1].engine.metadata.epoch
 
 
 def test_a_fresh_successor_needs_room_for_the_measured_shards() -> None:
@@ -60,55 +68,63 @@ def test_a_fresh_successor_needs_room_for_the_measured_shards() -> None:
 def test_a_decommission_needs_room_for_all_its_replicas() -> None:
     """Two nodes with room for one replica each are enough, unless they share a disk."""
     free_bytes = {D: ROOM_FOR_ONE, E: ROOM_FOR_ONE}
-    check(cluster(), Decommission((A,)), free_bytes)
+    check(cluster(), DecommissionSpec((A,)), free_bytes)
     with pytest.raises(PreconditionFailed, match="shards 2, which take 300 MiB"):
-        check(file(cluster(), Label((D, E), {"host": "h"})), Decommission((A,)), free_bytes)
+        check(file(cluster(), LabelSpec((D, E), {"host": "h"})), DecommissionSpec((A,)), free_bytes)
     with pytest.raises(PreconditionFailed, match="shards 2, which take 300 MiB"):
-        check(cluster(), Replace(A, D), free_bytes)
+        check(cluster(), ReplaceSpec(A, D), free_bytes)
 
 
 @pytest.mark.parametrize("begun", [False, True])
 def test_room_that_an_older_op_needs_is_not_promised_again(begun: bool) -> None:
     """The older move counts once, whether it is queued or running."""
-    directory = file(cluster(), Replicas(ONE, "move", A, D))
+    directory = file(cluster(), ReplicaChangeSpec(ONE, "move", A, D))
     if begun:
-        directory = advance(directory, Facts(2, set(directory.nodes)))
-    check(directory, Replicas(TWO, "move", A, D), {D: REPLICA_BYTES + ROOM_FOR_ONE})
+        directory = advance_jobs(directory, NodeConditions(2, set(directory.nodes)))
+    check(directory, ReplicaChangeSpec(TWO, "move", A, D), {D: REPLICA_BYTES + ROOM_FOR_ONE})
     with pytest.raises(PreconditionFailed, match="shards 2"):
-        check(directory, Replicas(TWO, "move", A, D), {D: ROOM_FOR_ONE})
+        check(directory, ReplicaChangeSpec(TWO, "move", A, D), {D: ROOM_FOR_ONE})
 
 
 def test_an_older_op_that_no_longer_fits_does_not_refuse_a_new_one() -> None:
     """The receiver of a queued move has become full, and the new move goes elsewhere."""
-    check(file(cluster(), Replicas(ONE, "move", A, D)), Replicas(TWO, "move", A, E), {D: 0, E: ROOM_FOR_ONE})
+    check(
+        file(cluster(), ReplicaChangeSpec(ONE, "move", A, D)),
+        ReplicaChangeSpec(TWO, "move", A, E),
+        {D: 0, E: ROOM_FOR_ONE},
+    )
 
 
 def test_an_op_that_is_being_cancelled_needs_no_room_for_what_it_has_not_begun() -> None:
     """The decommission is taking back one of its two moves, and will never begin the other."""
-    directory = file(cluster(empty=1), Decommission((A,)))
-    directory = advance(directory, replace(Facts(2, set(directory.nodes)), space=Space({D: ROOM_FOR_ONE}, SIZES)))
-    (op,) = directory.open_ops()
-    directory = with_cancel(directory, op.id, 3, "")
-    assert OpState.CANCELLING is directory.ops[op.id].state
-    check(directory, Replicas(TWO, "move", B, D), {D: ROOM_FOR_ONE})
+    directory = file(cluster(empty=1), DecommissionSpec((A,)))
+    directory = advance_jobs(
+        directory, replace(NodeConditions(2, set(directory.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
+    )
+    (op,) = directory.open_jobs()
+    directory = cancel_job(directory, op.id, 3, "")
+    assert JobState.CANCELLING is directory.ops[op.id].state
+    check(directory, ReplicaChangeSpec(TWO, "move", B, D), {D: ROOM_FOR_ONE})
 
 
 def test_a_move_in_progress_is_no_lack_of_room() -> None:
     """Its shard has replicas on all four nodes for the moment."""
-    directory = file(cluster(empty=1), Replicas(ONE, "move", A, D))
-    check(advance(directory, Facts(2, set(directory.nodes))), Decommission((B,)), {D: 3 * REPLICA_BYTES})
+    directory = file(cluster(empty=1), ReplicaChangeSpec(ONE, "move", A, D))
+    check(
+        advance_jobs(directory, NodeConditions(2, set(directory.nodes))), DecommissionSpec((B,)), {D: 3 * REPLICA_BYTES}
+    )
 
 
 def test_a_drain_needs_a_voter_with_room_to_lead() -> None:
     """A full node accepts no leadership, so the drain would never end."""
-    check(cluster(), Drain((A,)), {B: 0, C: 1})
+    check(cluster(), DrainSpec((A,)), {B: 0, C: 1})
     with pytest.raises(PreconditionFailed, match="shards 0-2 have no room"):
-        check(cluster(), Drain((A,)), {B: 0, C: 0})
+        check(cluster(), DrainSpec((A,)), {B: 0, C: 0})
 
 
 def test_a_running_decommission_fills_no_disk() -> None:
     """The only receiver has room for one more replica, so the other one waits."""
-    directory = file(cluster(empty=1), Decommission((A,)))
-    facts = replace(Facts(2, set(directory.nodes)), space=Space({D: ROOM_FOR_ONE}, SIZES))
-    shards = advance(directory, facts).shards
-    assert (D, None) == (shards[ONE].receiver(), shards[TWO].receiver())
+    directory = file(cluster(empty=1), DecommissionSpec((A,)))
+    facts = replace(NodeConditions(2, set(directory.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
+    shards = advance_jobs(directory, facts).shards
+    assert (D, None) == (shards[ONE].receiving_node(), shards[TWO].receiving_node())

@@ -5,31 +5,31 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.changes.job_steps import ITS_TURN, Facts, advance
-from raftcache.catalog.changes.job_submit import with_cancel, with_op
-from raftcache.catalog.changes.membership import with_members, with_replica_change
+from raftcache.catalog.changes.job_steps import WAITS_FOR_MOVE_SLOT, NodeConditions, advance_jobs
+from raftcache.catalog.changes.job_submit import cancel_job, submit_job
+from raftcache.catalog.changes.membership import with_change_finished, with_replica_change
 from raftcache.catalog.jobs import (
     HISTORY_MAX,
     OPERATOR,
-    Decommission,
-    Drain,
-    Goal,
-    Label,
-    Origin,
-    Replace,
-    Replicas,
-    Undrain,
+    DecommissionSpec,
+    DrainSpec,
+    JobOrigin,
+    JobSpec,
+    LabelSpec,
+    ReplaceSpec,
+    ReplicaChangeSpec,
+    UndrainSpec,
 )
 from raftcache.catalog.metadata import (
-    Directory,
-    DirectoryNode,
+    ClusterMetadata,
+    NodeMetadata,
     NodeState,
-    first_directory,
+    initial_metadata,
     with_node,
     with_setting,
     without_node,
 )
-from raftcache.catalog.restore import Restoration, Stage
+from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import ClusterId, NodeId, ShardId
 from raftcache.raft.messages import Configuration
@@ -37,75 +37,82 @@ from tests.simulation.zoo import broken
 
 A, B, C, D, E = map(NodeId, range(1, 6))
 ONE, TWO = ShardId(1), ShardId(2)
-MOVE = Replicas(ONE, "move", A, D)
+MOVE = ReplicaChangeSpec(ONE, "move", A, D)
 
 
-def cluster(*, shards: int = 2, full: int = 3, empty: int = 2) -> Directory:
-    entries = [DirectoryNode(NodeId(n), f"n{n}", "", "", "") for n in range(1, full + empty + 1)]
-    directory = first_directory(ClusterId(1), entries[:full], shards)
+def cluster(*, shards: int = 2, full: int = 3, empty: int = 2) -> ClusterMetadata:
+    entries = [NodeMetadata(NodeId(n), f"n{n}", "", "", "") for n in range(1, full + empty + 1)]
+    directory = initial_metadata(ClusterId(1), entries[:full], shards)
     return replace(directory, nodes={entry.node: entry for entry in entries})
 
 
-def file(directory: Directory, *goals: Goal, origin: Origin = OPERATOR) -> Directory:
+def file(directory: ClusterMetadata, *goals: JobSpec, origin: JobOrigin = OPERATOR) -> ClusterMetadata:
     for goal in goals:
-        directory = with_op(directory, goal, origin, 1)
+        directory = submit_job(directory, goal, origin, 1)
     return directory
 
 
-def step(directory: Directory, *dead: NodeId, gone: bool = False) -> Directory:
-    return advance(directory, Facts(2, set(directory.nodes) - set(dead), set(dead if gone else ())))
+def step(directory: ClusterMetadata, *dead: NodeId, gone: bool = False) -> ClusterMetadata:
+    return advance_jobs(directory, NodeConditions(2, set(directory.nodes) - set(dead), set(dead if gone else ())))
 
 
-def carried_out(directory: Directory) -> Directory:
+def carried_out(directory: ClusterMetadata) -> ClusterMetadata:
     """As the leaders of all shards would."""
     for shard in directory.shards.values():
         if shard.change is not None:
             voters = tuple(sorted(r.replica for r in shard.replicas if r.replica != shard.change.leaving))
-            directory = with_members(
+            directory = with_change_finished(
                 directory, shard_id=shard.shard, change=shard.change, members=Configuration(voters)
             )
     return directory
 
 
-def receivers(directory: Directory) -> list[NodeId]:
-    return [node for shard in directory.shards.values() if (node := shard.receiver())]
+def receivers(directory: ClusterMetadata) -> list[NodeId]:
+    return [node for shard in directory.shards.values() if (node := shard.receiving_node())]
 
 
 def test_every_kind_of_op_survives_the_directorys_format() -> None:
     """With the labels and states that it gives to nodes."""
-    goals = MOVE, Drain((B,)), Undrain((B,)), Label((B,), {"zone": "z"}), Decommission((C,)), Replace(A, E)
-    directory = step(file(cluster(), *goals, Restoration(7, 8, Stage.LOADING)))
-    read = Directory.decode(directory.encode(), 1)
+    goals = (
+        MOVE,
+        DrainSpec((B,)),
+        UndrainSpec((B,)),
+        LabelSpec((B,), {"zone": "z"}),
+        DecommissionSpec((C,)),
+        ReplaceSpec(A, E),
+    )
+    directory = step(file(cluster(), *goals, RestoreSpec(7, 8, RestoreStage.LOADING)))
+    read = ClusterMetadata.decode(directory.encode(), 1)
     assert (directory, 7, True) == (read, len(read.ops), read.restoring)
 
 
 def test_an_op_with_a_key_is_filed_once_even_after_it_was_undone() -> None:
     """A script's late retry must not drain the node again. Without a key, only an open op is recognised."""
-    mine = Origin(key="ticket-7")
-    once = file(cluster(), Drain((A,)), origin=mine)
-    assert once is file(once, Drain((A,)))
-    undone = step(file(once, Undrain((A,))))
-    assert ([], undone) == (undone.open_ops(), file(undone, Drain((A,)), origin=mine))
+    mine = JobOrigin(key="ticket-7")
+    once = file(cluster(), DrainSpec((A,)), origin=mine)
+    assert once is file(once, DrainSpec((A,)))
+    undone = step(file(once, UndrainSpec((A,))))
+    assert ([], undone) == (undone.open_jobs(), file(undone, DrainSpec((A,)), origin=mine))
     with pytest.raises(PreconditionFailed, match="choose another one"):
-        file(undone, Drain((B,)), origin=mine)
+        file(undone, DrainSpec((B,)), origin=mine)
 
 
 @pytest.mark.parametrize(
     ("first", "second", "why"),
     [
-        (MOVE, Replicas(ONE, "move", B, E), "ops cancel 1"),
-        (Drain((D,)), MOVE, "is drained"),
-        (Decommission((D,)), MOVE, "is leaving"),
-        (Label((B, D), {"host": "h"}), MOVE, "host h has a replica"),
-        (Drain((A, B)), Drain((C,)), "no active node"),
-        (Decommission((A,)), Undrain((A,)), "ops cancel 1"),
-        (Replace(A, D), Decommission((A, B)), "ops cancel 1"),
-        (Decommission((A, B)), Decommission((C,)), "too few hosts"),
-        (Decommission((A, B)), Decommission((D,)), "too few hosts"),
-        (Label((D, E), {"host": "h"}), Decommission((A, B)), "too few hosts"),
+        (MOVE, ReplicaChangeSpec(ONE, "move", B, E), "ops cancel 1"),
+        (DrainSpec((D,)), MOVE, "is drained"),
+        (DecommissionSpec((D,)), MOVE, "is leaving"),
+        (LabelSpec((B, D), {"host": "h"}), MOVE, "host h has a replica"),
+        (DrainSpec((A, B)), DrainSpec((C,)), "no active node"),
+        (DecommissionSpec((A,)), UndrainSpec((A,)), "ops cancel 1"),
+        (ReplaceSpec(A, D), DecommissionSpec((A, B)), "ops cancel 1"),
+        (DecommissionSpec((A, B)), DecommissionSpec((C,)), "too few hosts"),
+        (DecommissionSpec((A, B)), DecommissionSpec((D,)), "too few hosts"),
+        (LabelSpec((D, E), {"host": "h"}), DecommissionSpec((A, B)), "too few hosts"),
     ],
 )
-def test_the_second_of_two_operators_is_refused(first: Goal, second: Goal, why: str) -> None:
+def test_the_second_of_two_operators_is_refused(first: JobSpec, second: JobSpec, why: str) -> None:
     """Each of the two ops is fine alone."""
     file(cluster(), second)
     directory = file(cluster(), first)
@@ -114,9 +121,9 @@ def test_the_second_of_two_operators_is_refused(first: Goal, second: Goal, why: 
 
 
 @pytest.mark.parametrize(
-    "goal", [Drain(()), Drain((NodeId(9),)), Label((A,), {"row": "1"}), Label((A,), {"zone": "a\n"})]
+    "goal", [DrainSpec(()), DrainSpec((NodeId(9),)), LabelSpec((A,), {"row": "1"}), LabelSpec((A,), {"zone": "a\n"})]
 )
-def test_nonsense_is_refused(goal: Goal) -> None:
+def test_nonsense_is_refused(goal: JobSpec) -> None:
     """Nothing of it reaches the directory."""
     with pytest.raises(InvalidRequest):
         file(cluster(), goal)
@@ -125,7 +132,7 @@ def test_nonsense_is_refused(goal: Goal) -> None:
 def test_decommission_moves_each_replica_once_within_the_limit() -> None:
     """Three of ten nodes go. The others end level, and no shard has two replicas on a host at any time."""
     leaving, host = (A, B, C), (NodeId(9), NodeId(10))
-    directory = file(cluster(shards=79, full=8), Label(host, {"host": "h"}), Decommission(leaving))
+    directory = file(cluster(shards=79, full=8), LabelSpec(host, {"host": "h"}), DecommissionSpec(leaving))
     first_replica = directory.next_replica
     for _ in range(20):
         directory = step(directory)
@@ -141,15 +148,15 @@ def test_decommission_moves_each_replica_once_within_the_limit() -> None:
 
 def test_single_moves_go_first_and_a_stuck_one_blocks_nobody() -> None:
     """Healing must wait neither for a whole decommission, nor for the very node that has died."""
-    directory = step(file(with_setting(cluster(), "ops.moves-max", "1"), Decommission((C,)), MOVE))
-    assert ([D], ITS_TURN) == (receivers(directory), directory.ops[1].note)
+    directory = step(file(with_setting(cluster(), "ops.moves-max", "1"), DecommissionSpec((C,)), MOVE))
+    assert ([D], WAITS_FOR_MOVE_SLOT) == (receivers(directory), directory.ops[1].note)
     directory = step(directory, D)
     assert ([E, D], "node n4 to answer") == (receivers(directory), directory.ops[2].note)
 
 
 def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
     """A single move ends, and a decommission chooses another node."""
-    directory = step(file(cluster(), MOVE, Decommission((C,))), E)
+    directory = step(file(cluster(), MOVE, DecommissionSpec((C,))), E)
     assert [D, D, D] == receivers(directory)
     directory = step(carried_out(step(directory, D, gone=True)), D, gone=True)
     assert [E, E, E] == receivers(directory)
@@ -158,7 +165,7 @@ def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
 
 def test_a_queued_op_is_checked_again_when_it_begins() -> None:
     """Meanwhile its target has left, and another voter has died."""
-    directory = step(without_node(file(cluster(), MOVE, Replicas(TWO, "remove", A)), D), B)
+    directory = step(without_node(file(cluster(), MOVE, ReplicaChangeSpec(TWO, "remove", A)), D), B)
     assert ["failed", "failed"] == [op.state for op in directory.ops.values()]
 
 
@@ -171,41 +178,41 @@ def test_build_that_trusts_a_queued_removal_is_caught() -> None:
 
 def test_a_shard_without_a_majority_waits() -> None:
     """And says so. When it can go on, the dead replica moves first."""
-    directory = step(file(cluster(), Decommission((A, B))), B, C)
+    directory = step(file(cluster(), DecommissionSpec((A, B))), B, C)
     assert ([], "a majority of shard 0 to answer") == (receivers(directory), directory.ops[1].note)
     assert [] == carried_out(step(directory, B)).shards_on((B,))
 
 
 def test_a_cancelled_decommission_keeps_what_has_moved() -> None:
     """The node is active at once, and the op ends when its last move is undone."""
-    directory = file(with_setting(cluster(), "ops.moves-max", "1"), Decommission((A,)))
-    directory = step(with_cancel(step(carried_out(step(directory))), 1, 3))
+    directory = file(with_setting(cluster(), "ops.moves-max", "1"), DecommissionSpec((A,)))
+    directory = step(cancel_job(step(carried_out(step(directory))), 1, 3))
     assert ("cancelling", NodeState.ACTIVE) == (directory.ops[1].state, directory.nodes[A].state)
     directory = step(carried_out(directory))
     assert ("cancelled", 1, 2) == (directory.ops[1].state, directory.ops[1].done, len(directory.shards_on((A,))))
-    assert directory is with_cancel(directory, 1, 4)
+    assert directory is cancel_job(directory, 1, 4)
 
 
 def test_what_cannot_be_taken_back_refuses_a_cancel() -> None:
     """A removal that has begun, and whatever has ended."""
-    directory = step(file(cluster(), Replicas(ONE, "remove", A)))
+    directory = step(file(cluster(), ReplicaChangeSpec(ONE, "remove", A)))
     for late, why in ((directory, "last step"), (carried_out(directory), "ended already: done")):
         with pytest.raises(PreconditionFailed, match=why):
-            with_cancel(late, 1, 3)
+            cancel_job(late, 1, 3)
 
 
 def test_a_change_without_an_op_gets_one() -> None:
     """So operators see a leader's repair, and can cancel it."""
     directory = step(with_replica_change(cluster(), ONE, action="move", node=A, target=D))
-    assert [(MOVE, "cluster")] == [(op.goal, op.origin.by) for op in directory.open_ops()]
+    assert [(MOVE, "cluster")] == [(op.goal, op.origin.by) for op in directory.open_jobs()]
 
 
 def test_the_history_is_bounded_and_keeps_what_matters() -> None:
     """The planner pushes out no op of an operator, and nothing pushes out a cancelled restore, which keeps the cluster closed."""
-    directory = with_cancel(file(cluster(), Restoration(7, 8, Stage.LOADING)), 1, 0)
+    directory = cancel_job(file(cluster(), RestoreSpec(7, 8, RestoreStage.LOADING)), 1, 0)
     for by in ("operator", "planner"):
         directory = file(
-            directory, *[Label((A,), {"rack": f"r{n}"}) for n in range(HISTORY_MAX + 5)], origin=Origin(by)
+            directory, *[LabelSpec((A,), {"rack": f"r{n}"}) for n in range(HISTORY_MAX + 5)], origin=JobOrigin(by)
         )
     assert {"operator": HISTORY_MAX + 1, "planner": HISTORY_MAX} == Counter(
         op.origin.by for op in directory.ops.values()
@@ -215,13 +222,13 @@ def test_the_history_is_bounded_and_keeps_what_matters() -> None:
 
 def test_the_op_of_a_dead_node_overtakes_that_of_a_live_one() -> None:
     """The planner does not heal a leaving node, so its shards would lack a replica for as long as the older op takes."""
-    directory = file(with_setting(cluster(), "ops.moves-max", "1"), Replace(A, D), Replace(B, E))
+    directory = file(with_setting(cluster(), "ops.moves-max", "1"), ReplaceSpec(A, D), ReplaceSpec(B, E))
     assert ([D], [E]) == (receivers(step(directory)), receivers(step(directory, B)))
 
 
 def test_a_node_that_left_and_joined_again_is_no_part_of_its_old_op() -> None:
     """The op would move its replicas to itself."""
-    directory = file(cluster(), Decommission((A, D)))
+    directory = file(cluster(), DecommissionSpec((A, D)))
     directory = with_node(without_node(directory, D), cluster().nodes[D])
     for _ in range(2):
         directory = carried_out(step(directory, E))
@@ -230,17 +237,21 @@ def test_a_node_that_left_and_joined_again_is_no_part_of_its_old_op() -> None:
 
 def test_an_addition_on_a_node_that_is_gone_is_given_up_unless_it_is_a_repair() -> None:
     """Its shard could never be healed. A repair is the only record that a voter is missing."""
-    directory = with_replica_change(file(cluster(), Replicas(ONE, "add", D)), TWO, action="add", node=D)
-    assert ["cancelling", "running"] == [op.state for op in step(step(directory), D, gone=True).open_ops()]
+    directory = with_replica_change(file(cluster(), ReplicaChangeSpec(ONE, "add", D)), TWO, action="add", node=D)
+    assert ["cancelling", "running"] == [op.state for op in step(step(directory), D, gone=True).open_jobs()]
 
 
 def test_a_cancelled_drain_leaves_a_later_decommission_alone() -> None:
     """The node would stay, and the decommission count as done."""
-    assert NodeState.LEAVING is with_cancel(file(cluster(), Drain((A,)), Decommission((A,))), 1, 2).nodes[A].state
+    assert (
+        NodeState.LEAVING is cancel_job(file(cluster(), DrainSpec((A,)), DecommissionSpec((A,))), 1, 2).nodes[A].state
+    )
 
 
-@pytest.mark.parametrize("healing", [[Replicas(ShardId(n), "move", B, E) for n in (2, 3)], [Decommission((B,))]])
-def test_stuck_moves_leave_one_slot_to_healing(healing: list[Goal]) -> None:
+@pytest.mark.parametrize(
+    "healing", [[ReplicaChangeSpec(ShardId(n), "move", B, E) for n in (2, 3)], [DecommissionSpec((B,))]]
+)
+def test_stuck_moves_leave_one_slot_to_healing(healing: list[JobSpec]) -> None:
     """A learner that only its leader cannot reach looks healthy to the catalog. A limit of 0 still pauses everything."""
     stuck = file(step(file(with_setting(cluster(shards=3), "ops.moves-max", "1"), MOVE)), *healing)
     assert 1 == len(receivers(step(stuck)))
@@ -250,40 +261,40 @@ def test_stuck_moves_leave_one_slot_to_healing(healing: list[Goal]) -> None:
 
 def test_an_op_that_is_being_cancelled_does_not_stand_for_a_new_one() -> None:
     """The operator would be told that the node leaves, and it would stay."""
-    directory = file(with_cancel(step(file(cluster(), Decommission((A,)))), 1, 3), Decommission((A,)))
-    assert ["cancelling", "queued"] == [op.state for op in directory.open_ops()]
+    directory = file(cancel_job(step(file(cluster(), DecommissionSpec((A,)))), 1, 3), DecommissionSpec((A,)))
+    assert ["cancelling", "queued"] == [op.state for op in directory.open_jobs()]
     assert NodeState.LEAVING is directory.nodes[A].state
 
 
 def test_a_restore_that_is_loaded_refuses_a_cancel() -> None:
     """Some shards may have left their restore."""
     with pytest.raises(PreconditionFailed, match="last step"):
-        with_cancel(file(cluster(), Restoration(7, 8, Stage.LOADED)), 1, 2)
+        cancel_job(file(cluster(), RestoreSpec(7, 8, RestoreStage.LOADED)), 1, 2)
 
 
 def test_only_a_move_may_go_to_a_host_that_has_a_replica() -> None:
     """Its source is that replica. After an addition the host would have two."""
-    directory = file(cluster(), Label((A, D), {"host": "h"}))
+    directory = file(cluster(), LabelSpec((A, D), {"host": "h"}))
     assert [D] == receivers(step(file(directory, MOVE)))
     with pytest.raises(PreconditionFailed, match="host h has a replica"):
-        file(directory, Replicas(ONE, "add", D))
+        file(directory, ReplicaChangeSpec(ONE, "add", D))
 
 
 def test_a_drained_node_is_no_room_for_a_decommission() -> None:
     """It gets no replicas, so the op would never end."""
     with pytest.raises(PreconditionFailed, match="too few hosts"):
-        file(cluster(empty=1), Drain((D,)), Decommission((A,)))
+        file(cluster(empty=1), DrainSpec((D,)), DecommissionSpec((A,)))
 
 
 def test_a_move_to_a_node_that_begins_to_leave_is_given_up() -> None:
     """The replica would be copied twice."""
-    directory = step(file(step(file(cluster(), MOVE)), Decommission((D,))))
+    directory = step(file(step(file(cluster(), MOVE)), DecommissionSpec((D,))))
     assert ("cancelling", "node n4 is leaving") == (directory.ops[1].state, directory.ops[1].note)
 
 
 def test_a_successor_gets_no_replica_that_its_host_has_already() -> None:
     """Another node takes it."""
-    directory = step(file(cluster(), Label((B, D), {"host": "h"}), Replace(A, D)))
+    directory = step(file(cluster(), LabelSpec((B, D), {"host": "h"}), ReplaceSpec(A, D)))
     assert [E, E, E] == receivers(directory)
 
 
@@ -297,7 +308,9 @@ def test_a_queued_op_waits_for_a_repair_of_its_shard() -> None:
 @pytest.mark.parametrize(("blocked", "reached"), [(D, E), (E, D)])
 def test_a_decommission_chooses_a_receiver_that_the_shards_leader_reaches(blocked: NodeId, reached: NodeId) -> None:
     """It does not wait for a link to one spare while another one could take the replica."""
-    directory = file(cluster(), Decommission((A,)))
-    facts = replace(Facts(2, set(directory.nodes)), blocked={shard: {blocked: "a link"} for shard in directory.shards})
-    shards = advance(directory, facts).shards
-    assert [reached, reached] == [shards[ONE].receiver(), shards[TWO].receiver()]
+    directory = file(cluster(), DecommissionSpec((A,)))
+    facts = replace(
+        NodeConditions(2, set(directory.nodes)), blocked={shard: {blocked: "a link"} for shard in directory.shards}
+    )
+    shards = advance_jobs(directory, facts).shards
+    assert [reached, reached] == [shards[ONE].receiving_node(), shards[TWO].receiving_node()]

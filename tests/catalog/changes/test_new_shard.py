@@ -7,43 +7,43 @@ import pytest
 
 from raftcache.catalog.changes.membership import with_replica_change
 from raftcache.catalog.changes.new_shard import next_step, with_new_shard
-from raftcache.catalog.changes.steps import Record
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
-from raftcache.catalog.shard_change import ShardBirth
+from raftcache.catalog.changes.steps import UpdateMetadataStep
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
+from raftcache.catalog.shard_change import NewShard
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.ids import ClusterId, NodeId, ShardId, Slot
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.node.status import cluster_info, local_status
 from raftcache.statemachine.operations import SetOwnership, WriteResult
 from tests.framework.fakes.disk import SimulatedCrash
-from tests.framework.nodes.cluster import CATALOG, Ended, Node, Nodes
+from tests.framework.nodes.cluster import CATALOG, InProcessCluster, InProcessNode, ProcessEnded
 
 NEW = ShardId(2)
 
 
-def bear(nodes: Nodes, through: Node, on: list[int]) -> None:
-    outcomes: list[Directory | RaftCacheError] = []
+def bear(nodes: InProcessCluster, through: InProcessNode, on: list[int]) -> None:
+    outcomes: list[ClusterMetadata | RaftCacheError] = []
     transform = partial(with_new_shard, shard=NEW, nodes=[NodeId(number) for number in on])
-    through.engine.shared_directory.update(transform, outcomes.append)
+    through.engine.replicated_metadata.update(transform, outcomes.append)
     nodes.until(lambda: bool(outcomes), "the new shard to be listed")
-    assert isinstance(outcomes[0], Directory), outcomes
+    assert isinstance(outcomes[0], ClusterMetadata), outcomes
 
 
-def grown(nodes: Nodes) -> bool:
+def grown(nodes: InProcessCluster) -> bool:
     """Whether every node knows the shard as complete."""
-    listed = [node.engine.directory.shards.get(NEW) for node in nodes]
+    listed = [node.engine.metadata.shards.get(NEW) for node in nodes]
     return all(shard and not shard.change and len(shard.voters()) == len(shard.replicas) for shard in listed)
 
 
-def status(nodes: Nodes) -> ClusterInfo:
+def status(nodes: InProcessCluster) -> ClusterInfo:
     answers = {node.node: local_status(node.engine, version="test", build="interpreted") for node in nodes}
-    return cluster_info(nodes[1].engine.directory, answers)
+    return cluster_info(nodes[1].engine.metadata, answers)
 
 
 def test_new_shard_gets_its_replicas_and_then_its_slots() -> None:
     """It begins with one voter and ends with three, which nobody needs to worry about: it owns no slots before its leader gives
     it some."""
-    nodes = Nodes(4)
+    nodes = InProcessCluster(4)
     nodes.lead(CATALOG)
     bear(nodes, nodes[1], [4, 2, 3])
 
@@ -54,10 +54,10 @@ def test_new_shard_gets_its_replicas_and_then_its_slots() -> None:
 
     nodes.until(grown_in_health, "the shard to be complete")
     leader = nodes.lead(NEW)
-    assert [4, 2, 3] == [placed.node for placed in leader.engine.directory.shards[NEW].replicas]
+    assert [4, 2, 3] == [placed.node for placed in leader.engine.metadata.shards[NEW].replicas]
     assert () == leader.replica(NEW).machine.ranges  # type: ignore[union-attr]
     results: list[object] = []
-    leader.engine.own_proposals.propose(NEW, SetOwnership(((Slot(0), Slot(100)),), epoch=9), results.append)
+    leader.engine.internal_proposals.propose(NEW, SetOwnership(((Slot(0), Slot(100)),), epoch=9), results.append)
     nodes.until(lambda: bool(results) and nodes.level(NEW), "the replicas to be level")
     assert isinstance(results[0], WriteResult)
     assert {((0, 100),)} == {nodes[number].replica(NEW).machine.ranges for number in (2, 3, 4)}  # type: ignore[union-attr]
@@ -68,14 +68,14 @@ def test_crash_of_the_founder_at_any_step_is_made_good_by_its_restart() -> None:
     """Its disk stops at the n-th operation, for every n: the shard exists once, and is complete in the end."""
     crashed = 0
     for step in range(0, 400, 7):
-        nodes = Nodes(3)
+        nodes = InProcessCluster(3)
         nodes.make_leader(nodes[1], CATALOG)
         founder = nodes[2]
         founder.disk.crash_at = founder.disk.operations + step
         try:
             bear(nodes, nodes[1], [2, 1, 3])
             nodes.until(lambda: grown(nodes), "the shard to be complete", ticks=60)  # noqa: B023 - it returns
-        except (AssertionError, SimulatedCrash, Ended):
+        except (AssertionError, SimulatedCrash, ProcessEnded):
             crashed += 1
         else:
             break
@@ -90,12 +90,12 @@ def test_crash_of_the_founder_at_any_step_is_made_good_by_its_restart() -> None:
 @pytest.mark.interpreted
 def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The process ended between the first state and its log, and a bit of the state flips: that must not end every process after it."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1], CATALOG)
     founder = nodes[2]
 
     def ends(*_: object) -> None:
-        raise Ended
+        raise ProcessEnded
 
     monkeypatch.setattr(founder.engine.wal, "create", ends)
     bear(nodes, nodes[1], [2, 1, 3])
@@ -110,7 +110,7 @@ def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch:
 def test_founder_without_room_on_its_disk_waits_for_it() -> None:
     """The node goes on with its other replicas, whichever step of the birth finds the disk full."""
     for operation in ("mkdir", "pwrite", "rename"):
-        nodes = Nodes(3)
+        nodes = InProcessCluster(3)
         nodes.make_leader(nodes[1], CATALOG)
         nodes[2].disk.inject(operation, errno.ENOSPC, path_part="replicas/7", times=5)
         bear(nodes, nodes[1], [2, 1, 3])
@@ -120,8 +120,8 @@ def test_founder_without_room_on_its_disk_waits_for_it() -> None:
 
 def test_shard_that_cannot_be_is_refused() -> None:
     """On nobody, or twice on one node."""
-    entries = [DirectoryNode(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
-    directory = first_directory(ClusterId(7), entries, 1)
+    entries = [NodeMetadata(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
+    directory = initial_metadata(ClusterId(7), entries, 1)
     for on in ([], [1, 1], [1, 9]):
         with pytest.raises(InvalidRequest, match="different nodes"):
             with_new_shard(directory, NEW, [NodeId(number) for number in on])
@@ -135,13 +135,13 @@ def test_shard_that_cannot_be_is_refused() -> None:
 
 def test_founder_is_recorded_once() -> None:
     """A leader that is late does not end the next change of its shard; no id is ever used again."""
-    entries = [DirectoryNode(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
-    directory = with_new_shard(first_directory(ClusterId(7), entries, 1), NEW, [NodeId(3), NodeId(1)])
+    entries = [NodeMetadata(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
+    directory = with_new_shard(initial_metadata(ClusterId(7), entries, 1), NEW, [NodeId(3), NodeId(1)])
     shard = directory.shards[NEW]
     assert max(placed.replica for placed in shard.replicas) < directory.next_replica
-    assert isinstance(shard.change, ShardBirth)
+    assert isinstance(shard.change, NewShard)
     step = next_step(shard.change, NEW)
-    assert isinstance(step, Record)
+    assert isinstance(step, UpdateMetadataStep)
     born = step.transform(directory)
     assert born.shards[NEW].change is None
     growing = with_replica_change(born, NEW, action="add", node=NodeId(2))

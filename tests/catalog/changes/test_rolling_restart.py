@@ -4,67 +4,67 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.changes.job_submit import with_cancel
-from raftcache.catalog.changes.rolling_restart import with_roll
-from raftcache.catalog.jobs import OpState, Roll, decode_op, encode_op
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
+from raftcache.catalog.changes.job_submit import cancel_job
+from raftcache.catalog.changes.rolling_restart import record_rolling_restart
+from raftcache.catalog.jobs import JobState, RollingRestartSpec, decode_job, encode_job
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.status import cluster_info, local_status
 from raftcache.raft import Ready
 from raftcache.raft.log import PAGE_ENTRIES_MAX
-from raftcache.server.http.readiness import checks
-from raftcache.shard.raft_groups.peer_health import Standing
-from tests.framework.nodes.cluster import Nodes
+from raftcache.server.http.readiness import readiness_checks
+from raftcache.shard.raft_groups.peer_health import PeerHealth
+from tests.framework.nodes.cluster import InProcessCluster
 
-FIRST, SECOND = Roll("", runner=1, done=(NodeId(1),)), Roll("", runner=2)
+FIRST, SECOND = RollingRestartSpec("", runner=1, done=(NodeId(1),)), RollingRestartSpec("", runner=2)
 
 
-def record(directory: Directory, roll: Roll, *, finished: bool = False) -> Directory:
-    return with_roll(directory, roll, note="the restart of n2", finished=finished, now_ms=1)
+def record(directory: ClusterMetadata, roll: RollingRestartSpec, *, finished: bool = False) -> ClusterMetadata:
+    return record_rolling_restart(directory, roll, note="the restart of n2", finished=finished, now_ms=1)
 
 
 @pytest.fixture
-def begun() -> Directory:
+def begun() -> ClusterMetadata:
     """One node of three has restarted."""
-    nodes = [DirectoryNode(NodeId(n), f"n{n}", f"n{n}:1", f"n{n}:2", f"n{n}:3") for n in (1, 2, 3)]
-    return record(first_directory(ClusterId(1), nodes, 1), FIRST)
+    nodes = [NodeMetadata(NodeId(n), f"n{n}", f"n{n}:1", f"n{n}:2", f"n{n}:3") for n in (1, 2, 3)]
+    return record(initial_metadata(ClusterId(1), nodes, 1), FIRST)
 
 
-def test_repeated_report_writes_nothing(begun: Directory) -> None:
+def test_repeated_report_writes_nothing(begun: ClusterMetadata) -> None:
     """The command reports after every look, and again after a lost answer."""
     assert record(begun, FIRST) is begun
     done = record(begun, FIRST, finished=True)
-    assert [OpState.DONE] == [op.state for op in done.ops.values()]
+    assert [JobState.DONE] == [op.state for op in done.ops.values()]
     assert record(done, FIRST, finished=True) is done
 
 
-def test_second_command_is_refused_until_the_first_has_paused(begun: Directory) -> None:
+def test_second_command_is_refused_until_the_first_has_paused(begun: ClusterMetadata) -> None:
     """Then it continues the same op, and learns which nodes are done."""
     with pytest.raises(PreconditionFailed, match="another command drives"):
         record(begun, SECOND)
     [op] = record(record(begun, replace(FIRST, paused=True)), SECOND).ops.values()
     assert (replace(SECOND, done=FIRST.done), 1, 3) == (op.goal, op.done, op.total)
-    assert op == decode_op(encode_op(op))
+    assert op == decode_job(encode_job(op))
 
 
-def test_another_release_supersedes_a_paused_roll(begun: Directory) -> None:
+def test_another_release_supersedes_a_paused_roll(begun: ClusterMetadata) -> None:
     """That is the way back from half an upgrade."""
-    after = record(record(begun, replace(FIRST, paused=True)), Roll("0.3.1", runner=2))
-    assert [("upgrade to 0.3.1", 0)] == [(op.what, op.done) for op in after.open_ops()]
+    after = record(record(begun, replace(FIRST, paused=True)), RollingRestartSpec("0.3.1", runner=2))
+    assert [("upgrade to 0.3.1", 0)] == [(op.what, op.done) for op in after.open_jobs()]
 
 
-def test_upgrade_forgets_a_node_that_runs_the_old_release_again(begun: Directory) -> None:
+def test_upgrade_forgets_a_node_that_runs_the_old_release_again(begun: ClusterMetadata) -> None:
     """Its progress is what the nodes say now."""
-    upgrade = Roll("0.3.1", runner=2, done=(NodeId(1), NodeId(2)))
+    upgrade = RollingRestartSpec("0.3.1", runner=2, done=(NodeId(1), NodeId(2)))
     directory = record(record(begun, FIRST, finished=True), upgrade)
-    [op] = record(directory, replace(upgrade, done=(NodeId(2),))).open_ops()
+    [op] = record(directory, replace(upgrade, done=(NodeId(2),))).open_jobs()
     assert (NodeId(2),) == op.goal.done
 
 
-def test_cancel_stops_the_command(begun: Directory) -> None:
+def test_cancel_stops_the_command(begun: ClusterMetadata) -> None:
     """Unless it has nothing left to do."""
-    cancelled = with_cancel(begun, min(begun.ops), 2)
+    cancelled = cancel_job(begun, min(begun.ops), 2)
     with pytest.raises(PreconditionFailed, match="was cancelled"):
         record(cancelled, FIRST)
     assert record(cancelled, FIRST, finished=True) is cancelled
@@ -72,7 +72,7 @@ def test_cancel_stops_the_command(begun: Directory) -> None:
 
 def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
     """It knows its leaders long before it can stand in for the next node."""
-    nodes = Nodes(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     late = nodes[3]
     nodes.lead()
     nodes.away(late)
@@ -82,7 +82,7 @@ def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
     late.scheduler.hold = True
 
     def unmet() -> list[str]:
-        return [check.name for check in checks(late.host, draining=False) if not check.ok]
+        return [check.name for check in readiness_checks(late.host, draining=False) if not check.ok]
 
     nodes.until(lambda: "leaders" not in unmet(), "its leaders to be known")
     assert ["caught_up"] == unmet()
@@ -94,7 +94,7 @@ def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
 def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeypatch: pytest.MonkeyPatch) -> None:
     """In one piece it stalled the event loop, and the node lost its other leaderships. `status` holds the next restart back."""
     monkeypatch.setattr("raftcache.shard.replica.replica.UNAPPLIED_ENTRIES_MAX", PAGE_ENTRIES_MAX)
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader, late = nodes.make_leader(nodes[1]), nodes[3]
     for _ in range(3 * PAGE_ENTRIES_MAX):
         nodes.put(leader, b"k")
@@ -102,16 +102,18 @@ def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeyp
     late.kill()
     late.start()
     replica, engine, pages = late.replica(), late.engine, []
-    take = replica.take
+    take = replica.on_ready
 
     def watched(ready: Ready, now_ns: int) -> None:
-        standing = Standing.decode(engine.leaderships.on_standing_asked(replica.replica_id.to_bytes(8, "little")))
-        info = cluster_info(engine.directory, {NodeId(3): local_status(engine, version="", build="")})
+        standing = PeerHealth.decode(
+            engine.leader_transfers.on_health_request(replica.replica_id.to_bytes(8, "little"))
+        )
+        info = cluster_info(engine.metadata, {NodeId(3): local_status(engine, version="", build="")})
         if ready.committed:
-            pages.append((len(ready.committed), standing.willing, "applying its log" in str(info.problems)))
+            pages.append((len(ready.committed), standing.accepts_leadership, "applying its log" in str(info.problems)))
         take(ready, now_ns)
 
-    monkeypatch.setattr(replica, "take", watched)
+    monkeypatch.setattr(replica, "on_ready", watched)
     nodes.until(lambda: replica.raft.applied == leader.replica().raft.commit, "the replay")
     assert (PAGE_ENTRIES_MAX, False, True) == pages[0]
     assert (True, False) == pages[-1][1:]

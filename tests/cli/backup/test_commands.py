@@ -4,28 +4,30 @@ from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 
-from raftcache.cli.backup.restore import REQUEST_KEYS_MAX, requests_of
-from raftcache.cli.data.export_import import BATCH_LINES, _batches
+from raftcache.cli.backup.restore import REQUEST_KEYS_MAX, restore_requests
+from raftcache.cli.data.export_import import BATCH_LINES, _read_batches
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put
 from raftcache.statemachine.operations.internal.restore import SavedKey
-from raftcache.statemachine.tables.namespaces import FIRST_NAMED, Namespace
-from raftcache.storage.backup.archive import Archive
+from raftcache.statemachine.tables.namespaces import FIRST_NAMED_NAMESPACE, Namespace
+from raftcache.storage.backup.archive import BackupArchive
 from tests.cli.conftest import Run
 from tests.framework.statemachine.shard import Shard
 
 
-def saved(location: Path, name: str, *puts: Put, cluster: int = 1, now_ms: int = 0) -> Archive:
+def saved(location: Path, name: str, *puts: Put, cluster: int = 1, now_ms: int = 0) -> BackupArchive:
     (shard := Shard()).run(Put(b"k", b""), *puts)
-    archive = Archive(str(location), name)
+    archive = BackupArchive(str(location), name)
     archive.save_states([shard.records], cluster=cluster, settings={}, now_ms=now_ms)
     return archive
 
 
-def restored(archive: Archive) -> list[SavedKey]:
+def restored(archive: BackupArchive) -> list[SavedKey]:
     manifest = archive.manifest()
     (shard,) = manifest.shards.values()
-    requests = [each for columns in archive.read_shard(shard) for each in requests_of(manifest, shard.head, columns)]
+    requests = [
+        each for columns in archive.read_shard(shard) for each in restore_requests(manifest, shard.head, columns)
+    ]
     return [
         SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms)
         for each in requests
@@ -63,7 +65,7 @@ def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:
     """One shard has not heard of a namespace in which another has keys."""
     manifest = saved(tmp_path, "one").manifest()
     (old,) = manifest.shards.values()
-    listed = [Namespace(), Namespace(number=FIRST_NAMED, name="new")]
+    listed = [Namespace(), Namespace(number=FIRST_NAMED_NAMESPACE, name="new")]
     manifest.shards[8] = replace(old, head=replace(old.head, namespaces_epoch=1, namespaces=listed))
     assert listed == manifest.namespaces
 
@@ -71,4 +73,6 @@ def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:
 def test_an_import_of_several_batches_has_every_line() -> None:
     """Once, and in order."""
     file = BytesIO(b'{"key": "k", "value": ""}\n' * (BATCH_LINES + 1))
-    assert list(range(1, BATCH_LINES + 2)) == [number for batch in _batches(file, lambda _: False) for number in batch]
+    assert list(range(1, BATCH_LINES + 2)) == [
+        number for batch in _read_batches(file, lambda _: False) for number in batch
+    ]

@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.catalog.metadata import DirectoryNode, first_directory
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.catalog.metadata import NodeMetadata, initial_metadata
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.errors import (
     Corruption,
     InvalidRequest,
@@ -30,7 +30,7 @@ DEAD = "127.0.0.1:9"
 def test_status_of_a_healthy_cluster_ends_with_zero(run: Run, admin: FakeAdmin) -> None:
     """And shows nodes, shards and how many may fail."""
     result = run("status", "--endpoint", admin.address)
-    assert Exit.OK == result.exit_code
+    assert ExitCode.OK == result.exit_code
     assert f"cluster {CLUSTER}: healthy; any 1 more node may fail; feature level 1" in result.stdout
     assert "catalog  n1" in result.stdout
     assert "n1 n2 n3" in result.stdout
@@ -50,7 +50,7 @@ def test_status_shows_which_build_each_node_runs(run: Run, admin: FakeAdmin) -> 
 def test_setting_of_the_cluster_is_changed_and_shown(run: Run, admin: FakeAdmin) -> None:
     """The nodes know which settings there are, so a command of an older release can change those of a newer one."""
     result = run("cluster", "set", "read-leases", "on", "--endpoint", admin.address)
-    assert (Exit.OK, "is on now\n") == (result.exit_code, result.stdout)
+    assert (ExitCode.OK, "is on now\n") == (result.exit_code, result.stdout)
     assert [admin_pb2.ChangeSettingRequest(name="read-leases", value="on")] == admin.changes
     admin.clusters[0].settings.update({"read-leases": "on", "heal": "off"})
     heading = run("status", "--endpoint", admin.address).stdout.splitlines()[0]
@@ -70,7 +70,7 @@ def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, ad
     shard.replicas[1].lag_entries = 12
     shard.replicas[2].role, shard.replicas[2].membership = "unknown", "learner"
     result = run("status", "--endpoint", admin.address)
-    assert Exit.UNHEALTHY == result.exit_code
+    assert ExitCode.UNHEALTHY == result.exit_code
     for text in (
         "UNHEALTHY; no more nodes may fail",
         "DOWN",
@@ -83,7 +83,7 @@ def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, ad
         assert text in result.stdout, text
     assert "problems:\n  node n3 does not answer" in result.stdout
     assert "soon:\n  node n1: a certificate expires" in result.stdout
-    assert Exit.UNHEALTHY == run("status", "-o", "json", "--endpoint", admin.address).exit_code
+    assert ExitCode.UNHEALTHY == run("status", "-o", "json", "--endpoint", admin.address).exit_code
 
 
 def test_status_in_json_has_a_schema_and_no_number_that_jq_would_round(run: Run, admin: FakeAdmin) -> None:
@@ -136,14 +136,14 @@ def test_what_many_shards_have_in_common_is_said_once(run: Run, admin: FakeAdmin
 
 def test_the_next_endpoint_is_asked_where_one_does_not_answer(run: Run, admin: FakeAdmin) -> None:
     """One of them lives: that is enough."""
-    assert Exit.OK == run("status", "--endpoints", f"{DEAD},{admin.address}").exit_code
+    assert ExitCode.OK == run("status", "--endpoints", f"{DEAD},{admin.address}").exit_code
 
 
 def test_where_no_node_answers_each_is_named_with_its_reason(run: Run) -> None:
     """Who is told one reason only begins to search at the wrong end."""
     addresses = (DEAD, "127.0.0.1:8")
     result = run("status", "--endpoints", ",".join(addresses))
-    assert Exit.UNAVAILABLE == result.exit_code
+    assert ExitCode.UNAVAILABLE == result.exit_code
     assert all(f"cannot connect: {address}: " in result.stderr for address in addresses)
 
 
@@ -166,7 +166,7 @@ def test_status_watched_sees_a_cluster_come_back(run: Run, admin: FakeAdmin, mon
 
     monkeypatch.setattr("raftcache.cli.cluster.status.time.sleep", nap)
     result = run("status", "--watch", "--interval", "7s", "--endpoint", admin.address)
-    assert ([7.0, 7.0], Exit.INTERRUPTED) == (naps, result.exit_code)
+    assert ([7.0, 7.0], ExitCode.INTERRUPTED) == (naps, result.exit_code)
     assert "does not belong to a cluster yet" in result.stderr
     assert "healthy" in result.stdout
 
@@ -174,19 +174,19 @@ def test_status_watched_sees_a_cluster_come_back(run: Run, admin: FakeAdmin, mon
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (PreconditionFailed("the quorum would be at risk"), Exit.PRECONDITION),
-        (InvalidRequest("there is no such thing"), Exit.USAGE),
-        (PermissionDenied("not you"), Exit.PERMISSION),
-        (Unauthenticated("who are you"), Exit.PERMISSION),
-        (Overloaded("later"), Exit.UNAVAILABLE),
-        (Unavailable("no leader"), Exit.UNAVAILABLE),
-        (Corruption("damaged"), Exit.UNKNOWN),
-        (RaftCacheError("of a newer release"), Exit.UNKNOWN),
+        (PreconditionFailed("the quorum would be at risk"), ExitCode.PRECONDITION),
+        (InvalidRequest("there is no such thing"), ExitCode.USAGE),
+        (PermissionDenied("not you"), ExitCode.PERMISSION),
+        (Unauthenticated("who are you"), ExitCode.PERMISSION),
+        (Overloaded("later"), ExitCode.UNAVAILABLE),
+        (Unavailable("no leader"), ExitCode.UNAVAILABLE),
+        (Corruption("damaged"), ExitCode.UNKNOWN),
+        (RaftCacheError("of a newer release"), ExitCode.UNKNOWN),
     ],
     ids=lambda value: value.reason if isinstance(value, RaftCacheError) else None,
 )
 def test_what_a_node_refuses_becomes_an_exit_code_and_its_own_words(
-    error: RaftCacheError, code: Exit, run: Run, admin: FakeAdmin
+    error: RaftCacheError, code: ExitCode, run: Run, admin: FakeAdmin
 ) -> None:
     """Of a change; what may have been done is never called a failure."""
     admin.error = error
@@ -200,28 +200,28 @@ def test_a_change_that_is_not_answered_in_time_has_an_unknown_outcome(run: Run, 
     admin.held = threading.Event()
     result = run("leader", "transfer", "1", "--endpoint", admin.address, "--timeout", "500ms")
     admin.held.set()
-    assert Exit.UNKNOWN == result.exit_code
+    assert ExitCode.UNKNOWN == result.exit_code
     assert "may be under way" in result.stderr
 
 
 def test_nodes_are_named_by_name_or_id(run: Run, admin: FakeAdmin) -> None:
     """Both lead to the same request."""
     for node in ("n2", str(B)):
-        assert Exit.OK == run("leader", "transfer", "1", "--to", node, "--endpoint", admin.address).exit_code
+        assert ExitCode.OK == run("leader", "transfer", "1", "--to", node, "--endpoint", admin.address).exit_code
     assert [admin_pb2.TransferLeaderRequest(shard=1, target_node=B)] * 2 == admin.changes
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [
-        (("leader", "transfer", "1", "--to", "n9"), Exit.NOT_FOUND, "n1 ("),
-        (("leader", "transfer", "9"), Exit.NOT_FOUND, "raftcache shard list"),
-        (("node", "remove", "n9"), Exit.NOT_FOUND, "n1 ("),
-        (("shard", "replicas", "add", "1", "twin"), Exit.USAGE, "by its id"),
+        (("leader", "transfer", "1", "--to", "n9"), ExitCode.NOT_FOUND, "n1 ("),
+        (("leader", "transfer", "9"), ExitCode.NOT_FOUND, "raftcache shard list"),
+        (("node", "remove", "n9"), ExitCode.NOT_FOUND, "n1 ("),
+        (("shard", "replicas", "add", "1", "twin"), ExitCode.USAGE, "by its id"),
     ],
 )
 def test_what_does_not_exist_is_said_before_anything_is_asked(
-    arguments: tuple[str, ...], code: Exit, words: str, run: Run, admin: FakeAdmin
+    arguments: tuple[str, ...], code: ExitCode, words: str, run: Run, admin: FakeAdmin
 ) -> None:
     """With what there is instead. A name that two nodes have is none."""
     for node in (1, 2):
@@ -243,7 +243,7 @@ def test_init_asks_one_node_with_all_peers(run: Run, admin: FakeAdmin) -> None:
         electing.shards[0].leader = 0
         admin.clusters = [electing, electing, small_cluster()]
         result = run("init", "--endpoint", admin.address, "--shards", "4", *arguments)
-        assert (Exit.OK, True) == (result.exit_code, str(CLUSTER) in result.stdout)
+        assert (ExitCode.OK, True) == (result.exit_code, str(CLUSTER) in result.stdout)
         assert 1 == len(admin.clusters), "it looked until all was well"
         assert "leader" not in result.stderr
     assert [admin_pb2.InitRequest(peer_addresses=peers, shards=4)] * 2 == admin.changes
@@ -285,7 +285,7 @@ def test_init_says_where_a_shard_stays_without_a_leader(run: Run, admin: FakeAdm
     electing.shards[0].leader = 0
     admin.clusters = [electing]
     result = run("init", "--endpoint", admin.address, "--peers", "a:1", "--timeout", "4")
-    assert (Exit.OK, True) == (result.exit_code, str(CLUSTER) in result.stdout)
+    assert (ExitCode.OK, True) == (result.exit_code, str(CLUSTER) in result.stdout)
     assert "not every shard has a leader yet" in result.stderr
 
 
@@ -293,12 +293,14 @@ def test_init_takes_as_many_shards_as_a_directory_does(run: Run, admin: FakeAdmi
     """The number that the nodes would refuse is refused before they are asked, with the numbers that are possible."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     refused = run("init", "--endpoint", admin.address, "--peers", "a:1", "--shards", str(SHARDS_MAX + 1))
-    assert Exit.USAGE == refused.exit_code
+    assert ExitCode.USAGE == refused.exit_code
     assert f"{SHARDS_MAX + 1} is not in the range 1<=x<={SHARDS_MAX}" in refused.stderr
     assert [] == admin.changes
-    assert Exit.OK == run("init", "--endpoint", admin.address, "--peers", "a:1", "--shards", str(SHARDS_MAX)).exit_code
-    member = DirectoryNode(NodeId(A), "a", "a:1", "", "")
-    assert SHARDS_MAX + 1 == len(first_directory(ClusterId(CLUSTER), [member], SHARDS_MAX).shards), "and the catalog"
+    assert (
+        ExitCode.OK == run("init", "--endpoint", admin.address, "--peers", "a:1", "--shards", str(SHARDS_MAX)).exit_code
+    )
+    member = NodeMetadata(NodeId(A), "a", "a:1", "", "")
+    assert SHARDS_MAX + 1 == len(initial_metadata(ClusterId(CLUSTER), [member], SHARDS_MAX).shards), "and the catalog"
 
 
 def test_init_asks_again_after_a_lost_answer(run: Run, admin: FakeAdmin) -> None:
@@ -306,7 +308,7 @@ def test_init_asks_again_after_a_lost_answer(run: Run, admin: FakeAdmin) -> None
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     admin.error = OutcomeUnknown("a node was silent")
     result = run("init", "--endpoint", admin.address, "a:1")
-    assert (Exit.UNKNOWN, 2) == (result.exit_code, result.stderr.count("going on"))
+    assert (ExitCode.UNKNOWN, 2) == (result.exit_code, result.stderr.count("going on"))
 
 
 def test_init_goes_on_where_only_a_part_of_a_host_has_joined(run: Run, admin: FakeAdmin) -> None:
@@ -326,9 +328,9 @@ def test_init_of_a_cluster_that_is_there_changes_nothing(run: Run, admin: FakeAd
     result = run("init", "--endpoint", admin.address, "--peers", peers, "-o", "json")
     assert {"schema": "raftcache.init/v1", "cluster": str(CLUSTER), "made": False} == json.loads(result.stdout)
     result = run("init", "--endpoint", admin.address, "--peers", peers, "--shards", "5")
-    assert (Exit.OK, "the cluster has 1 shards, not 5; their number stays\n") == (result.exit_code, result.stderr)
+    assert (ExitCode.OK, "the cluster has 1 shards, not 5; their number stays\n") == (result.exit_code, result.stderr)
     result = run("init", "--endpoint", admin.address, "--peers", f"{peers},x:1")
-    assert Exit.PRECONDITION == result.exit_code
+    assert ExitCode.PRECONDITION == result.exit_code
     assert "raftcache node join" in result.stderr
     assert [] == admin.changes
 
@@ -382,7 +384,7 @@ def test_each_change_of_a_replica_is_asked_for_as_named(
 ) -> None:
     """A dry run is one."""
     result = run("shard", "replicas", action, "1", *nodes, "--dry-run", "--wait", "--endpoint", admin.address)
-    assert (Exit.OK, "will change\n") == (result.exit_code, result.stdout)
+    assert (ExitCode.OK, "will change\n") == (result.exit_code, result.stdout)
     number = admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action.upper()}")
     assert [admin_pb2.ChangeReplicasRequest(shard=1, action=number, dry_run=True, **request_)] == admin.changes
 

@@ -9,7 +9,7 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster import job_view
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.client.flows.failure import CallFailure
 from raftcache.errors import DeadlineExpired
@@ -17,11 +17,11 @@ from raftcache.gateway.grpc.admin.service import SERVICE, AdminService
 from tests.cli.conftest import Run
 from tests.controller.test_job_runner import ASKED, cluster
 from tests.framework.gateway.memory_node import MemoryNode
-from tests.framework.nodes.cluster import Nodes, administer
+from tests.framework.nodes.cluster import InProcessCluster, administer
 
 
 @pytest.fixture
-def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> Nodes:
+def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> InProcessCluster:
     """Commands reach the fifth node's admin service. A tick passes with each call."""
     nodes = cluster()
     methods = AdminService(nodes[ASKED].administration, MemoryNode().gateway()).methods()
@@ -30,48 +30,48 @@ def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> Nodes:
         nodes.tick()
         return administer(nodes, methods[f"/{SERVICE}/{name}"]._run(request))
 
-    monkeypatch.setattr(AdminClient, "_ask", ask)
+    monkeypatch.setattr(AdminClient, "_call", ask)
     monkeypatch.setattr(job_view, "POLL_SECONDS", 0)
     monkeypatch.setenv("RAFTCACHE_ENDPOINTS", "127.0.0.1:1")
     return nodes
 
 
-def test_a_host_is_decommissioned_through_one_of_its_own_nodes(run: Run, nodes: Nodes) -> None:
+def test_a_host_is_decommissioned_through_one_of_its_own_nodes(run: Run, nodes: InProcessCluster) -> None:
     """That node tells the end although it has left the cluster."""
     assert "replicas to move: 2 (dry run" in run("node", "decommission", "h", "--dry-run", "--wait").stdout
     result = run("node", "decommission", "h", "--wait")
-    assert (Exit.OK, "op 2: decommission n2, n5; replicas to move: 2\ndone\n") == (result.exit_code, result.stdout)
+    assert (ExitCode.OK, "op 2: decommission n2, n5; replicas to move: 2\ndone\n") == (result.exit_code, result.stdout)
     assert "op 2: 0/2 waits for shards 0-1 to move\n" in result.stderr
-    assert {1, 3, 4} == nodes[1].engine.directory.nodes.keys()
+    assert {1, 3, 4} == nodes[1].engine.metadata.nodes.keys()
 
 
-def test_a_command_with_an_op_id_succeeds_again_when_its_node_is_gone(run: Run, nodes: Nodes) -> None:
+def test_a_command_with_an_op_id_succeeds_again_when_its_node_is_gone(run: Run, nodes: InProcessCluster) -> None:
     """Without one, an unknown name is a typing error."""
     for _ in range(2):
         result = run("node", "decommission", "n4", "--op-id", "t-7", "--reason", "old", "--wait", "-o", "json")
         assert ["2"] == json.loads(result.stdout)["ops"]
-    assert Exit.NOT_FOUND == run("node", "decommission", "n4").exit_code
+    assert ExitCode.NOT_FOUND == run("node", "decommission", "n4").exit_code
     last = json.loads(run("ops", "history", "-o", "json").stdout)["ops"][-1]
     assert ("decommission n4", "done", "old") == (last["what"], last["state"], last["reason"])
 
 
-def test_a_stuck_op_is_shown_and_cancelled(run: Run, nodes: Nodes) -> None:
+def test_a_stuck_op_is_shown_and_cancelled(run: Run, nodes: InProcessCluster) -> None:
     """Whoever waits for it then learns that it is not done."""
     nodes.hold_snapshots = True
     result = run("shard", "replicas", "move", "1", "n3", "n4", "--wait", "--timeout", "50ms")
-    assert (Exit.UNAVAILABLE, True) == (result.exit_code, "raftcache ops cancel 2" in result.stderr)
+    assert (ExitCode.UNAVAILABLE, True) == (result.exit_code, "raftcache ops cancel 2" in result.stderr)
     nodes.until(lambda: bool(nodes.held_snapshots), "the learner")
     assert "can be cancelled" in run("ops", "cancel", "2", "--dry-run").stdout
     assert "move shard 1 from n3 to n4" in run("ops", "list").stdout
     assert "to receive its first snapshot" in run("ops", "show", "2").stdout
     assert "is cancelled" in run("ops", "cancel", "2", "--wait").stdout
-    assert Exit.FAILURE == run("ops", "show", "2", "--wait").exit_code
-    assert Exit.NOT_FOUND == run("ops", "cancel", "9").exit_code
+    assert ExitCode.FAILURE == run("ops", "show", "2", "--wait").exit_code
+    assert ExitCode.NOT_FOUND == run("ops", "cancel", "9").exit_code
 
 
 @pytest.mark.parametrize(("host", "names"), [("g", ["a"]), ("g", ["a", "b"]), ("h", ["a", "n4", "n2"])])
 def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
-    run: Run, nodes: Nodes, host: str, names: list[str]
+    run: Run, nodes: InProcessCluster, host: str, names: list[str]
 ) -> None:
     """By then its empty node has left, and its label may stand for the fresh nodes too."""
     fresh = [nodes.add() for _ in names]
@@ -85,14 +85,14 @@ def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
     run("cluster", "set", "ops.moves-max", "0")
     command = ("node", "replace", "h", fresh[0].address, "--force", "--op-id", "t")
     assert 2 == run(*command).stdout.count("replicas to move")
-    nodes.until(lambda: 4 not in nodes[ASKED].engine.directory.nodes, "the empty node to leave")
+    nodes.until(lambda: 4 not in nodes[ASKED].engine.metadata.nodes, "the empty node to leave")
     assert "(running already)" in run(*command).stdout
     run("cluster", "set", "ops.moves-max", "8")
-    assert Exit.OK == run(*command[:-2], "--wait").exit_code
-    assert {1, 3, 5, *(each.node for each in fresh)} == fresh[-1].engine.directory.nodes.keys()
+    assert ExitCode.OK == run(*command[:-2], "--wait").exit_code
+    assert {1, 3, 5, *(each.node for each in fresh)} == fresh[-1].engine.metadata.nodes.keys()
 
 
-def test_a_terminal_gets_a_bar(run: Run, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_terminal_gets_a_bar(run: Run, nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """On one line."""
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda stream: stream is sys.stderr)
     run("cluster", "set", "ops.moves-max", "1")
@@ -100,20 +100,20 @@ def test_a_terminal_gets_a_bar(run: Run, nodes: Nodes, monkeypatch: pytest.Monke
     assert (True, False) == ("\rop 2 [##########----------] 1/2 " in told, "\n" in told)
 
 
-def test_labels_and_states_are_listed(run: Run, nodes: Nodes) -> None:
+def test_labels_and_states_are_listed(run: Run, nodes: InProcessCluster) -> None:
     """A name that is a node's and another node's host is refused."""
     run("node", "drain", "h", "--wait")
     run("node", "label", "n5", "--zone", "z", "--host", "n1")
     row = run("node", "list").stdout.splitlines()[-1].split()
     assert ("up,drained", "zone=z,host=n1") == (row[2], row[-1])
-    assert Exit.USAGE == run("node", "drain", "n1").exit_code
+    assert ExitCode.USAGE == run("node", "drain", "n1").exit_code
 
 
 def test_a_change_waits_for_the_catalog_as_long_as_the_timeout_allows(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error says that --timeout gives it longer."""
-    expired = CallFailure(DeadlineExpired("no leader"), definite=True, again=True)
+    expired = CallFailure(DeadlineExpired("no leader"), definite=True, retryable=True)
     answers = [expired, expired, admin_pb2.DropNamespaceResponse(description="dropped")]
-    monkeypatch.setattr(AdminClient, "_ask", lambda *_: answers.pop(0))
+    monkeypatch.setattr(AdminClient, "_call", lambda *_: answers.pop(0))
     with AdminClient(Target(("a:1",), "--endpoint", 1)) as hurried, pytest.raises(DeadlineExpired):
         hurried.drop_namespace("pages")
     with AdminClient(Target(("a:1",), "--endpoint", 600)) as patient:

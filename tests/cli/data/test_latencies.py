@@ -3,13 +3,13 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.cli.data.latencies import Latencies
+from raftcache.cli.data.latencies import LatencyHistogram
 
 LATENCIES = st.lists(st.integers(0, 10**12), min_size=1, max_size=60)
 
 
-def counted(values: list[int]) -> Latencies:
-    latencies = Latencies()
+def counted(values: list[int]) -> LatencyHistogram:
+    latencies = LatencyHistogram()
     for value in values:
         latencies.add(value)
     return latencies
@@ -34,4 +34,4 @@ def test_two_counts_together_are_the_count_of_both(one: list[int], other: list[i
 
 def test_of_nothing_every_percentile_is_zero() -> None:
     """A run without a write has a report too."""
-    assert 0 == Latencies().percentile_ns(99)
+    assert 0 == LatencyHistogram().percentile_ns(99)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raftcache.cli.data.transaction import parse
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model import ops, when
 from tests.cli.conftest import Run
 
@@ -71,5 +71,5 @@ def test_a_mistake_is_named_with_its_place(document: Any, problem: str, run: Run
     """Nothing is sent; the exit code is that of a wrong command line."""
     text = document if isinstance(document, str) else json.dumps(document)
     result = run("txn", input=text)
-    assert (Exit.USAGE, "") == (result.exit_code, result.stdout)
+    assert (ExitCode.USAGE, "") == (result.exit_code, result.stdout)
     assert problem in result.stderr

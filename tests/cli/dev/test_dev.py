@@ -17,7 +17,7 @@ import pytest
 from raftcache.cli.dev import commands as dev
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.output import note
 from tests.cli.conftest import SECONDS, Run, Shell, alive
 from tests.framework.processes.cluster import wait_until
@@ -33,7 +33,7 @@ def test_the_first_minute(cluster: Shell) -> None:
     assert b"ok (shard " in cluster.process("put", "greeting", "hello")
     assert b"hello" == cluster.process("get", "greeting")
     assert b"healthy" in cluster.process("status")
-    assert b"" == cluster("get", "nobody", status=Exit.NOT_FOUND)
+    assert b"" == cluster("get", "nobody", status=ExitCode.NOT_FOUND)
 
 
 def test_a_value_goes_through_pipes_byte_by_byte(cluster: Shell, tmp_path: Path) -> None:
@@ -52,7 +52,11 @@ def test_a_name_that_is_no_text_is_refused_by_the_real_shell_too(cluster: Shell)
     """What Python makes of such bytes depends on how it was started."""
     command = [*map(os.fsencode, cluster.command("get")), b"\xff\xfe"]
     done = subprocess.run(command, capture_output=True, env=cluster.environ, timeout=SECONDS, check=False)
-    assert (Exit.USAGE, b"", True) == (done.returncode, done.stdout, b"is not UTF-8 text: '\\xff\\xfe'" in done.stderr)
+    assert (ExitCode.USAGE, b"", True) == (
+        done.returncode,
+        done.stdout,
+        b"is not UTF-8 text: '\\xff\\xfe'" in done.stderr,
+    )
 
 
 def test_reads_in_json_say_everything(here: Run) -> None:
@@ -69,40 +73,40 @@ def test_reads_in_json_say_everything(here: Run) -> None:
     here("put", "doc/bytes", input=b"\xff")
     assert {"b64": "/w=="} == json.loads(here("get", "doc/bytes", "-o", "json").stdout)["value"]
     missing = here("get", "doc/none", "-o", "json")
-    assert (Exit.NOT_FOUND, False) == (missing.exit_code, json.loads(missing.stdout)["found"])
+    assert (ExitCode.NOT_FOUND, False) == (missing.exit_code, json.loads(missing.stdout)["found"])
     stale = json.loads(here("get", "doc/text", "--consistency", "stale", "-o", "json").stdout)
     assert "age_seconds" in stale
 
 
 def test_conditions_refuse_with_what_is_there(here: Run) -> None:
     """Exit code 6; nothing is changed."""
-    assert Exit.OK == here("put", "lock", "me", "--if-absent").exit_code
+    assert ExitCode.OK == here("put", "lock", "me", "--if-absent").exit_code
     refused = here("put", "lock", "you", "--if-absent")
-    assert (Exit.PRECONDITION, "") == (refused.exit_code, refused.stdout)
+    assert (ExitCode.PRECONDITION, "") == (refused.exit_code, refused.stdout)
     assert "its value: me" in refused.stderr
     document = json.loads(here("put", "lock", "you", "--if-version", "7", "-o", "json").stdout)
     assert (False, {"text": "me"}) == (document["succeeded"], document["current"]["value"])
     revision = document["current"]["revision"]
-    assert Exit.PRECONDITION == here("del", "lock", "--if-revision", str(int(revision) + 1)).exit_code
-    assert Exit.OK == here("put", "lock", "again", "--if-revision", revision).exit_code
-    assert Exit.PRECONDITION == here("put", "unlocked", "x", "--if-exists").exit_code
-    assert Exit.OK == here("del", "lock", "--if-exists").exit_code
-    assert Exit.NOT_FOUND == here("del", "lock").exit_code
-    assert Exit.OK == here("del", "lock", "--ignore-missing").exit_code
+    assert ExitCode.PRECONDITION == here("del", "lock", "--if-revision", str(int(revision) + 1)).exit_code
+    assert ExitCode.OK == here("put", "lock", "again", "--if-revision", revision).exit_code
+    assert ExitCode.PRECONDITION == here("put", "unlocked", "x", "--if-exists").exit_code
+    assert ExitCode.OK == here("del", "lock", "--if-exists").exit_code
+    assert ExitCode.NOT_FOUND == here("del", "lock").exit_code
+    assert ExitCode.OK == here("del", "lock", "--ignore-missing").exit_code
     assert json.loads(here("del", "lock", "-o", "json").stdout)["deleted"] is False
 
 
 def test_compare_and_swap_swaps_only_what_is_expected(here: Run) -> None:
     """By text, by absence, and by files."""
-    assert Exit.OK == here("cas", "state", "open", "--if-absent").exit_code
-    assert Exit.PRECONDITION == here("cas", "state", "x", "--if-absent").exit_code
-    assert Exit.OK == here("cas", "state", "open", "closed").exit_code
+    assert ExitCode.OK == here("cas", "state", "open", "--if-absent").exit_code
+    assert ExitCode.PRECONDITION == here("cas", "state", "x", "--if-absent").exit_code
+    assert ExitCode.OK == here("cas", "state", "open", "closed").exit_code
     refused = here("cas", "state", "open", "closed", "-o", "json")
-    assert (Exit.PRECONDITION, {"text": "closed"}) == (
+    assert (ExitCode.PRECONDITION, {"text": "closed"}) == (
         refused.exit_code,
         json.loads(refused.stdout)["current"]["value"],
     )
-    assert Exit.PRECONDITION == here("cas", "no such", "a", "b").exit_code
+    assert ExitCode.PRECONDITION == here("cas", "no such", "a", "b").exit_code
 
 
 def test_numbers_are_counted_up_and_down(here: Run) -> None:
@@ -114,7 +118,7 @@ def test_numbers_are_counted_up_and_down(here: Run) -> None:
         "-9223372036854775808" == json.loads(here("incr", "min", "-9223372036854775808", "-o", "json").stdout)["value"]
     )
     here("put", "word", "seven")
-    assert Exit.USAGE == here("incr", "word").exit_code
+    assert ExitCode.USAGE == here("incr", "word").exit_code
 
 
 def test_a_scan_lists_keys_in_order_and_says_if_there_are_more(here: Run) -> None:
@@ -132,7 +136,7 @@ def test_a_scan_lists_keys_in_order_and_says_if_there_are_more(here: Run) -> Non
     )
     assert "3\n" == here("scan", "scan/", "--count").stdout
     nothing = here("scan", "no such prefix")
-    assert (Exit.OK, "", "no keys\n") == (nothing.exit_code, nothing.stdout, nothing.stderr)
+    assert (ExitCode.OK, "", "no keys\n") == (nothing.exit_code, nothing.stdout, nothing.stderr)
 
 
 def test_a_transaction_runs_one_branch_or_the_other(here: Run) -> None:
@@ -143,15 +147,18 @@ def test_a_transaction_runs_one_branch_or_the_other(here: Run) -> None:
         "otherwise": [{"get": {"key": "{t}.name"}}, {"get": {"key": "{t}.none"}}, {"del": {"key": "{t}.count"}}],
     }
     first = here("txn", "-o", "json", input=json.dumps(transaction))
-    assert (Exit.OK, [{"put": {}}, {"incr": {"value": "1"}}]) == (first.exit_code, json.loads(first.stdout)["results"])
+    assert (ExitCode.OK, [{"put": {}}, {"incr": {"value": "1"}}]) == (
+        first.exit_code,
+        json.loads(first.stdout)["results"],
+    )
     second = here("txn", input=json.dumps(transaction))
-    assert (Exit.PRECONDITION, "1  get   \\xff\n2  get   (no such key)\n3  del   deleted\n") == (
+    assert (ExitCode.PRECONDITION, "1  get   \\xff\n2  get   (no such key)\n3  del   deleted\n") == (
         second.exit_code,
         second.stdout,
     )
     apart = {"then": [{"put": {"key": "a", "value": ""}}, {"put": {"key": "b", "value": ""}}]}
     refused = here("txn", input=json.dumps(apart))
-    assert (Exit.USAGE, True) == (refused.exit_code, "{user1}" in refused.stderr)
+    assert (ExitCode.USAGE, True) == (refused.exit_code, "{user1}" in refused.stderr)
 
 
 def test_the_cluster_is_shown_from_any_node(here: Run, cluster: Shell) -> None:
@@ -172,13 +179,13 @@ def test_the_lead_of_a_shard_is_handed_over(here: Run) -> None:
     shard = json.loads(here("shard", "list", "-o", "json").stdout)["shards"][1]
     to = next(replica["name"] for replica in shard["replicas"] if replica["name"] != shard["leader_name"])
     for _ in range(2):
-        assert Exit.OK == here("leader", "transfer", "1", "--to", to).exit_code
+        assert ExitCode.OK == here("leader", "transfer", "1", "--to", to).exit_code
 
 
 def test_a_short_benchmark_reports_and_leaves_nothing(here: Run) -> None:
     """Keys of its own, gone afterwards."""
     result = here("bench", "--duration", "300ms", "--clients", "4", "--keys", "20", "-o", "json")
-    assert Exit.OK == result.exit_code, result.stderr
+    assert ExitCode.OK == result.exit_code, result.stderr
     document = json.loads(result.stdout)
     assert int(document["operations"]) > 0
     assert {} == document["errors"]
@@ -193,12 +200,12 @@ def test_a_node_is_killed_and_comes_back(cluster: Shell, here: Run) -> None:
     cluster("dev", "kill", "2")
     assert set() == alive({before["pid"]})
     assert "dead" == cluster.nodes("default")["n2"]["state"]
-    assert Exit.OK == here("put", "meanwhile", "written", "--timeout", "60s").exit_code
+    assert ExitCode.OK == here("put", "meanwhile", "written", "--timeout", "60s").exit_code
     unhealthy = here("status", "-o", "json")
-    assert Exit.UNHEALTHY == unhealthy.exit_code
+    assert ExitCode.UNHEALTHY == unhealthy.exit_code
     assert any("n2" in problem for problem in json.loads(unhealthy.stdout)["problems"])
     assert b"started n2" in cluster("dev", "start", "n2")
-    wait_until(lambda: here("status").exit_code == Exit.OK, "a healthy cluster", SECONDS)
+    wait_until(lambda: here("status").exit_code == ExitCode.OK, "a healthy cluster", SECONDS)
     assert "written" == here("get", "meanwhile", "--endpoint", before["client"]).stdout
 
 
@@ -208,13 +215,13 @@ def test_a_node_is_paused_resumed_and_restarted(cluster: Shell, here: Run) -> No
     before = cluster.nodes("default")["n3"]
     cluster("dev", "pause", "3")
     assert "paused" == cluster.nodes("default")["n3"]["state"]
-    assert Exit.UNHEALTHY == here("status").exit_code
+    assert ExitCode.UNHEALTHY == here("status").exit_code
     cluster("dev", "resume", "3")
     assert "running" == cluster.nodes("default")["n3"]["state"]
     cluster("dev", "restart", "3")
     after = cluster.nodes("default")["n3"]
     assert ("running", False, before["client"]) == (after["state"], before["pid"] == after["pid"], after["client"])
-    wait_until(lambda: here("status").exit_code == Exit.OK, "a healthy cluster", SECONDS)
+    wait_until(lambda: here("status").exit_code == ExitCode.OK, "a healthy cluster", SECONDS)
 
 
 def test_what_nodes_say_is_shown_in_the_order_of_time(here: Run) -> None:
@@ -230,9 +237,9 @@ def test_what_nodes_say_is_shown_in_the_order_of_time(here: Run) -> None:
 def test_a_second_cluster_needs_a_name(here: Run) -> None:
     """Nothing is started over the one that runs."""
     result = here("dev", "--detach", "--random-ports")
-    assert (Exit.PRECONDITION, True) == (result.exit_code, "--tag NAME" in result.stderr)
+    assert (ExitCode.PRECONDITION, True) == (result.exit_code, "--tag NAME" in result.stderr)
     result = here("dev", "kill", "7")
-    assert (Exit.NOT_FOUND, True) == (result.exit_code, "n3" in result.stderr)
+    assert (ExitCode.NOT_FOUND, True) == (result.exit_code, "n3" in result.stderr)
 
 
 def test_a_port_in_use_is_named_before_anything_is_started(run: Run) -> None:
@@ -240,7 +247,7 @@ def test_a_port_in_use_is_named_before_anything_is_started(run: Run) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         result = run("dev", "--base-port", str(port), "--nodes", "1")
-    assert (Exit.FAILURE, "") == (result.exit_code, result.stdout)
+    assert (ExitCode.FAILURE, "") == (result.exit_code, result.stdout)
     assert f"port {port} (n1, for clients) is in use" in result.stderr
     assert "--random-ports" in result.stderr
 
@@ -261,7 +268,7 @@ def test_kept_data_is_started_from_again(shell: Shell, tmp_path: Path) -> None:
     shell("dev", "stop", "--tag", "kept")
     assert set() == alive({node["pid"] for node in made["nodes"]})
     refused = shell.run("dev", "--tag", "kept", "--detach", *kept, "--nodes", "3")
-    assert (Exit.PRECONDITION, True) == (refused.exit_code, "was made with --nodes 1" in refused.stderr)
+    assert (ExitCode.PRECONDITION, True) == (refused.exit_code, "was made with --nodes 1" in refused.stderr)
     again = shell.start("kept", *kept, *QUICK)
     assert (made["cluster"], made["endpoints"]) == (again["cluster"], again["endpoints"])
     assert b"value" == shell("get", "kept", *endpoint)
@@ -308,14 +315,14 @@ def test_a_cluster_in_the_foreground_ends_with_ctrl_c_and_leaves_no_trace(shell:
     assert (0, True) == (status, "no process is left" in errors)
     assert set() == alive({again, *(node["pid"] for node in ready["nodes"])})
     assert not Path(ready["data_dir"]).exists()
-    shell("dev", "ps", "--tag", ready["tag"], status=Exit.NOT_FOUND)
+    shell("dev", "ps", "--tag", ready["tag"], status=ExitCode.NOT_FOUND)
 
 
 def test_a_cluster_that_was_stopped_from_elsewhere_needs_nobody_to_watch_it(
     state_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The command in the foreground ends by itself."""
-    monkeypatch.setattr(dev, "WATCH_SECONDS", 0.01)
+    monkeypatch.setattr(dev, "POLL_SECONDS", 0.01)
     reader, writer = os.pipe()
     dev._supervise(DevCluster("gone", tmp_path, ephemeral=True, shards=1), reader)
     os.close(reader)
@@ -327,7 +334,7 @@ def test_a_cluster_that_was_stopped_from_elsewhere_needs_nobody_to_watch_it(
 def test_variables_that_lead_elsewhere_are_pointed_out(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Left from trying a cluster with TLS, they make the commands that are shown fail."""
     cluster = DevCluster("default", tmp_path, True, 1, nodes=[DevNode("n1", "a:1", "a:2", "a:3", None)])
-    for name in dev.ELSEWHERE:
+    for name in dev.TARGET_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     assert "unset" not in dev._banner(cluster, 7, detach=True)
     monkeypatch.setenv("RAFTCACHE_CA", "certs/ca.crt")
@@ -363,9 +370,9 @@ def test_a_node_that_does_not_start_shows_its_last_words(shell: Shell, tmp_path:
         "dev", "--tag", "broken", "--detach", "--nodes", "2", "--random-ports", "--data-dir", str(tmp_path)
     )
     done = subprocess.run(command, capture_output=True, text=True, env=shell.environ, timeout=SECONDS, check=False)
-    assert (Exit.FAILURE, "") == (done.returncode, done.stdout)
+    assert (ExitCode.FAILURE, "") == (done.returncode, done.stdout)
     assert "n1 ended; the last lines of its log:" in done.stderr
-    shell("dev", "ps", "--tag", "broken", status=Exit.NOT_FOUND)
+    shell("dev", "ps", "--tag", "broken", status=ExitCode.NOT_FOUND)
     command_lines = [path.read_bytes() for path in Path("/proc").glob("[0-9]*/cmdline") if _readable(path)]
     assert [] == [line for line in command_lines if os.fsencode(tmp_path / "n2") in line]
 
@@ -386,7 +393,7 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
     """By hand, as in production: certificates, serve, init, and clients that must show who they are."""
     certs = tmp_path / "certs"
     for arguments in (("ca",), ("node", "n1"), ("client", "me")):
-        assert Exit.OK == run("certs", *arguments, "--dir", str(certs)).exit_code
+        assert ExitCode.OK == run("certs", *arguments, "--dir", str(certs)).exit_code
     ready_file = tmp_path / "ready.json"
     settings = {
         "client_cert": "node-n1.crt",
@@ -411,10 +418,10 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
         endpoint, ca = ("--endpoint", addresses["client"]), ("--tls-ca", str(certs / "ca.crt"))
         mine = ("--tls-cert", str(certs / "client-me.crt"), "--tls-key", str(certs / "client-me.key"))
         made = run("init", "--peers", addresses["peer"], "--shards", "1", *endpoint, *ca, *mine)
-        assert Exit.OK == made.exit_code, made.stderr
-        assert Exit.OK == run("put", "secret", "kept", "--timeout", "60s", *endpoint, *ca, *mine).exit_code
+        assert ExitCode.OK == made.exit_code, made.stderr
+        assert ExitCode.OK == run("put", "secret", "kept", "--timeout", "60s", *endpoint, *ca, *mine).exit_code
         assert "kept" == run("get", "secret", *endpoint, *ca, *mine).stdout
-        assert Exit.PERMISSION == run("status", "--timeout", "60s", *endpoint, *ca).exit_code
+        assert ExitCode.PERMISSION == run("status", "--timeout", "60s", *endpoint, *ca).exit_code
     finally:
         process.send_signal(signal.SIGTERM)
         status, errors = ended(process)
@@ -429,7 +436,7 @@ def test_a_second_node_on_the_same_data_is_refused(cluster: Shell, run: Run) -> 
         "serve", "--data-dir", f"{document['data_dir']}/n1/data", "--listen-client", "127.0.0.1:0"
     )
     done = subprocess.run(command, capture_output=True, text=True, env=cluster.environ, timeout=SECONDS, check=False)
-    assert (Exit.FAILURE, "") == (done.returncode, done.stdout)
+    assert (ExitCode.FAILURE, "") == (done.returncode, done.stdout)
     assert "raftcache: " in done.stderr
 
 

@@ -12,25 +12,25 @@ import pytest
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster import events
-from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, Examined, judge
-from raftcache.cli.toolkit.exits import Exit, Failure
-from raftcache.config.settings import Config, Telemetry, Tls
+from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, run_checks
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.config.settings import Config, TelemetrySection, TlsSection
 from raftcache.server.system_facts import file_system_of, public_settings
-from raftcache.telemetry.facts import Facts
+from raftcache.telemetry.facts import NodeFacts
 from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.processes.cluster import running, wait_until
 
 SETTINGS = public_settings(Config())
-SOUND = Facts(
+SOUND = NodeFacts(
     version="1", build="compiled", python="3", kernel="6", cores=8, wall_ms=1000, settings=SETTINGS,
     file_system="ext4", disk_bytes=100 << 30, disk_free_bytes=50 << 30, files_max=65536, files_open=50,
     memory_limit_bytes=8 << 30, memory_free_bytes=7 << 30, memory_reserve_bytes=1 << 29,
 )  # fmt: skip
 
 
-def complaints(third: Examined) -> list[tuple[str, str]]:
-    results = judge([Examined("n1", SOUND, "1"), Examined("n2", SOUND, "2"), third], [])
+def complaints(third: ExaminedNode) -> list[tuple[str, str]]:
+    results = run_checks([ExaminedNode("n1", SOUND, "1"), ExaminedNode("n2", SOUND, "2"), third], [])
     assert all(result.advice for result in results if result.verdict != OK)
     return [(result.check, result.verdict) for result in results if result.verdict != OK]
 
@@ -59,13 +59,13 @@ def complaints(third: Examined) -> list[tuple[str, str]]:
 )
 def test_doctor_finds_each_fault_and_nothing_else(fault: dict[str, Any], check: str, verdict: str) -> None:
     """One of three nodes has it."""
-    assert [(check, verdict)] == complaints(Examined("n3", replace(SOUND, **fault)))
+    assert [(check, verdict)] == complaints(ExaminedNode("n3", replace(SOUND, **fault)))
 
 
 @pytest.mark.parametrize(("offset_ms", "off"), [((900, 910), 1), ((-910, -900), 1), ((-10, 5000), 0), ((90, 99), 0)])
 def test_a_slow_answer_is_no_wrong_clock(offset_ms: tuple[int, int], off: int) -> None:
     """Only the node that is surely off is named."""
-    assert off * [("clocks", WARNING)] == complaints(Examined("n3", SOUND, offset_ms=offset_ms))
+    assert off * [("clocks", WARNING)] == complaints(ExaminedNode("n3", SOUND, offset_ms=offset_ms))
 
 
 def test_doctor_checks_a_machine_before_its_node_starts(run: Run, tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_doctor_checks_a_machine_before_its_node_starts(run: Run, tmp_path: Path
         free = [f"listen.{port}=127.0.0.1:0" for port in ("client", "peer", "admin")]
         done = run("doctor", "-ojson", *(f"--set={each}" for each in (*free, f"node.data_dir={tmp_path}", *settings)))
         found = [each["check"] for each in json.loads(done.stdout)["results"] if each["verdict"] == FAILURE]
-        assert (Exit.UNHEALTHY if found else Exit.OK) == done.exit_code
+        assert (ExitCode.UNHEALTHY if found else ExitCode.OK) == done.exit_code
         return found
 
     assert "ports" not in failed()
@@ -113,7 +113,9 @@ def test_the_innermost_mount_counts(tmp_path: Path) -> None:
 
 def test_free_text_in_settings_is_hidden() -> None:
     """URLs carry passwords."""
-    config = Config(tls=Tls(peer_key="secret"), telemetry=Telemetry(otlp_endpoint="https://me:secret@collector"))
+    config = Config(
+        tls=TlsSection(peer_key="secret"), telemetry=TelemetrySection(otlp_endpoint="https://me:secret@collector")
+    )
     assert "secret" not in str(public_settings(config))
 
 
@@ -128,7 +130,7 @@ def test_a_bundle_has_every_node_and_no_data(here: Run, tmp_path: Path) -> None:
 
     wait_until(complete, "all nodes to answer")
     assert 0 == here("del", "secret-key").exit_code
-    assert Exit.USAGE == here("support", "bundle", str(path)).exit_code
+    assert ExitCode.USAGE == here("support", "bundle", str(path)).exit_code
     assert 0o600 == path.stat().st_mode & 0o777
     with ZipFile(path) as archive:
         files = {name: archive.read(name).decode() for name in archive.namelist()}
@@ -150,19 +152,19 @@ def test_a_bundle_says_what_it_lacks(run: Run, admin: FakeAdmin, tmp_path: Path)
 def test_a_wrong_filter_is_refused(run: Run, option: str, hint: str) -> None:
     """An empty list would say that nothing has happened."""
     done = run("events", option)
-    assert (Exit.USAGE, True) == (done.exit_code, hint in done.stderr)
+    assert (ExitCode.USAGE, True) == (done.exit_code, hint in done.stderr)
 
 
 def test_follow_shows_each_event_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also one that comes late, and after an outage."""
-    answers = iter([[2, 4], Failure("no node answers"), [1, 2, 3, 4, 5], [4, 5], KeyboardInterrupt()])
+    answers = iter([[2, 4], CliError("no node answers"), [1, 2, 3, 4, 5], [4, 5], KeyboardInterrupt()])
 
     def ask(*_: object) -> admin_pb2.ListEventsResponse:
         if isinstance(answer := next(answers), BaseException):
             raise answer
         return admin_pb2.ListEventsResponse(events=[{"time_ms": each, "name": str(each)} for each in answer])
 
-    monkeypatch.setattr(events, "_ask", ask)
+    monkeypatch.setattr(events, "_list_events", ask)
     monkeypatch.setattr(events, "FOLLOW_SECONDS", 0)
     assert "2435" == "".join(line[-1] for line in run("events", "-f", "--limit=2").stdout.splitlines())
 

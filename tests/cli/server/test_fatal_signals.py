@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-CRASH = "import ctypes; from raftcache.cli.server import serve; serve._settle(); ctypes.string_at(0)"
+CRASH = "import ctypes; from raftcache.cli.server import serve; serve._prepare_process(); ctypes.string_at(0)"
 
 
 def test_a_crash_below_python_leaves_a_stack(tmp_path: Path) -> None:

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from raftcache import Client
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb.records import page_bytes
-from raftcache.storage.lmdb.state import ChildVerifier
+from raftcache.storage.lmdb.state import SubprocessVerifier
 from raftcache.storage.state.checkpoint_file import BlockDigest, decode_header
 from tests.cli.conftest import Run
 from tests.framework.processes.cluster import running
@@ -40,7 +40,7 @@ def data(original: Path, tmp_path: Path) -> Path:
 @pytest.fixture
 def digests_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """Saves a process for each state whose digest is right."""
-    monkeypatch.setattr(ChildVerifier, "verify", lambda *_: None)
+    monkeypatch.setattr(SubprocessVerifier, "verify", lambda *_: None)
 
 
 def stamps(data: Path) -> dict[Path, int]:
@@ -53,7 +53,7 @@ def verified(run: Run, data: Path) -> Any:
     assert before == stamps(data)
     assert result.stdout, result.stderr
     found = json.loads(result.stdout)
-    assert (Exit.OK if found["verdict"] == "sound" else Exit.UNHEALTHY) == result.exit_code
+    assert (ExitCode.OK if found["verdict"] == "sound" else ExitCode.UNHEALTHY) == result.exit_code
     return found
 
 
@@ -154,10 +154,10 @@ def test_no_garbage_stops_the_tools(run: Run, original: Path, data: Path, seeds:
 
 def test_other_directories_are_refused(run: Run, data: Path) -> None:
     """One that is no node's, and one whose node runs: files that change would look damaged."""
-    assert Exit.USAGE == run("verify", str(data / "log")).exit_code
+    assert ExitCode.USAGE == run("verify", str(data / "log")).exit_code
     with closing(OsDisk().open(str(data / "lock"))) as lock:
         assert lock.lock()
-        assert Exit.PRECONDITION == run("verify", str(data)).exit_code
+        assert ExitCode.PRECONDITION == run("verify", str(data)).exit_code
 
 
 def test_dump_goes_on_behind_damage_and_hides_values(run: Run, data: Path) -> None:
@@ -165,7 +165,7 @@ def test_dump_goes_on_behind_damage_and_hides_values(run: Run, data: Path) -> No
     damage_entry(data)
     before = stamps(data)
     result = run("log", "dump", str(data))
-    assert (Exit.UNHEALTHY, before) == (result.exit_code, stamps(data))
+    assert (ExitCode.UNHEALTHY, before) == (result.exit_code, stamps(data))
     assert [10] == [number for number in range(30) if f"key{number:02}" not in result.stdout]
     assert "secret" not in result.stdout
     _, index, _, status, *_ = next(line for line in result.stdout.splitlines() if "key11" in line).split()

@@ -12,7 +12,7 @@ from raftcache.cli.dev import lock
 from raftcache.cli.dev.cluster import add_redis_ports, new_node, ports_from, random_ports
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
-from raftcache.cli.toolkit.exits import Exit, Failure
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of
 from tests.cli.conftest import Run
 
@@ -29,9 +29,9 @@ def test_a_record_comes_back_as_it_was(state_home: Path, tmp_path: Path) -> None
     """With its processes; the shape beside the data has none."""
     written = cluster("a", tmp_path, ephemeral=False)
     dev_state.save(written)
-    dev_state.save_shape(written)
+    dev_state.save_layout(written)
     assert written == dev_state.load("a")
-    shape = dev_state.load_shape(tmp_path)
+    shape = dev_state.load_layout(tmp_path)
     assert shape is not None
     assert shape.nodes[0].process is None
     assert (["a"], None) == (dev_state.all_tags(), dev_state.load("b"))
@@ -53,7 +53,7 @@ def test_ephemeral_data_goes_with_the_record_and_other_data_stays(state_home: Pa
         found.directory.mkdir()
         (found.directory / "data").write_text("x")
         if tag != "forged":
-            dev_state.save_shape(found)
+            dev_state.save_layout(found)
         dev_state.save(found)
         dev_state.forget(found)
     left = {path.name for path in tmp_path.iterdir() if (path / "data").exists()}
@@ -66,13 +66,13 @@ def test_a_record_of_dead_processes_is_cleared_by_the_next_start(run: Run, tmp_p
     """Here the next start ends at a port in use, before it starts anything."""
     stale = cluster("default", tmp_path / "stale", ephemeral=True)
     stale.directory.mkdir()
-    dev_state.save_shape(stale)
+    dev_state.save_layout(stale)
     dev_state.save(stale)
     assert '"state": "dead"' in run("dev", "ps", "-o", "json").stdout
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         result = run("dev", "--base-port", str(port), "--detach")
-    assert (Exit.FAILURE, True) == (result.exit_code, f"port {port} (n1, for clients) is in use" in result.stderr)
+    assert (ExitCode.FAILURE, True) == (result.exit_code, f"port {port} (n1, for clients) is in use" in result.stderr)
     assert "whose processes are gone" in result.stderr
     assert not stale.directory.exists()
     assert '"clusters": []' in run("dev", "ps", "-o", "json").stdout
@@ -84,7 +84,7 @@ def test_a_record_that_is_none_is_not_guessed_at(run: Run, state_home: Path) -> 
     (state_home / "raftcache" / "dev" / "default.json").write_text('{"schema": "raftcache.dev-state/v9"}')
     for arguments in (("dev",), ("dev", "stop"), ("dev", "ps"), ("dev", "kill", "1")):
         result = run(*arguments)
-        assert Exit.FAILURE == result.exit_code, arguments
+        assert ExitCode.FAILURE == result.exit_code, arguments
         assert "raftcache.dev-state/v9" in result.stderr
 
 
@@ -92,14 +92,14 @@ def test_a_record_that_is_none_is_not_guessed_at(run: Run, state_home: Path) -> 
 def test_without_a_cluster_commands_say_how_to_get_one(command: str, run: Run) -> None:
     """Exit code 3."""
     result = run("dev", *command.split())
-    assert (Exit.NOT_FOUND, True) == (result.exit_code, "`raftcache dev` starts one" in result.stderr)
+    assert (ExitCode.NOT_FOUND, True) == (result.exit_code, "`raftcache dev` starts one" in result.stderr)
 
 
 def test_a_cluster_that_cannot_be_announced_is_ended(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its nodes would run on, and nobody would know."""
     monkeypatch.setattr("raftcache.cli.dev.cluster.start", lambda cluster: 7)
     result = run("dev", "--detach", "--random-ports", "--ready-file", "/does/not/exist/ready")
-    assert Exit.OK != result.exit_code
+    assert ExitCode.OK != result.exit_code
     assert [] == dev_state.all_tags()
 
 
@@ -107,9 +107,9 @@ def test_a_stop_too_many_leaves_other_clusters_alone(run: Run, tmp_path: Path) -
     """Its data would go with the only cluster that is left; one with a tag of its own is ended by that tag."""
     dev_state.save(cluster("two", tmp_path / "two", ephemeral=True))
     result = run("dev", "stop")
-    assert (Exit.NOT_FOUND, True) == (result.exit_code, "there are: two; --tag says which" in result.stderr)
+    assert (ExitCode.NOT_FOUND, True) == (result.exit_code, "there are: two; --tag says which" in result.stderr)
     assert ["two"] == dev_state.all_tags()
-    assert Exit.OK == run("dev", "stop", "--tag", "two").exit_code
+    assert ExitCode.OK == run("dev", "stop", "--tag", "two").exit_code
 
 
 def test_a_cluster_is_changed_by_one_command_at_a_time(
@@ -121,7 +121,7 @@ def test_a_cluster_is_changed_by_one_command_at_a_time(
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
         assert b"held\n" == other.stdout.readline()
-        with pytest.raises(Failure, match="another `raftcache dev`"), lock.locked("t"):
+        with pytest.raises(CliError, match="another `raftcache dev`"), lock.locked("t"):
             pass
         other.communicate(b"\n")
     with lock.locked("t"):
@@ -133,7 +133,7 @@ def test_a_cluster_is_changed_by_one_command_at_a_time(
 def test_ports_are_spaced_to_be_remembered_or_random_and_distinct() -> None:
     """And never beyond what there is."""
     assert [(7400, 7401, 7402), (7410, 7411, 7412)] == ports_from(7400, 2)
-    with pytest.raises(Failure):
+    with pytest.raises(CliError):
         ports_from(65_534, 1)
     ports = [port for triple in random_ports(3) for port in triple]
     assert 9 == len(set(ports))
@@ -141,7 +141,7 @@ def test_ports_are_spaced_to_be_remembered_or_random_and_distinct() -> None:
 
 def test_a_file_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     """Its error must not be taken for one of standard output."""
-    with pytest.raises(Failure, match=r"missing/t\.json cannot be written: No such file"):
+    with pytest.raises(CliError, match=r"missing/t\.json cannot be written: No such file"):
         dev_state.write_file(tmp_path / "missing" / "t.json", "{}")
 
 

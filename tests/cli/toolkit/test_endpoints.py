@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit import admin_client as admin_module
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable
 from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
@@ -34,14 +34,14 @@ def cut_off() -> Iterator[FakeAdmin]:
 def test_status_shows_the_view_of_the_majority(run: Run, cut_off: FakeAdmin, admin: FakeAdmin) -> None:
     """The view of the node that is cut off would send the operator to `raftcache recover`."""
     result = run("status", "--endpoints", f"{cut_off.address},{admin.address}")
-    assert (Exit.OK, False) == (result.exit_code, "lost its majority" in result.stdout)
+    assert (ExitCode.OK, False) == (result.exit_code, "lost its majority" in result.stdout)
 
 
 def test_status_shows_the_widest_view_if_a_majority_is_lost(run: Run, cut_off: FakeAdmin, admin: FakeAdmin) -> None:
     """An endpoint that does not answer at all does not hide the answers of the others."""
     admin.clusters = [view_of_a_minority("n2", "n3")]
     result = run("status", "--endpoints", f"{cut_off.address},{admin.address},127.0.0.1:9")
-    assert Exit.UNHEALTHY == result.exit_code
+    assert ExitCode.UNHEALTHY == result.exit_code
     assert ["n1"] == [line.split()[0] for line in result.stdout.splitlines() if " DOWN " in line]
 
 
@@ -54,14 +54,14 @@ def test_status_names_the_nodes_that_it_has_not_asked(run: Run, cut_off: FakeAdm
 def test_a_change_goes_to_the_majority(run: Run, cut_off: FakeAdmin, admin: FakeAdmin, command: str) -> None:
     """No time is spent on waiting for the node that is cut off."""
     result = run(*command.split(), "--endpoints", f"{cut_off.address},{admin.address}")
-    assert (Exit.OK, [], True) == (result.exit_code, cut_off.changes, bool(admin.changes))
+    assert (ExitCode.OK, [], True) == (result.exit_code, cut_off.changes, bool(admin.changes))
 
 
 def test_a_node_that_is_cut_off_is_not_asked_for_its_old_copy(run: Run, cut_off: FakeAdmin, admin: FakeAdmin) -> None:
     """It would answer at once, from its own copy of the cluster metadata."""
     cut_off.error = None
     result = run("shard", "locate", "k", "--endpoints", f"{cut_off.address},{admin.address}")
-    assert (Exit.OK, []) == (result.exit_code, cut_off.changes)
+    assert (ExitCode.OK, []) == (result.exit_code, cut_off.changes)
 
 
 @pytest.mark.parametrize("refusal", [NO_MAJORITY, Unavailable("the node is shutting down")])
@@ -71,15 +71,15 @@ def test_a_change_leaves_a_node_that_is_cut_off_after_the_first_look(
     """Its refusal is definite, so the next endpoint may be asked."""
     cut_off.clusters, cut_off.error = [small_cluster()], refusal
     result = run("cluster", "set", "balance", "off", "--endpoints", f"{cut_off.address},{admin.address}")
-    assert (Exit.OK, 1, 1) == (result.exit_code, len(cut_off.changes), len(admin.changes))
+    assert (ExitCode.OK, 1, 1) == (result.exit_code, len(cut_off.changes), len(admin.changes))
 
 
 def test_a_wait_leaves_a_node_that_is_cut_off_meanwhile(
     run: Run, cut_off: FakeAdmin, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In that node's copy of the cluster metadata the op would never end."""
-    monkeypatch.setattr(admin_module, "CHOICE_SECONDS", 0.0, raising=False)
+    monkeypatch.setattr(admin_module, "ENDPOINT_CHOICE_SECONDS", 0.0, raising=False)
     cut_off.clusters, cut_off.error = [small_cluster(), small_cluster(), view_of_a_minority("n1")], None
     cut_off.op, admin.op = admin_pb2.Op(id=7, state="running"), admin_pb2.Op(id=7, state="done")
     result = run("ops", "show", "7", "--wait", "--timeout", "5", "--endpoints", f"{cut_off.address},{admin.address}")
-    assert Exit.OK == result.exit_code, result.output
+    assert ExitCode.OK == result.exit_code, result.output

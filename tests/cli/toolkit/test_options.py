@@ -10,10 +10,10 @@ import pytest
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
 from raftcache.cli.toolkit.endpoints import find_endpoints
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import FILE_BYTES_MAX, base64_bytes, duration, take_key
 from raftcache.cli.toolkit.pids import identity_of
-from raftcache.config.settings import Limits
+from raftcache.config.settings import LimitsSection
 from tests.cli.conftest import Run
 
 
@@ -53,8 +53,8 @@ def test_a_key_is_text_or_base64() -> None:
 def test_a_file_without_end_is_refused(run: Run) -> None:
     """Before it fills the memory: `put KEY < FILE` is typed quickly, and the file may be a disk's image."""
     result = run("put", "a", "--file", "/dev/zero", "--endpoints", "127.0.0.1:1")
-    assert (Exit.USAGE, True) == (result.exit_code, "/dev/zero has more than 32 MiB" in result.stderr)
-    (limit,) = (each for each in fields(Limits) if each.name == "batch_bytes_max")
+    assert (ExitCode.USAGE, True) == (result.exit_code, "/dev/zero has more than 32 MiB" in result.stderr)
+    (limit,) = (each for each in fields(LimitsSection) if each.name == "batch_bytes_max")
     assert FILE_BYTES_MAX == limit.metadata["setting"].hi
 
 
@@ -116,7 +116,7 @@ def test_a_running_development_cluster_is_found(state_home: Path, tmp_path: Path
 def test_a_wrong_command_line_ends_with_two_and_words(arguments: tuple[str, ...], run: Run) -> None:
     """Nothing is tried, and standard output stays empty."""
     result = run(*arguments)
-    assert (Exit.USAGE, "") == (result.exit_code, result.stdout)
+    assert (ExitCode.USAGE, "") == (result.exit_code, result.stdout)
     assert result.stderr
 
 
@@ -138,5 +138,5 @@ def test_a_value_that_begins_with_a_dash_is_explained(run: Run) -> None:
 def test_a_habit_from_etcdctl_gets_a_hint(line: str, hint: str, run: Run) -> None:
     """It is refused with the command that does the same here."""
     result = run(*line.split())
-    assert Exit.USAGE == result.exit_code
+    assert ExitCode.USAGE == result.exit_code
     assert hint in result.stderr

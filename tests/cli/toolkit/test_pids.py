@@ -67,10 +67,10 @@ def test_another_process_with_the_same_number_is_never_signalled(
 
 def test_without_proc_the_process_table_is_asked(child: subprocess.Popen[bytes]) -> None:
     """On systems that have no /proc."""
-    found, again = pids._look_by_ps(child.pid), pids._look_by_ps(child.pid)
+    found, again = pids._read_status_with_ps(child.pid), pids._read_status_with_ps(child.pid)
     assert found is not None
     assert again is not None
     assert found[0] == again[0], "the start of a process does not change"
     child.kill()
     child.wait()
-    assert pids._look_by_ps(child.pid) is None
+    assert pids._read_status_with_ps(child.pid) is None

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftcache.cli.toolkit.progress import Progress
+from raftcache.cli.toolkit.progress import TransferProgress
 
 
 def test_a_transfer_waits_for_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -14,7 +14,7 @@ def test_a_transfer_waits_for_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     times, pauses = iter([0, 0, 1, 100]), []
     clock = SimpleNamespace(monotonic_ns=lambda: next(times) * 10**9)
     monkeypatch.setattr("raftcache.cli.toolkit.progress.SystemClock", lambda: clock)
-    progress = Progress("", 3, bytes_per_second=50)
+    progress = TransferProgress("", 3, bytes_per_second=50)
     monkeypatch.setattr(progress, "pause", pauses.append)
     for _ in range(3):
         progress.advance(records=1, size=100)
@@ -25,13 +25,13 @@ def test_a_terminal_gets_a_bar(monkeypatch: pytest.MonkeyPatch) -> None:
     """On standard error."""
     monkeypatch.setattr(sys, "stderr", terminal := io.StringIO())
     monkeypatch.setattr(terminal, "isatty", lambda: True)
-    progress = Progress("saving", 4)
+    progress = TransferProgress("saving", 4)
     progress.run([lambda: progress.advance(records=1)], threads=1)
     assert "25%" in terminal.getvalue()
 
 
 def test_the_first_error_stops_the_other_threads() -> None:
     """Nobody waits an hour to be told of it."""
-    progress = Progress("", 1)
+    progress = TransferProgress("", 1)
     with pytest.raises(ZeroDivisionError):
         progress.run([lambda: progress.pause(3600), lambda: 1 / 0], threads=2)

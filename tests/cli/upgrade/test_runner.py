@@ -7,9 +7,9 @@ import pytest
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import Cluster
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.upgrade import runner
-from raftcache.cli.upgrade.plan import Finish, Restart, Rotation, Wait
+from raftcache.cli.upgrade.plan import FinishRestart, RestartHost, RollingPlan, WaitForCluster
 from raftcache.errors import PreconditionFailed
 from raftcache.version import VERSION
 from tests.cli.conftest import Run
@@ -18,7 +18,7 @@ from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 
 @pytest.fixture(autouse=True)
 def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runner, "LOOK_SECONDS", 0)
+    monkeypatch.setattr(runner, "POLL_SECONDS", 0)
 
 
 def upgraded(count: int) -> Cluster:
@@ -35,11 +35,11 @@ def changes_of_level(admin: FakeAdmin) -> list[object]:
 
 def test_next_host_waits_for_a_second_look_at_the_last() -> None:
     """A node that answers once may be in a crash loop, or not connected to its leaders."""
-    rotation = Rotation(upgraded(0), VERSION)
+    rotation = RollingPlan(upgraded(0), VERSION)
     for count, host in enumerate(("n1", "n2", "n3")):
-        assert Restart(host) == rotation.step(upgraded(count))
-        assert Wait(f"{host} is catching up") == rotation.step(upgraded(count + 1))
-    assert Finish() == rotation.step(upgraded(3))
+        assert RestartHost(host) == rotation.next_step(upgraded(count))
+        assert WaitForCluster(f"{host} is catching up") == rotation.next_step(upgraded(count + 1))
+    assert FinishRestart() == rotation.next_step(upgraded(3))
 
 
 @pytest.mark.parametrize(
@@ -60,10 +60,12 @@ def test_no_host_stops_while_the_others_cannot_do_without_it(spoil: Callable[[Cl
     """`--force` overrides only what says so."""
     cluster = upgraded(1)
     spoil(cluster)
-    step = Rotation(upgraded(1), VERSION).step(cluster)
-    assert isinstance(step, Wait)
+    step = RollingPlan(upgraded(1), VERSION).next_step(cluster)
+    assert isinstance(step, WaitForCluster)
     assert reason in step.reason
-    assert (Restart("n2") if "--force" in reason else step) == Rotation(upgraded(1), VERSION, force=True).step(cluster)
+    assert (RestartHost("n2") if "--force" in reason else step) == RollingPlan(
+        upgraded(1), VERSION, force=True
+    ).next_step(cluster)
 
 
 def test_restart_that_changes_the_election_timeout_goes_on() -> None:
@@ -71,36 +73,38 @@ def test_restart_that_changes_the_election_timeout_goes_on() -> None:
     cluster = upgraded(1)
     cluster.findings.add(code="uneven_timeouts", text="nodes differ")
     cluster.problems.append("nodes differ")
-    assert Restart("n2") == Rotation(upgraded(1), VERSION).step(cluster)
+    assert RestartHost("n2") == RollingPlan(upgraded(1), VERSION).next_step(cluster)
 
 
 def test_replica_that_keeps_up_with_a_load_has_caught_up() -> None:
     """It is never level."""
     cluster = upgraded(1)
     cluster.shards[1].commit_index = 5_000
-    assert Restart("n2") == Rotation(upgraded(1), VERSION).step(cluster)
+    assert RestartHost("n2") == RollingPlan(upgraded(1), VERSION).next_step(cluster)
 
 
 def test_host_keeps_its_turn() -> None:
     """Its operator may be stopping it just now."""
-    rotation = Rotation(upgraded(1), VERSION)
-    steps = [rotation.step(upgraded(count)) for count in (1, 0, 0)]
-    assert Restart("n2") == steps[0] == steps[2]
+    rotation = RollingPlan(upgraded(1), VERSION)
+    steps = [rotation.next_step(upgraded(count)) for count in (1, 0, 0)]
+    assert RestartHost("n2") == steps[0] == steps[2]
 
 
 def test_voter_that_is_leaving_still_counts() -> None:
     """Its shard needs it until the change has committed."""
     cluster = upgraded(1)
     cluster.shards[1].replicas[1].membership, cluster.shards[1].failure_tolerance = "leaving", 0
-    step = Rotation(upgraded(1), VERSION).step(cluster)
-    assert isinstance(step, Wait)
+    step = RollingPlan(upgraded(1), VERSION).next_step(cluster)
+    assert isinstance(step, WaitForCluster)
     assert "no majority without n2" in step.reason
 
 
 def test_node_that_runs_the_old_release_again_gets_another_turn() -> None:
     """The upgrade is not over."""
-    rotation = Rotation(upgraded(3), VERSION)
-    assert [Wait("n3 is catching up"), Restart("n3")] == [rotation.step(upgraded(2)) for _ in range(2)]
+    rotation = RollingPlan(upgraded(3), VERSION)
+    assert [WaitForCluster("n3 is catching up"), RestartHost("n3")] == [
+        rotation.next_step(upgraded(2)) for _ in range(2)
+    ]
 
 
 def test_host_has_restarted_when_all_its_nodes_have() -> None:
@@ -113,10 +117,10 @@ def test_host_has_restarted_when_all_its_nodes_have() -> None:
             node.host, node.started_ms, node.alive = host, started_ms, bool(started_ms)
         return cluster
 
-    rotation = Rotation(started(1, 1, 1, 1), "")
+    rotation = RollingPlan(started(1, 1, 1, 1), "")
     looks = [(1, 1, 1, 1), (0, 1, 1, 0), (2, 1, 1, 1), (2, 1, 1, 1), (2, 1, 1, 2), (2, 1, 1, 2)]
-    steps = [rotation.step(started(*times)) for times in looks]
-    assert ["a", "a", "b"] == [step.host for step in steps if isinstance(step, Restart)]
+    steps = [rotation.next_step(started(*times)) for times in looks]
+    assert ["a", "a", "b"] == [step.host for step in steps if isinstance(step, RestartHost)]
 
 
 def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
@@ -125,7 +129,7 @@ def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
     """Also if it returns before the node has stopped."""
     admin.clusters = [upgraded(count) for count in range(4) for _ in range(3)]
     result = run("upgrade", "--run", f"echo {{host}} >> {tmp_path}/ran", "--endpoint", admin.address)
-    assert Exit.OK == result.exit_code
+    assert ExitCode.OK == result.exit_code
     assert "n1\nn2\nn3\n" == (tmp_path / "ran").read_text()
     assert [admin_pb2.RaiseFeatureLevelRequest()] == changes_of_level(admin)
 
@@ -141,13 +145,13 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["--to", "latest"], Exit.USAGE, "is no release"),
-        (["--to", "0.1.1"], Exit.PRECONDITION, "choose 0.4.0 or newer"),
-        (["--run", "true"], Exit.USAGE, "must contain {host}"),
-        (["--run", "false {host}"], Exit.FAILURE, "`false n1` ended with status 1"),
+        (["--to", "latest"], ExitCode.USAGE, "is no release"),
+        (["--to", "0.1.1"], ExitCode.PRECONDITION, "choose 0.4.0 or newer"),
+        (["--run", "true"], ExitCode.USAGE, "must contain {host}"),
+        (["--run", "false {host}"], ExitCode.FAILURE, "`false n1` ended with status 1"),
     ],
 )
-def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[str], code: Exit, said: str) -> None:
+def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[str], code: ExitCode, said: str) -> None:
     """The level stays."""
     result = run("upgrade", *words, "--endpoint", admin.address)
     assert (code, []) == (result.exit_code, changes_of_level(admin))
@@ -163,7 +167,7 @@ def test_upgrade_from_a_release_with_other_formats_is_refused(run: Run, admin: F
         node.version = version
     admin.clusters = [cluster]
     result = run("upgrade", *words, "--run", "false {host}", "--endpoint", admin.address)
-    assert (Exit.PRECONDITION, []) == (result.exit_code, admin.changes)
+    assert (ExitCode.PRECONDITION, []) == (result.exit_code, admin.changes)
     assert "n2 runs 0.3.0" in result.stderr
     assert "raftcache backup save" in result.stderr
 
@@ -174,12 +178,12 @@ def test_release_is_newer_than_its_development_builds(monkeypatch: pytest.Monkey
     for command, node in (("0.9.0", "0.9.0.dev0"), ("0.9.0.dev0", "0.9.0")):
         monkeypatch.setattr(runner, "VERSION", command)
         cluster.nodes[0].version = node
-        assert "0.9.0" == runner.release_for(cluster, None)
+        assert "0.9.0" == runner.choose_release(cluster, None)
 
 
 def test_no_host_restarts_unless_the_cluster_has_recorded_it(run: Run, admin: FakeAdmin) -> None:
     """That is how a cancel, or another operator's command, stops this one. A command that fails leaves its record paused."""
-    assert Exit.FAILURE == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
+    assert ExitCode.FAILURE == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
     assert admin_pb2.ROLL_STATE_PAUSED == admin.changes[-1].state
     admin.error = PreconditionFailed("operation 7 was cancelled")
-    assert Exit.PRECONDITION == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
+    assert ExitCode.PRECONDITION == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code

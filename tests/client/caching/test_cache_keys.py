@@ -21,7 +21,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raftcache import Client, cached
-from raftcache.client.caching.cache_keys import spell
+from raftcache.client.caching.cache_keys import canonical_text
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 
@@ -103,7 +103,7 @@ def test_values_that_may_hide_state_are_refused(options: dict[str, Any]) -> None
 @pytest.mark.parametrize("ordered", [list, tuple, Point._make], ids=["list", "tuple", "namedtuple"])
 def test_the_order_of_a_sequence_is_part_of_its_key(ordered: Callable[[list[int]], object]) -> None:
     """Only sets are sorted."""
-    assert spell(ordered([1, 2])) != spell(ordered([2, 1]))
+    assert canonical_text(ordered([1, 2])) != canonical_text(ordered([2, 1]))
 
 
 def test_a_time_zone_from_a_file_is_refused() -> None:
@@ -111,7 +111,7 @@ def test_a_time_zone_from_a_file_is_refused() -> None:
     header = struct.pack(">4s16x6I", b"TZif", 0, 0, 0, 0, 1, 4)
     zone = ZoneInfo.from_file(io.BytesIO(header + struct.pack(">iBB4s", 0, 0, 0, b"UTC")))
     with pytest.raises(TypeError, match="time zone"):
-        spell(NOON.replace(tzinfo=zone))
+        canonical_text(NOON.replace(tzinfo=zone))
 
 
 @pytest.mark.parametrize("separator", [":", "-", "%3A", ""])

@@ -108,14 +108,14 @@ def test_an_overdue_computation_is_taken_over(client: Client) -> None:
 
 def test_a_function_that_is_always_overdue_is_cached(client: Client) -> None:
     """The first result counts, though another caller has taken over."""
-    policy = cached_call.Policy(
+    policy = cached_call.CachePolicy(
         ttl=HOUR, negative_ttl=HOUR, stale_ttl=0, jitter=0, compute_timeout=HOUR, codec=codecs.JSON
     )
 
     def slow() -> str:
         client.touch(CLAIM, cached_call.OVERDUE_SECONDS - 1)
-        other = cached_call.Memo(client._here().core, policy, custom_key("k", {}), [])
-        assert Context().run(client._here().run, other.look()) is None
+        other = cached_call.CachedCall(client._current_driver().core, policy, custom_key("k", {}), [])
+        assert Context().run(client._current_driver().run, other.lookup()) is None
         return "first"
 
     assert ["first", "first"] == [call(client, slow), call(client, lambda: "unused")]

@@ -7,7 +7,7 @@ import pytest
 
 from raftcache import Client, DeadlineExceeded, InvalidRequest, cached
 from raftcache.client.flows.circuit_breaker import CLUSTER_OPEN_SECONDS, PROBE_SECONDS, SHARD_OPEN_SECONDS
-from raftcache.client.flows.failure import overdue
+from raftcache.client.flows.failure import attempt_timed_out
 from raftcache.client.flows.steps import ClientCall
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.v1 import kv_pb2
@@ -51,7 +51,7 @@ class Outage:
                 return kv_pb2.BatchResponse(results=[{"get": {"header": header(shard)}} for shard in shards])
         elif shard_of(call.message.key) not in self.down:
             return refused(InvalidRequest("this test stores nothing"))
-        return overdue(call.endpoint, sent=True)
+        return attempt_timed_out(call.endpoint, sent=True)
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def outage(monkeypatch: pytest.MonkeyPatch) -> Iterator[Outage]:
     """Both shards are down at first."""
     with Client("127.0.0.1:1") as client:
         found = Outage(client)
-        monkeypatch.setattr(client, "_here", lambda: found.script)
+        monkeypatch.setattr(client, "_current_driver", lambda: found.script)
         yield found
 
 
@@ -98,7 +98,7 @@ def test_one_call_probes_at_a_time(outage: Outage) -> None:
 
     def answer(call: ClientCall) -> Any:
         meanwhile.extend([outage.call(1), outage.call(2)])
-        return overdue(call.endpoint, sent=True)
+        return attempt_timed_out(call.endpoint, sent=True)
 
     outage.script.answers.insert(0, answer)
     outage.call(1)

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from raftcache.client.flows.failure import CallFailure, failure_of_detail
+from raftcache.client.flows.failure import CallFailure, failure_from_detail
 from raftcache.client.model.errors import ConditionFailed
 from raftcache.client.model.results import Entry
-from raftcache.client.transport.grpcio_pool import DETAILS_TRAILER, NEVER_CONNECTED, OPTIONS, failure_of
+from raftcache.client.transport.grpcio_pool import DETAILS_TRAILER, NEVER_CONNECTED, OPTIONS, failure_from_call
 from raftcache.errors import (
     BatchTooLarge,
     Corruption,
@@ -23,7 +23,7 @@ from raftcache.errors import (
     UnsupportedVersion,
     error_classes,
 )
-from raftcache.gateway.grpc.server.status import fill_detail, refusal_of, status_code
+from raftcache.gateway.grpc.server.status import error_status_of, fill_detail, status_code
 from raftcache.ids import ShardId
 from raftcache.v1 import types_pb2
 
@@ -31,14 +31,14 @@ from raftcache.v1 import types_pb2
 def of_status(code: grpc.StatusCode, message: str, details: bytes | None = None) -> CallFailure:
     """What a call of gRPC's library that ended so means."""
     trailers = None if details is None else [(DETAILS_TRAILER, details)]
-    return failure_of(
+    return failure_from_call(
         "a:1", SimpleNamespace(code=lambda: code, details=lambda: message, trailing_metadata=lambda: trailers)
     )
 
 
 def of_server(error: RaftCacheError, shard: int = -1) -> CallFailure:
     """`error`, as the server sends it and as the client reads it."""
-    refusal = refusal_of(error, ShardId(shard))
+    refusal = error_status_of(error, ShardId(shard))
     return of_status(status_code(error), refusal.message, refusal.details)
 
 
@@ -49,14 +49,14 @@ def test_every_error_of_the_server_arrives_as_itself(reason: str, cls: type[Raft
     assert (cls, "what happened", cls.definite) == (type(failure.error), failure.error.message, failure.definite)
     assert "3" == failure.error.metadata["limit"]
     assert 4 == failure.error.shard
-    assert not cls.retryable or failure.again
+    assert not cls.retryable or failure.retryable
     detail = types_pb2.ErrorDetail()
     fill_detail(detail, cls("what happened"), 4)
-    beside = failure_of_detail(detail)
-    assert (cls, cls.definite, failure.again, 4) == (
+    beside = failure_from_detail(detail)
+    assert (cls, cls.definite, failure.retryable, 4) == (
         type(beside.error),
         beside.definite,
-        beside.again,
+        beside.retryable,
         beside.error.shard,
     )
     assert reason == failure.reason
@@ -71,8 +71,8 @@ def test_hints_and_advice_come_along() -> None:
 def test_a_reason_of_a_newer_release_keeps_what_it_says_of_itself() -> None:
     """Its name is unknown here, its facts are not."""
     detail = types_pb2.ErrorDetail(reason="BRAND_NEW", message="x", definite=True, retryable=True)
-    failure = failure_of_detail(detail)
-    assert (RaftCacheError, True, True) == (type(failure.error), failure.definite, failure.again)
+    failure = failure_from_detail(detail)
+    assert (RaftCacheError, True, True) == (type(failure.error), failure.definite, failure.retryable)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_a_status_without_details_is_taken_with_care(
 ) -> None:
     """The library and not the server speaks: the outcome is unknown, unless the request was never let in."""
     failure = of_status(code, details)
-    assert (expected, definite, again) == (type(failure.error), failure.definite, failure.again)
+    assert (expected, definite, again) == (type(failure.error), failure.definite, failure.retryable)
     assert "a:1" in failure.error.message
 
 
@@ -107,7 +107,7 @@ def test_details_that_are_not_ours_count_as_none(data: bytes) -> None:
 def test_damage_is_worth_another_attempt_where_that_is_harmless() -> None:
     """Another replica has the same data."""
     failure = of_server(Corruption("x"))
-    assert (False, True) == (failure.definite, failure.again)
+    assert (False, True) == (failure.definite, failure.retryable)
 
 
 def test_the_installed_grpc_says_that_it_could_not_connect() -> None:
@@ -116,7 +116,7 @@ def test_the_installed_grpc_says_that_it_could_not_connect() -> None:
         call = channel.unary_unary("/a/b", request_serializer=bytes, response_deserializer=bytes)
         with pytest.raises(grpc.RpcError) as raised:
             call(b"x", timeout=60)
-    failure = failure_of("127.0.0.1:1", raised.value)
+    failure = failure_from_call("127.0.0.1:1", raised.value)
     assert (Unavailable, True, True) == (type(failure.error), failure.definite, failure.unreachable)
 
 

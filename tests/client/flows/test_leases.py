@@ -7,21 +7,21 @@ from typing import Any
 import pytest
 
 from raftcache import Lease, LeaseExpired, Lock, LockLost
-from raftcache.client.flows.failure import overdue
+from raftcache.client.flows.failure import attempt_timed_out
 from raftcache.client.flows.leases import lock_factory
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.lock_contexts import LeaseContext
 from raftcache.v1.lease_pb2 import GrantLeaseResponse, KeepAliveResponse, LockResponse, ObserveLockResponse
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.framework.client.scripted_driver import Scripted
 
-SILENCE = overdue("a node", sent=True)
+SILENCE = attempt_timed_out("a node", sent=True)
 
 
 def acquired(script: Scripted) -> Lock[Event]:
     lock = lock_factory("name", 15, None, b"")(script.core, Event())
-    script.run(lock.asking())
-    script.run(lock.acquiring())
+    script.run(lock.grant_flow())
+    script.run(lock.acquire_flow())
     return lock
 
 
@@ -30,7 +30,7 @@ def test_lost_comes_before_the_lock_can_pass_on() -> None:
     script = Scripted(LockResponse(lease=7, token=1), SILENCE, KeepAliveResponse(), *[SILENCE] * 50)
     lock = acquired(script)
     lost = lock.lost
-    script.run(lock.keeping())
+    script.run(lock.keep_alive_flow())
     assert lost.is_set()
     assert pytest.approx(5 + 0.9 * 15, abs=0.01) == script.clock.monotonic_ns() / 1e9
 
@@ -76,7 +76,7 @@ def test_a_decorated_function_that_has_lost_its_lease_raises() -> None:
     script: Any = Scripted(GrantLeaseResponse(lease=7), *[SILENCE] * 100)
     script.process_id, signals = os.getpid(), []
 
-    def new(core: Core, lost: Event) -> Lease[Event]:
+    def new(core: ClientCore, lost: Event) -> Lease[Event]:
         signals.append(lost)
         return Lease(core, lost, b"name", 15_000)
 

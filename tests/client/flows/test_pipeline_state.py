@@ -10,8 +10,8 @@ from raftcache.client.flows.pipeline_state import (
     GRACE_SECONDS,
     REQUEST_BYTES_MAX,
     REQUEST_OPERATIONS_MAX,
+    OperationOutcome,
     PipelineState,
-    Settled,
 )
 from raftcache.client.model import ops
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed
@@ -42,7 +42,7 @@ def enqueue(state: PipelineState[AnyFuture], *operations: Operation[Any]) -> lis
     return futures
 
 
-def apply(settled: list[Settled[AnyFuture]]) -> None:
+def apply(settled: list[OperationOutcome[AnyFuture]]) -> None:
     for one in settled:
         one.apply()
 
@@ -92,13 +92,13 @@ def test_the_window_counts_what_is_not_answered(clock: ManualClock) -> None:
     """Enqueued or sent makes no difference."""
     state: PipelineState[AnyFuture] = PipelineState("a:1", 5.0, 2, clock)
     enqueue(state, ops.put("a", b"1"), ops.put("b", b"1"))
-    assert not state.has_room()
+    assert not state.can_enqueue()
     request = sent(state)
-    assert not state.has_room()
+    assert not state.can_enqueue()
     settled = state.on_response(puts_ok(request))
-    assert not state.has_room(), "their callers do not know it yet"
-    state.on_told(settled)
-    assert state.has_room()
+    assert not state.can_enqueue(), "their callers do not know it yet"
+    state.on_delivered(settled)
+    assert state.can_enqueue()
 
 
 def test_one_operations_error_is_its_own(state: PipelineState[AnyFuture]) -> None:
@@ -123,7 +123,7 @@ def test_a_batch_that_was_refused_had_no_effect(state: PipelineState[AnyFuture])
 
 
 def broken(error: RaftCacheError, *, definite: bool) -> CallFailure:
-    return CallFailure(error, definite=definite, again=True)
+    return CallFailure(error, definite=definite, retryable=True)
 
 
 @pytest.mark.interpreted
@@ -215,5 +215,5 @@ def test_a_closing_pipeline_takes_no_more_and_is_finished_with_its_last_answer(s
         enqueue(state, ops.put("b", b"1"))
     request = sent(state)
     assert not state.finished()
-    state.on_told(state.on_response(puts_ok(request)))
+    state.on_delivered(state.on_response(puts_ok(request)))
     assert state.finished()

@@ -19,7 +19,7 @@ def sessions() -> WriteSessions:
 
 def opened(sessions: WriteSessions, shard: int = 1, session_id: int = 100) -> None:
     assert sessions.take(shard) is None
-    sessions.opened(shard, session_id)
+    sessions.on_opened(shard, session_id)
 
 
 def ticket(sessions: WriteSessions, shard: int = 1) -> Ticket:
@@ -39,7 +39,7 @@ def test_the_first_opens_and_the_others_wait(sessions: WriteSessions) -> None:
     assert sessions.take(1) is None
     waiting = [waiter(sessions) for _ in range(3)]
     assert sessions.take(2) is None, "another shard has another session"
-    sessions.opened(1, 100)
+    sessions.on_opened(1, 100)
     assert all(one.is_set() for one in waiting)
     assert 1 == ticket(sessions).sequence
 
@@ -48,7 +48,7 @@ def test_when_opening_fails_the_next_in_line_tries(sessions: WriteSessions) -> N
     """One of them, not all."""
     assert sessions.take(1) is None
     waiting = [waiter(sessions) for _ in range(3)]
-    sessions.not_opened(1)
+    sessions.on_open_failed(1)
     assert [True, False, False] == [one.is_set() for one in waiting]
     assert sessions.take(1) is None
 
@@ -59,7 +59,7 @@ def test_the_first_unacknowledged_number_moves_over_what_was_given_back(sessions
     tickets = [ticket(sessions) for _ in range(5)]
     session = tickets[0].session
     for position, expected in ((1, 1), (2, 1), (0, 4), (4, 4), (3, 6)):
-        sessions.give_back(tickets[position])
+        sessions.release(tickets[position])
         assert expected == session.first_unacked
 
 
@@ -67,11 +67,11 @@ def test_a_full_window_makes_wait_and_room_wakes(sessions: WriteSessions) -> Non
     """As many as there is room for."""
     opened(sessions)
     tickets = [ticket(sessions) for _ in range(WINDOW)]
-    assert not sessions.has_room(1)
+    assert not sessions.can_take(1)
     waiting = [waiter(sessions) for _ in range(3)]
-    sessions.give_back(tickets[1])
+    sessions.release(tickets[1])
     assert [False] * 3 == [one.is_set() for one in waiting], "the first is out still"
-    sessions.give_back(tickets[0])
+    sessions.release(tickets[0])
     assert [True, True, False] == [one.is_set() for one in waiting]
 
 
@@ -81,7 +81,7 @@ def test_who_stops_waiting_passes_the_wake_up_on(sessions: WriteSessions) -> Non
     tickets = [ticket(sessions) for _ in range(WINDOW)]
     first, second, third = (waiter(sessions) for _ in range(3))
     sessions.stop_waiting(1, second)
-    sessions.give_back(tickets[0])
+    sessions.release(tickets[0])
     assert first.is_set()
     assert not third.is_set()
     sessions.stop_waiting(1, first)
@@ -92,13 +92,13 @@ def test_an_expired_session_is_replaced_and_its_tickets_still_come_back(sessions
     """Writes under way under the old one end in their own time."""
     opened(sessions)
     old = ticket(sessions)
-    sessions.expired(old.session)
+    sessions.on_expired(old.session)
     opened(sessions, session_id=101)
     new = ticket(sessions)
     assert (101, 1) == (new.session.id, new.sequence)
-    sessions.expired(old.session)
+    sessions.on_expired(old.session)
     assert 2 == ticket(sessions).sequence, "the news was about the old session"
-    sessions.give_back(old)
+    sessions.release(old)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -111,7 +111,7 @@ def test_numbers_are_unique_and_within_the_window_whatever_happens(seed: int) ->
     seen: set[int] = set()
     for _ in range(4 * WINDOW):
         if out and random.random() < 0.45:
-            sessions.give_back(out.pop(random.randrange(min(len(out), 50))))
+            sessions.release(out.pop(random.randrange(min(len(out), 50))))
             continue
         found = sessions.take(1)
         if isinstance(found, Ticket):
@@ -138,7 +138,7 @@ def test_threads_share_a_session() -> None:
                 assert isinstance(found, threading.Event)
                 found.wait()
             taken.append(found.sequence)
-            sessions.give_back(found)
+            sessions.release(found)
 
     threads = [threading.Thread(target=work) for _ in range(8)]
     for thread in threads:

@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 from raftcache.client.flows import calls, unary
-from raftcache.client.flows.failure import CallFailure, failure_of_detail, never_sent, overdue
-from raftcache.client.flows.retry import ATTEMPT_SECONDS_MAX, PAUSE_SECONDS_MAX, Verdict, judge
+from raftcache.client.flows.failure import CallFailure, attempt_timed_out, failure_from_detail, never_sent
+from raftcache.client.flows.retry import ATTEMPT_SECONDS_MAX, BACKOFF_SECONDS_MAX, RetryDecision, decide_retry
 from raftcache.client.flows.sessions import WINDOW, Ticket
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model import ops
@@ -166,16 +166,16 @@ def test_one_call_finds_out_whether_a_node_answers_again(stale: bool) -> None:
     """Were all calls to try a node that hangs, all of them would hang, again and again."""
     script = Scripted()
     routes, second = script.core.routes, 1_000_000_000
-    routes.adopt(table(), "b:1")
-    routes.learn(header(), "c:1", stale=True)
-    routes.learn(header(), "a:1", stale=False)
+    routes.update_shard_map(table(), "b:1")
+    routes.learn_leader(header(), "c:1", stale=True)
+    routes.learn_leader(header(), "a:1", stale=False)
     routes.on_unreachable("a:1", second)
 
     def asked(now_ns: int) -> int:
         return [routes.endpoint_for(1, stale=stale, now_ns=now_ns) for _ in range(50)].count("a:1")
 
     assert [0, 1, 0, 1] == [asked(second * tenths // 10) for tenths in (15, 25, 30, 40)]
-    routes.learn(header(), "a:1", stale=False)
+    routes.learn_leader(header(), "a:1", stale=False)
     assert asked(second * 4) > 1
 
 
@@ -192,7 +192,7 @@ def test_when_no_node_answers_all_are_asked_in_turn() -> None:
 
 
 def refused_connection() -> CallFailure:
-    return CallFailure(Unavailable("cannot connect"), definite=True, again=True, unreachable=True)
+    return CallFailure(Unavailable("cannot connect"), definite=True, retryable=True, unreachable=True)
 
 
 def test_in_gateway_mode_everything_goes_to_one_endpoint() -> None:
@@ -234,7 +234,7 @@ def test_a_cluster_without_shards_is_not_there_yet() -> None:
 
 def test_an_address_that_leads_to_another_cluster_by_now_is_left() -> None:
     """Its node refuses, as the request says which cluster it means; the others are asked at once, and it is avoided."""
-    stranger = failure_of_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
+    stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
     script = Scripted(put_answer(), stranger, put_answer(), put_answer())
     for _ in range(3):
         put(script)
@@ -256,7 +256,7 @@ def test_a_map_of_another_cluster_is_not_believed() -> None:
 
 def test_a_client_whose_cluster_is_gone_is_told_so() -> None:
     """All addresses lead to another one, which is not given the keys of the first."""
-    stranger = failure_of_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
+    stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
     script = Scripted(put_answer(), *[stranger] * 40)
     put(script)
     with pytest.raises(IdentityMismatch, match="make another client") as raised:
@@ -266,7 +266,7 @@ def test_a_client_whose_cluster_is_gone_is_told_so() -> None:
 
 def test_a_client_whose_own_nodes_are_down_is_not_sent_away() -> None:
     """One address leads to a stranger, which answers; the others may be back in a moment."""
-    stranger = failure_of_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
+    stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
     script = Scripted(put_answer(), *[lambda call: stranger if call.endpoint == "a:1" else refused_connection()] * 40)
     put(script)
     with pytest.raises(DeadlineExceeded, match="a:1: meant for 7"):
@@ -284,7 +284,7 @@ def test_endpoints_of_two_clusters_are_noticed_at_first_contact() -> None:
         return clusters.get(call.endpoint, table())
 
     script.table = answer
-    script.core.routes._first = 0
+    script.core.routes._default_index = 0
     with pytest.raises(IdentityMismatch, match=r"a:1 to 7 and z:1 to 8"):
         get(script)
     assert ["a:1", "x:1", "y:1", "z:1"] == asked
@@ -302,14 +302,14 @@ def test_addresses_that_lead_nowhere_from_here_are_given_up() -> None:
     first, *others = script.endpoints
     assert ("a:1", 1) == (first, len(set(others)))
     assert others[0] in ("x:1", "y:1")
-    assert script.calls[0].hurried
+    assert script.calls[0].can_fail_over
 
 
 def test_attempts_without_time_to_connect_do_not_hide_the_cause() -> None:
     """The last attempt of a call gets whatever is left of its timeout."""
     script = Scripted()
     first = {endpoint: never_sent(endpoint, "refused") for endpoint in ("a:1", "b:1", "c:1")}
-    script.table = lambda call: first.pop(call.endpoint, overdue(call.endpoint, sent=False))
+    script.table = lambda call: first.pop(call.endpoint, attempt_timed_out(call.endpoint, sent=False))
     with pytest.raises(DeadlineExceeded) as raised:
         get(script, timeout=0.9)
     assert 3 == str(raised.value).count("refused")
@@ -335,7 +335,7 @@ def test_each_endpoint_says_why_it_failed() -> None:
         refused(Overloaded("full"), retry_after=0.1),
         lost(OutcomeUnknown("broken")),
         lost(Corruption("damage")),
-        CallFailure(DeadlineExpired("late"), definite=True, again=True),
+        CallFailure(DeadlineExpired("late"), definite=True, retryable=True),
     ],
 )
 def test_a_read_is_repeated_after_whatever_may_pass(failure: CallFailure) -> None:
@@ -358,7 +358,7 @@ def test_pauses_grow_with_jitter_and_stay_bounded() -> None:
     """From 10 to 500 ms; clients that failed together do not come back together."""
     script = Scripted(*[refused(Unavailable("no leader")) for _ in range(60)], get_answer())
     get(script, timeout=60)
-    assert max(script.pauses) <= PAUSE_SECONDS_MAX
+    assert max(script.pauses) <= BACKOFF_SECONDS_MAX
     assert script.pauses[0] <= 0.01
     assert max(script.pauses) > 0.2
     assert len(set(script.pauses)) == len(script.pauses)
@@ -384,8 +384,8 @@ def test_a_silent_node_does_not_use_up_the_callers_time() -> None:
     """One attempt of what may be repeated has a part of the time only."""
     script = Scripted(lost(OutcomeUnknown("silence"), timed_out=True), get_answer())
     get(script, timeout=5.0)
-    assert ATTEMPT_SECONDS_MAX == script.calls[0].seconds
-    assert script.calls[1].seconds == ATTEMPT_SECONDS_MAX
+    assert ATTEMPT_SECONDS_MAX == script.calls[0].timeout
+    assert script.calls[1].timeout == ATTEMPT_SECONDS_MAX
     assert "a:1" == script.endpoints[0] != script.endpoints[1]
 
 
@@ -401,7 +401,7 @@ def test_an_impatient_caller_learns_nothing_about_the_node() -> None:
 @pytest.mark.parametrize("kind", ["get", "put", "put without a session", "batch without a session"])
 def test_short_timeouts_add_up_until_the_endpoint_is_left(kind: str) -> None:
     """Four calls of half a second that time out in a row count like one attempt of two seconds."""
-    script = Scripted(*[overdue("a:1", sent=True)] * 5, sessions="without" not in kind)
+    script = Scripted(*[attempt_timed_out("a:1", sent=True)] * 5, sessions="without" not in kind)
     for _ in range(5):
         with suppress(DeadlineExceeded, AmbiguousResult):
             if kind.startswith("batch"):
@@ -414,7 +414,7 @@ def test_short_timeouts_add_up_until_the_endpoint_is_left(kind: str) -> None:
 
 def test_an_answer_between_short_timeouts_keeps_the_endpoint() -> None:
     """A node that is slow now and then is not avoided."""
-    script = Scripted(*[overdue("a:1", sent=True), get_answer()] * 6)
+    script = Scripted(*[attempt_timed_out("a:1", sent=True), get_answer()] * 6)
     for _ in range(6):
         with pytest.raises(DeadlineExceeded):
             get(script, timeout=0.5)
@@ -428,7 +428,7 @@ def test_a_slow_write_waits_as_long_as_its_leader_stays(leader: str, waits: bool
     script = Scripted(put_answer(), put_answer())
     for _ in range(2):
         put(script, timeout=30.0)
-    assert [30.0, 30.0] == [call.seconds for call in script.calls]
+    assert [30.0, 30.0] == [call.timeout for call in script.calls]
     script.table, script.maps = table(leaders=(leader, "b:1")), 0
     assert [waits, waits] == [script.run(call.recheck(call)) for call in script.calls if call.recheck]
     assert 1 == script.maps
@@ -437,7 +437,7 @@ def test_a_slow_write_waits_as_long_as_its_leader_stays(leader: str, waits: bool
 @pytest.mark.parametrize("operation", [get, put])
 def test_a_request_that_was_refused_for_its_cost_is_sent_nowhere_else(operation: Callable[[Scripted], object]) -> None:
     """Every other leader would do the same work and refuse it as well."""
-    script = Scripted(failure_of_detail(error_detail(BatchTooLarge("it needs too much memory"))))
+    script = Scripted(failure_from_detail(error_detail(BatchTooLarge("it needs too much memory"))))
     with pytest.raises(BatchTooLarge):
         operation(script)
     assert ["a:1"] == script.endpoints
@@ -470,7 +470,7 @@ def test_writes_are_numbered_and_acknowledged() -> None:
 
 def test_a_session_that_is_gone_at_the_first_attempt_is_replaced() -> None:
     """Nothing was applied, so that the write goes on under a new session."""
-    expired = CallFailure(SessionExpired("gone"), definite=True, again=False)
+    expired = CallFailure(SessionExpired("gone"), definite=True, retryable=False)
     script = Scripted(put_answer(), expired, put_answer())
     put(script)
     put(script)
@@ -479,7 +479,7 @@ def test_a_session_that_is_gone_at_the_first_attempt_is_replaced() -> None:
 
 def test_a_session_that_is_gone_after_a_lost_attempt_is_ambiguous() -> None:
     """The first attempt may have been applied, and its answer forgotten with the session."""
-    expired = CallFailure(SessionExpired("gone"), definite=True, again=False)
+    expired = CallFailure(SessionExpired("gone"), definite=True, retryable=False)
     script = Scripted(lost(OutcomeUnknown("broken")), expired)
     with pytest.raises(AmbiguousResult) as raised:
         put(script)
@@ -489,7 +489,7 @@ def test_a_session_that_is_gone_after_a_lost_attempt_is_ambiguous() -> None:
 
 def test_a_session_that_is_gone_after_refusals_alone_is_replaced() -> None:
     """A repetition is not ambiguous by itself: nothing was lost."""
-    expired = CallFailure(SessionExpired("gone"), definite=True, again=False)
+    expired = CallFailure(SessionExpired("gone"), definite=True, retryable=False)
     script = Scripted(not_leader("b:1"), expired, put_answer())
     put(script)
     assert [(100, 1, 1), (100, 1, 1), (101, 1, 1)] == script.stamps
@@ -497,7 +497,7 @@ def test_a_session_that_is_gone_after_refusals_alone_is_replaced() -> None:
 
 def test_a_full_window_of_the_shard_is_waited_for() -> None:
     """`limits.session_window` may be set lower than this client knows."""
-    window = CallFailure(SessionWindow("full"), definite=True, again=True)
+    window = CallFailure(SessionWindow("full"), definite=True, retryable=True)
     script = Scripted(window, put_answer())
     put(script)
     assert [(100, 1, 1)] * 2 == script.stamps
@@ -525,7 +525,7 @@ def test_without_a_session_a_write_has_all_the_time_there_is() -> None:
     """Cutting an attempt short would make an outcome unknown that was about to be told."""
     script = Scripted(put_answer(), sessions=False)
     put(script, timeout=5.0)
-    assert script.calls[0].seconds > 4.9
+    assert script.calls[0].timeout > 4.9
 
 
 def test_a_write_that_was_never_answered_is_ambiguous_at_the_deadline() -> None:
@@ -583,7 +583,7 @@ def test_another_refusal_does_not_settle_a_lost_attempt() -> None:
 
 def test_an_error_that_may_hide_a_bug_is_told_and_not_repeated() -> None:
     """INTERNAL is no weather that passes; what it did is not known."""
-    bug = CallFailure(RaftCacheError("bug"), definite=False, again=False)
+    bug = CallFailure(RaftCacheError("bug"), definite=False, retryable=False)
     script = Scripted(bug)
     with pytest.raises(AmbiguousResult):
         put(script)
@@ -610,15 +610,15 @@ def test_no_verdict_repeats_a_lost_write_without_its_stamp(stamped: bool, unknow
     for definite in (False, True):
         for again in (False, True):
             for cls in error_classes().values():
-                failure = CallFailure(cls("x"), definite=definite, again=again)
-                verdict = judge(failure, writes=True, stamped=stamped, unknown=unknown)
+                failure = CallFailure(cls("x"), definite=definite, retryable=again)
+                verdict = decide_retry(failure, writes=True, stamped=stamped, unknown=unknown)
                 lost_now = unknown or not definite
                 if lost_now:
-                    allowed = {Verdict.AGAIN, Verdict.AMBIGUOUS, Verdict.REFUSED}
+                    allowed = {RetryDecision.RETRY, RetryDecision.AMBIGUOUS, RetryDecision.REFUSED}
                     assert verdict in allowed, (cls, definite, again)
                 if not stamped and not definite:
-                    assert verdict is Verdict.AMBIGUOUS, (cls, again)
-                if verdict is Verdict.REFUSED and lost_now:
+                    assert verdict is RetryDecision.AMBIGUOUS, (cls, again)
+                if verdict is RetryDecision.REFUSED and lost_now:
                     # Only a shard refuses with the last three, and its session would have had the lost attempt's answer.
                     assert cls.reason in ("INVALID_REQUEST", "QUOTA_EXCEEDED", "LEASE_EXPIRED", "FENCED")
 
@@ -632,10 +632,10 @@ def test_a_full_window_is_waited_for_and_goes_on() -> None:
     sessions = script.core.sessions
     assert sessions is not None
     assert sessions.take(1) is None
-    sessions.opened(1, 100)
+    sessions.on_opened(1, 100)
     first, *_ = [sessions.take(1) for _ in range(WINDOW)]
     assert isinstance(first, Ticket)
-    script.on_wait = lambda: sessions.give_back(first)
+    script.on_wait = lambda: sessions.release(first)
     put(script)
     assert [(100, WINDOW + 1, 2)] == script.stamps
 
@@ -646,7 +646,7 @@ def test_a_window_that_stays_full_ends_with_the_deadline() -> None:
     sessions = script.core.sessions
     assert sessions is not None
     assert sessions.take(1) is None
-    sessions.opened(1, 100)
+    sessions.on_opened(1, 100)
     for _ in range(WINDOW):
         sessions.take(1)
     with pytest.raises(DeadlineExceeded, match="window"):

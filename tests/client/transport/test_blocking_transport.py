@@ -23,11 +23,11 @@ from raftcache.client.model.ops import PIPELINE
 from raftcache.client.pipelines import Pipeline
 from raftcache.client.sync_driver import SyncDriver
 from raftcache.client.transport.http2 import blocking_connection, blocking_transport, reconnect
-from raftcache.client.transport.http2.blocking_pool import CONNECTIONS_MAX, IDLE_SECONDS_MAX, LENT_MAX
+from raftcache.client.transport.http2.blocking_pool import CHECKED_OUT_MAX, CONNECTIONS_MAX, IDLE_SECONDS_MAX
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.errors import Unavailable
 from raftcache.net.http2.connection import Http2Limits
-from raftcache.net.http2.stream import DataReceived, HeadersReceived, Stream
+from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from tests.client.transport.test_transport import NO_EFFECT, OPTIONS, PATIENCE_SECONDS, call, outcome
 from tests.framework.network.raw_http2_node import (
     OK_BODY,
@@ -72,7 +72,7 @@ async def test_calls_of_one_thread_use_one_connection_and_no_other_thread() -> N
 
 async def test_the_pool_is_bounded_and_no_call_waits_behind_slow_ones() -> None:
     """Fifty threads wait for answers, as for a lock, on a few connections; one more call is answered meanwhile."""
-    held: list[tuple[Peer, Stream]] = []
+    held: list[tuple[Peer, Http2Stream]] = []
     async with both(when_complete(lambda peer, stream: held.append((peer, stream)))) as (node, transport):
         with ThreadPoolExecutor(50) as threads:
             slow = []
@@ -86,7 +86,7 @@ async def test_the_pool_is_bounded_and_no_call_waits_behind_slow_ones() -> None:
                 peer.flush()
             await until(lambda: all(one.done() for one in slow))
         assert [OK_BODY] * 50 == [one.result() for one in slow]
-        assert 1 < len(node.peers) <= LENT_MAX + 2
+        assert 1 < len(node.peers) <= CHECKED_OUT_MAX + 2
 
 
 async def test_each_thread_gets_its_own_answers_when_the_node_allows_few_calls() -> None:
@@ -113,7 +113,7 @@ async def test_an_idle_connection_that_the_node_has_closed_is_not_used() -> None
         pool = transport._pools[node.endpoint]
         await until(lambda: pool._idle)
         node.peers[0].hang_up()
-        await until(lambda: blocking_connection.wait_for([pool._idle[0].socket], (), 0))
+        await until(lambda: blocking_connection.poll_sockets([pool._idle[0].socket], (), 0))
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
         assert 2 == len(node.peers)
 
@@ -124,8 +124,8 @@ async def test_a_connection_that_was_idle_for_long_is_not_used() -> None:
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
         pool = transport._pools[node.endpoint]
         await until(lambda: pool._idle)
-        pool._idle[0].heard_ns -= int(IDLE_SECONDS_MAX * 1e9)
-        pool._context.silence_ns = pool._idle[0].heard_ns
+        pool._idle[0].last_received_ns -= int(IDLE_SECONDS_MAX * 1e9)
+        pool._context.silence_ns = pool._idle[0].last_received_ns
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
         assert 2 == len(node.peers)
 
@@ -170,9 +170,9 @@ async def test_a_caller_that_is_interrupted_leaves_the_pool_usable(monkeypatch: 
     async with both() as (node, transport):
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
         with monkeypatch.context() as patched:
-            patched.setattr(blocking_transport, "wait_for", interrupted)
+            patched.setattr(blocking_transport, "poll_sockets", interrupted)
             await asyncio.to_thread(work)
-        assert set() == transport._pools[node.endpoint]._lent
+        assert set() == transport._pools[node.endpoint]._checked_out
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
         assert 2 == len(node.peers)
 
@@ -180,9 +180,9 @@ async def test_a_caller_that_is_interrupted_leaves_the_pool_usable(monkeypatch: 
 def test_a_signal_handler_may_use_the_transport_during_a_call() -> None:
     """The interrupted call has borrowed the only connection, so the handler's call must get another."""
     answers: list[Any] = []
-    held: list[tuple[Peer, Stream]] = []
+    held: list[tuple[Peer, Http2Stream]] = []
 
-    def on_complete(peer: Peer, stream: Stream) -> None:
+    def on_complete(peer: Peer, stream: Http2Stream) -> None:
         held.append((peer, stream))
         if len(held) == 2:
             os.kill(os.getpid(), signal.SIGUSR1)

@@ -18,7 +18,7 @@ from raftcache.client.model.options import TRANSPORTS
 from raftcache.client.transport import grpcio_transport
 from raftcache.client.transport.http2 import blocking_transport
 from raftcache.net.http2.errors import REFUSED_STREAM
-from raftcache.net.http2.stream import DataReceived, HeadersReceived, Stream
+from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from raftcache.v1 import kv_pb2
 from tests.client.conftest import PATIENCE_SECONDS
 from tests.framework.client.scripted_driver import header, put_answer, table
@@ -189,7 +189,7 @@ class SlowLeader:
         self.leader = ""
         self.maps = 0
         """How often it was asked for the shard map."""
-        self.writes: list[tuple[Peer, Stream, str]] = []
+        self.writes: list[tuple[Peer, Http2Stream, str]] = []
 
     def on_event(self, peer: Peer, event: HeadersReceived | DataReceived) -> None:
         if isinstance(event, HeadersReceived):

@@ -12,7 +12,7 @@ import pytest
 from raftcache.client import AsyncClient, Client, Tls
 from raftcache.client.model.errors import DeadlineExceeded
 from raftcache.client.model.options import Transport
-from raftcache.client.transport.http2.tls import OfFiles, client_context, reason_of
+from raftcache.client.transport.http2.tls import ReloadableTls, client_context, describe_connection_error
 from raftcache.errors import ConfigError, Unauthenticated
 from raftcache.v1 import shard_map_pb2
 from tests.framework.client.scripted_driver import table
@@ -118,7 +118,7 @@ def test_a_refusal_says_whose_certificate_it_was(reason: str | None, told: str) 
     """By the alert that the node sent."""
     error = ssl.SSLError(1, "as OpenSSL says it")
     error.reason = reason  # type: ignore[assignment]
-    assert told in reason_of(error)
+    assert told in describe_connection_error(error)
 
 
 @pytest.mark.slow
@@ -149,16 +149,16 @@ async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Pat
 
 def test_files_that_are_being_replaced_are_not_read_yet(tls: Tls) -> None:
     """Certificate and key come one after the other; until both are there, the old pair is good."""
-    files = OfFiles(tls, client_context)
-    old, renewed = files.made, Authority().issue("client")
-    assert not files.renew()
+    files = ReloadableTls(tls, client_context)
+    old, renewed = files.current, Authority().issue("client")
+    assert not files.reload()
     Path(str(tls.cert)).write_bytes(renewed.chain)
-    assert not files.renew()
-    assert files.made is old
+    assert not files.reload()
+    assert files.current is old
     Path(str(tls.key)).write_bytes(renewed.key)
-    assert files.renew()
-    assert files.made is not old
-    assert not files.renew()
+    assert files.reload()
+    assert files.current is not old
+    assert not files.reload()
 
 
 def test_files_that_cannot_be_read_are_named(endpoint: str, tls: Tls, transport: Transport) -> None:

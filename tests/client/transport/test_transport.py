@@ -24,11 +24,11 @@ from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.errors import AmbiguousResult
-from raftcache.client.model.ops import PIPELINE, Method
-from raftcache.client.model.options import Options
+from raftcache.client.model.ops import PIPELINE, UnaryMethod
+from raftcache.client.model.options import ClientOptions
 from raftcache.client.pipelines import AsyncPipeline
 from raftcache.client.transport.async_transport import AsyncTransport, TaskCall
-from raftcache.client.transport.channels import MessageStream
+from raftcache.client.transport.channels import AsyncMessageStream
 from raftcache.client.transport.grpcio_transport import GrpcioAsyncTransport
 from raftcache.client.transport.http2 import asyncio_channel, connection_state, exchange, reconnect
 from raftcache.client.transport.http2.asyncio_channel import CONNECTIONS_MAX
@@ -36,14 +36,14 @@ from raftcache.client.transport.http2.blocking_transport import BlockingTranspor
 from raftcache.clock import SystemClock
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, PermissionDenied, Unavailable
 from raftcache.net import addresses, dial
-from raftcache.net.dial import connected_socket
+from raftcache.net.dial import dial as connected_socket
 from raftcache.net.http2 import frames
 from raftcache.net.http2.client import STREAM_ID_MAX
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import CANCEL, REFUSED_STREAM
-from raftcache.net.http2.grpc_wire import OK_TRAILERS, RESPONSE_HEAD, Refusal, framed, trailers_of
+from raftcache.net.http2.grpc_wire import OK_TRAILERS, RESPONSE_HEAD, ErrorStatus, frame_message, trailers_of
 from raftcache.net.http2.hpack import Fields
-from raftcache.net.http2.stream import DataReceived, HeadersReceived, Stream
+from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from raftcache.v1 import kv_pb2
 from tests.framework.network.raw_http2_node import (
     OK_BODY,
@@ -59,7 +59,7 @@ from tests.framework.network.raw_http2_node import (
 from tests.framework.network.unreachable import silent_port
 
 TOP = Path(__file__).parents[3]
-METHOD = Method("/raftcache.v1.KvService/Get", bytes)
+METHOD = UnaryMethod("/raftcache.v1.KvService/Get", bytes)
 """Answers are bytes here."""
 PATIENCE_SECONDS = 30.0
 LOOKUPS = 33
@@ -71,20 +71,20 @@ def call(endpoint: str, *, seconds: float = PATIENCE_SECONDS, key: bytes = b"k")
     return ClientCall(endpoint, METHOD, kv_pb2.GetRequest(key=key), seconds)
 
 
-OPTIONS = Options(endpoints=("a:1",))
+OPTIONS = ClientOptions(endpoints=("a:1",))
 
 
 class InThreads:
     """A `BlockingTransport` with the methods of an `AsyncTransport`, so that one test covers both."""
 
-    def __init__(self, options: Options, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, options: ClientOptions, loop: asyncio.AbstractEventLoop) -> None:
         self.blocking = BlockingTransport(options)
 
     async def call(self, call: ClientCall) -> Any:
         return await asyncio.to_thread(self.blocking.call, call)
 
-    async def together(self, calls: list[ClientCall]) -> list[Any]:
-        return await asyncio.to_thread(self.blocking.together, calls)
+    async def call_all(self, calls: list[ClientCall]) -> list[Any]:
+        return await asyncio.to_thread(self.blocking.call_all, calls)
 
     async def close(self) -> None:
         self.blocking.close()
@@ -113,7 +113,7 @@ class Both(NamedTuple):
         return await self.transport.call(call(self.node.endpoint, **options))
 
     async def ask_many(self, count: int, **options: Any) -> list[Any]:
-        return await self.transport.together([call(self.node.endpoint, **options) for _ in range(count)])
+        return await self.transport.call_all([call(self.node.endpoint, **options) for _ in range(count)])
 
 
 @asynccontextmanager
@@ -126,7 +126,7 @@ async def both(on_event: On = answering, *, kind: Any = AsyncTransport, **option
 def outcome(failure: Any) -> tuple[bool, bool]:
     """Whether it is definite, and worth another attempt."""
     assert isinstance(failure, CallFailure), failure
-    return failure.definite, failure.again
+    return failure.definite, failure.retryable
 
 
 INTERNAL_ERROR = 2
@@ -162,13 +162,13 @@ async def test_who_may_ask_others_does_not_wait_for_a_silent_address(
     monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
     """It waits for a moment, once; who has nobody else to ask waits as long as a connection may take."""
-    monkeypatch.setattr(reconnect, "HEAD_START_SECONDS", 0.01)
+    monkeypatch.setattr(reconnect, "FAILOVER_DELAY_SECONDS", 0.01)
     monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 1.0)
     with contextlib.ExitStack() as held:
         endpoint = f"127.0.0.1:{silent_port(held)}"
         async with transport(kind) as found:
             hurried, patient = (
-                ClientCall(endpoint, METHOD, kv_pb2.GetRequest(), PATIENCE_SECONDS, hurried=hurried)
+                ClientCall(endpoint, METHOD, kv_pb2.GetRequest(), PATIENCE_SECONDS, can_fail_over=hurried)
                 for hurried in (True, False)
             )
             order: list[str] = []
@@ -206,7 +206,7 @@ async def test_a_name_is_reached_though_one_of_its_addresses_takes_connections_a
 ) -> None:
     """A node that hangs does so, and a proxy with nobody behind it. The next attempt begins with the next address."""
     monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 0.5)
-    monkeypatch.setattr(reconnect, "REDIAL_SECONDS_MAX", 0)
+    monkeypatch.setattr(reconnect, "RECONNECT_SECONDS_MAX", 0)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         async with both(kind=kind) as pair:
             found = (mute.getsockname(), ("127.0.0.1", int(pair.node.endpoint.rpartition(":")[2])))
@@ -255,8 +255,8 @@ def resolve(monkeypatch: pytest.MonkeyPatch, found: Callable[[str], list[Any]]) 
 def test_both_families_have_their_turn() -> None:
     """RFC 8305 §4: where IPv6 leads nowhere as a whole, its third address is no use before the first of IPv4."""
     six, four = (socket.AF_INET6, 1, 6, "", "::1"), (socket.AF_INET, 1, 6, "", "127.0.0.1")
-    assert [six, four, six, six] == addresses.by_turns([six, six, six, four])
-    assert [four] == addresses.by_turns([four])
+    assert [six, four, six, six] == addresses.interleave_families([six, six, six, four])
+    assert [four] == addresses.interleave_families([four])
 
 
 # --- Calls ------------------------------------------------------------------------------------------------------------
@@ -294,7 +294,7 @@ async def test_requests_and_answers_of_any_size_arrive(size: int, kind: Any) -> 
     sizes: list[int] = []
 
     def on_event(peer: Peer, event: HeadersReceived | DataReceived) -> None:
-        peer.http2.allow(event.stream, 64 << 10)
+        peer.http2.open_window(event.stream, 64 << 10)
         event.stream.call = (event.stream.call or 0) + len(event.data)
         if event.ended:
             sizes.append(event.stream.call)
@@ -307,7 +307,7 @@ async def test_requests_and_answers_of_any_size_arrive(size: int, kind: Any) -> 
 
 async def test_more_calls_than_the_node_allows_wait_for_their_turn() -> None:
     """Never more than it said at once, over a few connections."""
-    held: list[tuple[Peer, Stream]] = []
+    held: list[tuple[Peer, Http2Stream]] = []
 
     def is_done() -> bool:
         for peer, stream in held:
@@ -338,7 +338,7 @@ async def test_the_deadline_goes_along_and_is_kept_here_as_well(kind: Any) -> No
 
 async def test_a_cancelled_call_is_cancelled_at_the_node() -> None:
     """By a reset of its stream; calls beside it go on."""
-    held: list[Stream] = []
+    held: list[Http2Stream] = []
     async with both(when_complete(lambda peer, stream: held.append(stream))) as pair, asyncio.TaskGroup() as group:
         one, other = (group.create_task(pair.ask(), name=f"call-{number}") for number in range(2))
         await until(lambda: len(held) == 2)
@@ -496,7 +496,7 @@ async def test_a_reset_is_no_effect_only_if_the_node_says_so(code: int, expected
 async def test_a_refusal_after_half_an_answer_is_not_believed(kind: Any) -> None:
     """It contradicts itself."""
 
-    def contradict(peer: Peer, stream: Stream) -> None:
+    def contradict(peer: Peer, stream: Http2Stream) -> None:
         peer.http2.sender.send_headers(stream, RESPONSE_HEAD)
         peer.http2.reset(stream, REFUSED_STREAM)
 
@@ -508,7 +508,7 @@ async def test_a_refusal_after_half_an_answer_is_not_believed(kind: Any) -> None
 async def test_a_goodbye_refuses_what_is_above_it_and_answers_the_rest(kind: Any) -> None:
     """The calls above the last id had no effect; the next call goes over a new connection."""
 
-    def on_complete(peer: Peer, stream: Stream) -> None:
+    def on_complete(peer: Peer, stream: Http2Stream) -> None:
         if len(pair.node.peers) > 1:
             peer.answer(stream)
         elif stream.id == 5:
@@ -526,10 +526,10 @@ async def test_a_goodbye_refuses_what_is_above_it_and_answers_the_rest(kind: Any
 @each_transport
 async def test_a_connection_that_was_said_goodbye_is_closed_with_its_last_call(kind: Any) -> None:
     """By this end, if the other does not."""
-    held: list[tuple[Peer, Stream]] = []
+    held: list[tuple[Peer, Http2Stream]] = []
 
-    def on_complete(peer: Peer, stream: Stream) -> None:
-        peer.http2.accept_no_more()
+    def on_complete(peer: Peer, stream: Http2Stream) -> None:
+        peer.http2.send_final_goaway()
         held.append((peer, stream))
 
     async with both(when_complete(on_complete), kind=kind) as pair, asyncio.TaskGroup() as group:
@@ -554,7 +554,7 @@ async def test_a_connection_whose_stream_ids_are_used_up_makes_way_for_another()
             connection.http2._last_stream_id = STREAM_ID_MAX - 2
             assert OK_BODY == await pair.ask()
             assert connection not in connection.channel._connections
-            await until(connection.gone.done)
+            await until(connection.disconnected.done)
 
 
 @each_transport
@@ -588,7 +588,7 @@ async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch, kind: Any) 
     monkeypatch.setattr(connection_state, "PING_TIMEOUT_SECONDS", 0.02)
     monkeypatch.setattr(exchange, "UNREPEATABLE_GRACE_SECONDS", 0.02)
 
-    def stop_reading(peer: Peer, stream: Stream) -> None:
+    def stop_reading(peer: Peer, stream: Http2Stream) -> None:
         assert peer.transport is not None
         peer.transport.pause_reading()
 
@@ -601,9 +601,9 @@ async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch, kind: Any) 
 @each_transport
 async def test_a_quiet_connection_that_answers_pings_is_kept(kind: Any) -> None:
     """However long its calls take."""
-    held: list[tuple[Peer, Stream]] = []
+    held: list[tuple[Peer, Http2Stream]] = []
 
-    def on_complete(peer: Peer, stream: Stream) -> None:
+    def on_complete(peer: Peer, stream: Http2Stream) -> None:
         pong = peer.http2._handlers[frames.PING]
 
         def on_ping(flags: int, stream_id: int, payload: bytes) -> None:
@@ -643,7 +643,7 @@ async def test_closing_tells_what_was_sent_from_what_was_not(kind: Any) -> None:
 def replies(head: Fields, body: bytes = b"", trailers: Fields | None = None, *, cut: bool = False) -> On:
     """Answers with whatever, in one piece or in three."""
 
-    def on_complete(peer: Peer, stream: Stream) -> None:
+    def on_complete(peer: Peer, stream: Http2Stream) -> None:
         sender = peer.http2.sender
         sender.send_headers(stream, head, end=not body and trailers is None)
         if cut:
@@ -663,24 +663,28 @@ HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 @pytest.mark.parametrize(
     ("reply", "expected", "says"),
     [
-        ((HEAD + trailers_of(Refusal(7, "no")),), PermissionDenied, "no"),
-        ((HEAD, b"", trailers_of(Refusal(7, "öhm %"))), PermissionDenied, "öhm %"),
-        ((HEAD, b"", trailers_of(Refusal(8, "too large"))), BatchTooLarge, "too large"),
-        ((HEAD, b"", trailers_of(Refusal(14, "failed to connect to all addresses"))), OutcomeUnknown, "UNAVAILABLE"),
-        ((HEAD, framed(b"x"), trailers_of(Refusal(13, "x"))), OutcomeUnknown, "INTERNAL"),
-        ((HEAD, framed(b"x"), ((b"grpc-status", b"99"),)), OutcomeUnknown, "status is"),
-        ((HEAD, framed(b"x"), ((b"x", b"y"),)), OutcomeUnknown, "without a gRPC status"),
-        ((HEAD, framed(b"x"), ()), OutcomeUnknown, "without"),
+        ((HEAD + trailers_of(ErrorStatus(7, "no")),), PermissionDenied, "no"),
+        ((HEAD, b"", trailers_of(ErrorStatus(7, "öhm %"))), PermissionDenied, "öhm %"),
+        ((HEAD, b"", trailers_of(ErrorStatus(8, "too large"))), BatchTooLarge, "too large"),
+        (
+            (HEAD, b"", trailers_of(ErrorStatus(14, "failed to connect to all addresses"))),
+            OutcomeUnknown,
+            "UNAVAILABLE",
+        ),
+        ((HEAD, frame_message(b"x"), trailers_of(ErrorStatus(13, "x"))), OutcomeUnknown, "INTERNAL"),
+        ((HEAD, frame_message(b"x"), ((b"grpc-status", b"99"),)), OutcomeUnknown, "status is"),
+        ((HEAD, frame_message(b"x"), ((b"x", b"y"),)), OutcomeUnknown, "without a gRPC status"),
+        ((HEAD, frame_message(b"x"), ()), OutcomeUnknown, "without"),
         ((HEAD, b"", OK_TRAILERS), OutcomeUnknown, "exactly one message"),
-        ((HEAD, framed(b"x") * 2, OK_TRAILERS), OutcomeUnknown, "exactly one message"),
-        ((HEAD, framed(b"x")[:-1], OK_TRAILERS), OutcomeUnknown, "exactly one message"),
+        ((HEAD, frame_message(b"x") * 2, OK_TRAILERS), OutcomeUnknown, "exactly one message"),
+        ((HEAD, frame_message(b"x")[:-1], OK_TRAILERS), OutcomeUnknown, "exactly one message"),
         ((HEAD, b"\1\0\0\0\1x", OK_TRAILERS), OutcomeUnknown, "compressed"),
         ((HEAD, b"\0\xff\xff\xff\xff", OK_TRAILERS), OutcomeUnknown, "4294967295 bytes"),
         ((((b":status", b"503"), (b"content-type", b"text/html")), b"busy", ()), OutcomeUnknown, "HTTP status 503"),
         ((((b":status", b"403"),),), PermissionDenied, "HTTP status 403"),
         ((((b":status", b"200"), (b"content-type", b"text/html")), b"hello", ()), OutcomeUnknown, "text/html"),
-        ((((b":status", b"200"),), framed(b"x"), OK_TRAILERS), OutcomeUnknown, "not gRPC"),
-        (((*HEAD, (b"grpc-encoding", b"br")), framed(b"x"), OK_TRAILERS), OutcomeUnknown, "br"),
+        ((((b":status", b"200"),), frame_message(b"x"), OK_TRAILERS), OutcomeUnknown, "not gRPC"),
+        (((*HEAD, (b"grpc-encoding", b"br")), frame_message(b"x"), OK_TRAILERS), OutcomeUnknown, "br"),
     ],
 )
 async def test_whatever_is_answered_has_a_meaning(
@@ -711,7 +715,7 @@ async def test_good_trailers_mend_no_bad_head(kind: Any) -> None:
     heads = [HEAD, HEAD, HEAD, ((b":status", b"500"),)]
 
     def on_complete(peer: Peer, event: HeadersReceived | DataReceived) -> None:
-        replies(heads.pop(0), framed(OK_BODY), OK_TRAILERS)(peer, event)
+        replies(heads.pop(0), frame_message(OK_BODY), OK_TRAILERS)(peer, event)
 
     async with both(on_complete, kind=kind) as pair:
         for _ in range(3):
@@ -736,18 +740,18 @@ async def test_answers_may_be_compressed(kind: Any) -> None:
 class Held(NamedTuple):
     """A stream whose write of `request` waits for a window that the node does not open."""
 
-    stream: MessageStream[kv_pb2.PipelineRequest, kv_pb2.PipelineResponse]
+    stream: AsyncMessageStream[kv_pb2.PipelineRequest, kv_pb2.PipelineResponse]
     request: kv_pb2.PipelineRequest
     writing: asyncio.Task[bool]
     peer: Peer
-    theirs: Stream
+    theirs: Http2Stream
     """The stream at the node."""
 
 
 @asynccontextmanager
 async def held() -> AsyncIterator[Held]:
     """Such a stream."""
-    opened: list[Stream] = []
+    opened: list[Http2Stream] = []
 
     def on_event(peer: Peer, event: HeadersReceived | DataReceived) -> None:
         if isinstance(event, HeadersReceived):
@@ -768,7 +772,7 @@ async def test_a_stream_waits_for_a_node_that_does_not_read() -> None:
     async with held() as found:
         stream, peer = found.stream, found.peer
         assert not found.writing.done()
-        peer.http2.allow(found.theirs, 1 << 20)
+        peer.http2.open_window(found.theirs, 1 << 20)
         peer.flush()
         assert await found.writing
         stream.end()
@@ -782,7 +786,7 @@ async def test_a_response_that_is_none_ends_the_stream_for_its_writer_as_well() 
     """Also one that waits for a window, which nobody will open any more."""
     async with held() as found:
         found.peer.http2.sender.send_headers(found.theirs, HEAD)
-        found.peer.http2.sender.send_data(found.theirs, [framed(b"\xff")])
+        found.peer.http2.sender.send_data(found.theirs, [frame_message(b"\xff")])
         found.peer.flush()
         assert await found.stream.read() is None
         assert WHO_KNOWS == outcome(found.stream.failure)
@@ -795,13 +799,13 @@ async def test_a_reader_that_does_not_read_holds_the_node_up() -> None:
     message = kv_pb2.PipelineResponse(request_id=1)
     message.results.add().get.entry.value = bytes(100_000)
     count = 150
-    opened: list[Stream] = []
+    opened: list[Http2Stream] = []
 
     def on_event(peer: Peer, event: HeadersReceived | DataReceived) -> None:
         if isinstance(event, HeadersReceived):
             opened.append(event.stream)
             peer.http2.sender.send_headers(event.stream, HEAD)
-            peer.http2.sender.send_data(event.stream, [framed(message.SerializeToString())] * count)
+            peer.http2.sender.send_data(event.stream, [frame_message(message.SerializeToString())] * count)
             peer.http2.sender.end(event.stream, OK_TRAILERS)
 
     async with both(on_event) as pair:

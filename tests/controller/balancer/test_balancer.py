@@ -4,20 +4,30 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.jobs import Decommission, Op, Replace
-from raftcache.catalog.settings import DEFAULTS, changed_setting, settings_as_text
-from raftcache.controller.balancer.cluster_view import Move
-from raftcache.controller.balancer.convert import BY_PLANNER, with_steps
+from raftcache.catalog.jobs import DecommissionSpec, Job, ReplaceSpec
+from raftcache.catalog.settings import DEFAULTS, settings_as_text, with_changed_setting
+from raftcache.controller.balancer.cluster_view import MoveReplica
+from raftcache.controller.balancer.convert import BY_PLANNER, apply_decisions
 from raftcache.errors import InvalidRequest
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.kinds import KIND_LOAD
 from raftcache.shard.settings import MIB, MS
-from tests.framework.nodes.cluster import CATALOG, SHARD, Nodes, administer, change, join, replica_ids, settled, voters
+from tests.framework.nodes.cluster import (
+    CATALOG,
+    SHARD,
+    InProcessCluster,
+    administer,
+    change,
+    join,
+    replica_ids,
+    settled,
+    voters,
+)
 
 
-def cluster(*settings: str, shards: int = 1, spares: int = 1, **overrides: object) -> Nodes:
+def cluster(*settings: str, shards: int = 1, spares: int = 1, **overrides: object) -> InProcessCluster:
     """Three nodes, of which the first leads the catalog, and empty ones."""
-    nodes = Nodes(3, shards=shards, **overrides)
+    nodes = InProcessCluster(3, shards=shards, **overrides)
     nodes.make_leader(nodes[1], CATALOG)
     for _ in range(spares):
         join(nodes, nodes.add(), nodes[1])
@@ -25,13 +35,13 @@ def cluster(*settings: str, shards: int = 1, spares: int = 1, **overrides: objec
     return nodes
 
 
-def configure(nodes: Nodes, *settings: str) -> None:
+def configure(nodes: InProcessCluster, *settings: str) -> None:
     for setting in settings:
         administer(nodes, nodes[1].administration.change_setting(*setting.split()))
 
 
-def planned(nodes: Nodes) -> list[Op]:
-    return [op for op in nodes.lead(CATALOG).engine.directory.ops.values() if op.origin.by == BY_PLANNER]
+def planned(nodes: InProcessCluster) -> list[Job]:
+    return [op for op in nodes.lead(CATALOG).engine.metadata.ops.values() if op.origin.by == BY_PLANNER]
 
 
 def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:
@@ -69,11 +79,11 @@ def test_status_says_why_nothing_heals() -> None:
     """And a node that joins is used at once."""
     nodes = cluster("heal.after 1s", spares=0)
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "a notice")
+    nodes.until(lambda: bool(nodes[1].engine.balancer.notices()), "a notice")
     assert any("no other host" in notice for notice in administer(nodes, nodes[2].administration.cluster()).notices)
     join(nodes, nodes.add(), nodes[1])
     nodes.until(lambda: {1, 2, 4} == set(replica_ids(nodes)), "healing")
-    assert [] == nodes[1].engine.planning.notices()
+    assert [] == nodes[1].engine.balancer.notices()
 
 
 def test_balance_leaves_what_an_operator_placed() -> None:
@@ -93,20 +103,20 @@ def test_a_move_that_an_operator_cancels_is_not_filed_again() -> None:
     nodes = cluster("balance.after 1s", "heal.after 1s")
     nodes.hold_snapshots = True
     nodes.until(lambda: bool(planned(nodes)), "a move")
-    administer(nodes, nodes[1].administration.ops.cancel(planned(nodes)[0].id))
+    administer(nodes, nodes[1].administration.jobs.cancel(planned(nodes)[0].id))
     nodes.tick(60)
     assert ["cancelled"] == [op.state for op in planned(nodes)]
 
 
 def test_a_decision_by_an_old_directory_is_dropped() -> None:
     """Balance was switched off meanwhile, the shard has changed, or the write is repeated."""
-    seen = cluster()[1].engine.directory
-    steps = [Move(SHARD, 1, 4, "why not")]
-    filed = with_steps(seen, steps, seen=seen, now_ms=1)
-    assert 1 == len(filed.open_ops())
+    seen = cluster()[1].engine.metadata
+    steps = [MoveReplica(SHARD, 1, 4, "why not")]
+    filed = apply_decisions(seen, steps, seen=seen, now_ms=1)
+    assert 1 == len(filed.open_jobs())
     changed = seen.with_shard(replace(seen.shards[SHARD], replicas=seen.shards[SHARD].replicas[::-1]))
     for newer in (filed, changed, replace(seen, settings=replace(DEFAULTS, balance=False))):
-        assert newer is with_steps(newer, steps, seen=seen, now_ms=1)
+        assert newer is apply_decisions(newer, steps, seen=seen, now_ms=1)
 
 
 @pytest.mark.slow
@@ -147,18 +157,18 @@ def test_requests_move_the_other_leadership_off_a_hot_node() -> None:
 )
 def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong: str) -> None:
     """What is shown can be set again, as a restore does."""
-    changed = changed_setting(DEFAULTS, name=name, value=value)
+    changed = with_changed_setting(DEFAULTS, name=name, value=value)
     assert shown == settings_as_text(changed)[name]
-    assert changed == changed_setting(DEFAULTS, name=name, value=shown)
+    assert changed == with_changed_setting(DEFAULTS, name=name, value=shown)
     with pytest.raises(InvalidRequest, match=f"{name} is .* (to|or) "):
-        changed_setting(DEFAULTS, name=name, value=wrong)
+        with_changed_setting(DEFAULTS, name=name, value=wrong)
 
 
 def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
     """The replacement would wait for ever."""
     nodes = cluster("heal.after 1s", "balance off", spares=2)
     configure(nodes, "ops.moves-max 0")
-    administer(nodes, nodes[1].administration.ops.file(Replace(nodes[3].node, nodes[4].node)))
+    administer(nodes, nodes[1].administration.jobs.submit(ReplaceSpec(nodes[3].node, nodes[4].node)))
     nodes[4].disk_free = 0
     nodes.tick(22)
     nodes[3].crash()
@@ -170,12 +180,12 @@ def test_a_leader_that_is_elected_again_watches_anew() -> None:
     """Also if no tick fell between its two terms."""
     nodes = cluster("heal.after 4s", "heal off", "balance off")
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead")
+    nodes.until(lambda: bool(nodes[1].engine.balancer.notices()), "the node to count as dead")
     for leader in (nodes[2], nodes[1]):
         nodes.make_leader(leader, CATALOG)
     nodes.tick(15)
-    assert [] == nodes[1].engine.planning.notices()
-    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead again")
+    assert [] == nodes[1].engine.balancer.notices()
+    nodes.until(lambda: bool(nodes[1].engine.balancer.notices()), "the node to count as dead again")
 
 
 @pytest.mark.slow
@@ -200,15 +210,15 @@ def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
     nodes.tick(5)
     nodes.make_leader(nodes[2], CATALOG)
     nodes.tick(40)
-    assert [] == nodes[2].engine.planning.notices()
-    nodes.until(lambda: bool(nodes[2].engine.planning.notices()), "the node to count as dead")
+    assert [] == nodes[2].engine.balancer.notices()
+    nodes.until(lambda: bool(nodes[2].engine.balancer.notices()), "the node to count as dead")
 
 
 def test_the_round_of_a_deposed_leader_files_nothing() -> None:
     """Its last answers come after the hand-over."""
     nodes = cluster("heal.after 1s", "heal off", "balance off")
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.planning.notices()), "the node to count as dead")
+    nodes.until(lambda: bool(nodes[1].engine.balancer.notices()), "the node to count as dead")
     nodes.hold_calls = lambda call: call.kind == KIND_LOAD
     nodes.until(lambda: bool(nodes.held), "a round")
     configure(nodes, "heal on")
@@ -239,7 +249,7 @@ def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> Non
     nodes = cluster("heal.after 1s", "balance off", spares=2, sync_inline_below_ns=-1)
     nodes[4].scheduler.hold = True
     if by_operator:
-        administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
+        administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,))))
     else:
         nodes[3].crash()
     nodes.until(lambda: 4 in replica_ids(nodes, CATALOG), "a move to the hanging disk")
@@ -253,6 +263,6 @@ def test_a_decommission_fills_a_nearly_full_node_last(nearly_full: tuple[int, ..
     for node in nearly_full:
         nodes[node].disk_free = nodes.settings.disk_free_bytes_min + MIB
     nodes.tick(10)
-    administer(nodes, nodes[1].administration.ops.file(Decommission((nodes[3].node,))))
-    nodes.until(lambda: 3 not in nodes[1].engine.directory.nodes, "the decommission")
+    administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,))))
+    nodes.until(lambda: 3 not in nodes[1].engine.metadata.nodes, "the decommission")
     assert {1, 2, taker} == set(replica_ids(nodes, CATALOG))

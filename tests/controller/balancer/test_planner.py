@@ -6,22 +6,22 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.placement import Site
+from raftcache.catalog.placement import Locality
 from raftcache.controller.balancer import planner, score
-from raftcache.controller.balancer.cluster_stats import Survey
+from raftcache.controller.balancer.cluster_stats import ClusterStats
 from raftcache.controller.balancer.cluster_view import (
-    Cancel,
+    CancelMove,
+    CannotAct,
+    ClusterView,
     Decision,
-    Health,
-    Hold,
-    Lead,
-    Move,
+    MoveReplica,
+    NodeHealth,
     NodeView,
-    Picture,
+    PreferLeader,
     ShardView,
 )
-from raftcache.controller.balancer.load_reports import Led, LoadReport
-from raftcache.controller.balancer.planner import COPIES, HEALS_MAX, plan
+from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
+from raftcache.controller.balancer.planner import HEALS_MAX, STATE_COPIES, plan
 from raftcache.ids import NodeId
 from raftcache.shard.settings import MIB
 from tests.framework.nodes.model_cluster import DISK_BYTES, SETTINGS, PaperCluster, in_three_zones
@@ -29,8 +29,8 @@ from tests.framework.nodes.model_cluster import DISK_BYTES, SETTINGS, PaperClust
 sizes = pytest.mark.parametrize(("nodes", "shards"), [(12, 60), pytest.param(100, 1_000, marks=pytest.mark.long)])
 
 
-def moves(decisions: list[Decision]) -> list[Move]:
-    return [each for each in decisions if isinstance(each, Move)]
+def moves(decisions: list[Decision]) -> list[MoveReplica]:
+    return [each for each in decisions if isinstance(each, MoveReplica)]
 
 
 def span(numbers: list[int]) -> int:
@@ -82,7 +82,7 @@ def test_replicas_spread_when_nodes_get_labels(nodes: int, shards: int) -> None:
 def test_racks_are_spread_within_one_zone() -> None:
     """And the reason says so."""
     cluster = PaperCluster(6, 6)
-    cluster.site = lambda node: Site(rack=f"r{node // 2}")
+    cluster.site = lambda node: Locality(rack=f"r{node // 2}")
     assert "shares its rack" in cluster.settle()[0].reason
     assert {3} == {len({node // 2 for node in voters}) for voters in cluster.voters.values()}
 
@@ -144,7 +144,7 @@ def test_a_hot_shard_gets_its_leader_to_itself() -> None:
     cluster = PaperCluster(3, 9)
     cluster.loads[3] = 50_000
     decided = cluster.settle()
-    assert ({Lead}, {6, 9}) == ({type(each) for each in decided}, {each.shard for each in decided})
+    assert ({PreferLeader}, {6, 9}) == ({type(each) for each in decided}, {each.shard for each in decided})
 
 
 @sizes
@@ -187,7 +187,7 @@ def test_a_young_view_decides_nothing() -> None:
     cluster.grow(1)
     cluster.down = {1}
     for _ in range(10):
-        cluster.survey = Survey()
+        cluster.survey = ClusterStats()
         assert [] == cluster.run(2)
 
 
@@ -195,7 +195,7 @@ def test_healing_never_doubles_up_on_a_host() -> None:
     """It says what is missing instead."""
     cluster = PaperCluster(6, 4, in_three_zones, heal_limit_percent=0)
     cluster.down = {0, 1}
-    assert {(Hold, True)} == {(type(each), "node join" in each.reason) for each in cluster.run(8)}
+    assert {(CannotAct, True)} == {(type(each), "node join" in each.reason) for each in cluster.run(8)}
 
 
 def test_a_move_to_a_node_that_dies_is_given_up() -> None:
@@ -204,7 +204,7 @@ def test_a_move_to_a_node_that_dies_is_given_up() -> None:
     cluster.grow(1)
     begun = moves(cluster.run(3))
     cluster.down = {3}
-    assert [Cancel] * len(begun) == [type(each) for each in cluster.settle()] != []
+    assert [CancelMove] * len(begun) == [type(each) for each in cluster.settle()] != []
 
 
 def test_replicas_leave_a_disk_that_fills_and_stay_away() -> None:
@@ -245,7 +245,7 @@ def test_any_cluster_comes_to_rest(seed: int) -> None:
     draw = random.Random(seed)
     cluster = PaperCluster(draw.randint(3, 9), 20)
     cluster.grow(3)
-    hosts = [Site(draw.choice("aab"), draw.choice("xyz"), f"h{host}") for host in range(8)]
+    hosts = [Locality(draw.choice("aab"), draw.choice("xyz"), f"h{host}") for host in range(8)]
     cluster.site = [draw.choice(hosts) for _ in cluster.nodes].__getitem__
     for shard in cluster.voters:
         cluster.sizes[shard], cluster.loads[shard] = MIB << draw.randrange(10), 1 << draw.randrange(15)
@@ -265,49 +265,49 @@ def test_silent_nodes_without_replicas_do_not_stop_healing() -> None:
     assert moves(cluster.run(7))
 
 
-def decided_for(*shards: ShardView, first: Health, room_bytes: int = DISK_BYTES) -> list[Decision]:
+def decided_for(*shards: ShardView, first: NodeHealth, room_bytes: int = DISK_BYTES) -> list[Decision]:
     """Among six nodes, of which all but the `first` are steady."""
-    nodes = {NodeId(n): NodeView(f"n{n}", Site(), Health.STEADY if n else first, room_bytes) for n in range(6)}
-    return [each for each in plan(Picture(SETTINGS, nodes, list(shards))) if each is not None]
+    nodes = {NodeId(n): NodeView(f"n{n}", Locality(), NodeHealth.STEADY if n else first, room_bytes) for n in range(6)}
+    return [each for each in plan(ClusterView(SETTINGS, nodes, list(shards))) if each is not None]
 
 
 def test_half_of_the_voters_are_too_few_to_heal() -> None:
     """The move could not commit."""
-    [hold] = decided_for(ShardView(1, voters=(1, 2, 3, 0), heard=(1, 2)), first=Health.DEAD)
+    [hold] = decided_for(ShardView(1, voters=(1, 2, 3, 0), live_voters=(1, 2)), first=NodeHealth.DEAD)
     assert "no majority" in hold.reason
 
 
 def test_the_shard_nearest_to_losing_its_majority_is_healed_first() -> None:
     """Only the catalog comes before it."""
     shards = [ShardView(n, (1, 2, 3, 4, 0), heard) for n, heard in enumerate([(1, 2, 3, 4), (1, 2, 3, 4), (1, 2, 3)])]
-    assert [0, 2, 1] == [move.shard for move in moves(decided_for(*shards, first=Health.DEAD))]
+    assert [0, 2, 1] == [move.shard for move in moves(decided_for(*shards, first=NodeHealth.DEAD))]
 
 
 def test_one_plan_does_not_promise_the_same_room_twice() -> None:
     """The only target is a byte short of room for both replicas with their checkpoints."""
-    shards = [ShardView(n, (1, 2, 3, 4, 0), heard=(1, 2, 3, 4), state_bytes=MIB) for n in (1, 2)]
-    decided = decided_for(*shards, first=Health.DEAD, room_bytes=2 * COPIES * MIB - 1)
-    assert [Move, Hold] == [type(each) for each in decided]
+    shards = [ShardView(n, (1, 2, 3, 4, 0), live_voters=(1, 2, 3, 4), state_bytes=MIB) for n in (1, 2)]
+    decided = decided_for(*shards, first=NodeHealth.DEAD, room_bytes=2 * STATE_COPIES * MIB - 1)
+    assert [MoveReplica, CannotAct] == [type(each) for each in decided]
 
 
 @pytest.mark.parametrize(("heard", "moved"), [((0, 1, 2), True), ((0, 1), False)])
 def test_balance_leaves_a_shard_whose_leader_misses_a_voter(heard: tuple[NodeId, ...], moved: bool) -> None:
     """Although that voter's node answers the planner."""
     shards = [ShardView(n, (0, 1, 2), heard) for n in range(1, 7)]
-    assert moved == bool(moves(decided_for(*shards, first=Health.STEADY)))
+    assert moved == bool(moves(decided_for(*shards, first=NodeHealth.STEADY)))
 
 
 @pytest.mark.parametrize("heir", [1, 2])
 def test_a_leadership_goes_to_a_voter_that_the_leader_hears(heir: NodeId) -> None:
     """No other could take it."""
-    [lead] = decided_for(ShardView(1, voters=(0, 1, 2), heard=(0, heir)), first=Health.LAGGING)
-    assert (Lead, heir) == (type(lead), lead.target)
+    [lead] = decided_for(ShardView(1, voters=(0, 1, 2), live_voters=(0, heir)), first=NodeHealth.LAGGING)
+    assert (PreferLeader, heir) == (type(lead), lead.target)
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_the_report_of_a_deposed_leader_is_ignored(order: tuple[NodeId, ...]) -> None:
     """It would say that the voters of the new leader are lost."""
-    led = [Led(1, 1, 0, 0, heard=[0]), Led(1, 2, 0, 0, heard=[1, 2])]
-    survey = Survey()
-    survey.take({node: LoadReport(1, 0, DISK_BYTES, True, False, [led[node]]) for node in order}, 1, SETTINGS)
-    assert [1, 2] == survey.shards[1].led.heard
+    led = [ShardLoad(1, 1, 0, 0, live_voters=[0]), ShardLoad(1, 2, 0, 0, live_voters=[1, 2])]
+    survey = ClusterStats()
+    survey.record_round({node: LoadReport(1, 0, DISK_BYTES, True, False, [led[node]]) for node in order}, 1, SETTINGS)
+    assert [1, 2] == survey.shards[1].report.live_voters

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.grpc.server.status import refusal_of
+from raftcache.gateway.grpc.server.status import error_status_of
 
 A, B, C = 4065183404355984058, 1651903361495519483, 4543011734490518702
 """Ids of nodes, as large as they are."""
@@ -91,7 +91,7 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         if self.held is not None and not isinstance(request, admin_pb2.GetClusterRequest):
             self.held.wait(30)
         if error is not None:
-            refusal = refusal_of(error)
+            refusal = error_status_of(error)
             context.set_trailing_metadata((("grpc-status-details-bin", refusal.details),))
             code = next(code for code in grpc.StatusCode if code.value[0] == refusal.code)
             context.abort(code, refusal.message)

@@ -11,11 +11,11 @@ from random import Random
 from typing import Any, TypeVar
 
 from raftcache.client.flows.failure import CallFailure
-from raftcache.client.flows.retry import Core
+from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.sessions import WriteSessions
-from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, ClientCall, Flow, Pause, Step, Together, WaitFor
+from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, ClientCall, Flow, ParallelCalls, Pause, Step, WaitFor
 from raftcache.client.model.ops import OPEN_SESSION, SHARD_MAP
-from raftcache.client.model.options import Options
+from raftcache.client.model.options import ClientOptions
 from raftcache.errors import RaftCacheError
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 from tests.framework.fakes.clock import ManualClock
@@ -61,12 +61,12 @@ def refused(error: RaftCacheError, retry_after: float = 0.0) -> CallFailure:
     """The node refused; it certainly had no effect."""
     shard = error.metadata.get("shard")
     error.shard = int(shard) if shard else None
-    return CallFailure(error, definite=True, again=error.retryable, retry_after=retry_after)
+    return CallFailure(error, definite=True, retryable=error.retryable, retry_after=retry_after)
 
 
 def lost(error: RaftCacheError, *, timed_out: bool = False) -> CallFailure:
     """Nobody knows how far the request came."""
-    return CallFailure(error, definite=False, again=True, unreachable=not timed_out, timed_out=timed_out)
+    return CallFailure(error, definite=False, retryable=True, unreachable=not timed_out, timed_out=timed_out)
 
 
 class Scripted:
@@ -85,9 +85,9 @@ class Scripted:
         """How often the shard map was asked for."""
         self.on_wait: Callable[[], None] = lambda: None
         """What happens while a flow waits."""
-        checked = Options(**{"endpoints": SEEDS, **options})
+        checked = ClientOptions(**{"endpoints": SEEDS, **options})
         sessions = WriteSessions(threading.Event) if checked.sessions else None
-        self.core = Core(checked, sessions, self.clock, Random(1))
+        self.core = ClientCore(checked, sessions, self.clock, Random(1))
         self._next_session = 100
 
     @property
@@ -118,7 +118,7 @@ class Scripted:
         match step:
             case ClientCall():
                 return self._call(step)
-            case Together(calls):
+            case ParallelCalls(calls):
                 return [self._call(call) for call in calls]
             case Pause(seconds):
                 self.pauses.append(seconds)
@@ -151,6 +151,6 @@ class Scripted:
             answer = answer(call)
         if isinstance(answer, CallFailure) and answer.timed_out:
             # A transport ends a write early if its leader has changed.
-            seconds = call.seconds if call.recheck is None else min(call.seconds, RECHECK_AFTER_SECONDS)
+            seconds = call.timeout if call.recheck is None else min(call.timeout, RECHECK_AFTER_SECONDS)
             self.clock.advance_ns(int(seconds * 1e9))
         return answer

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from raftcache.cli.main import main
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.server.process import NodeProcess
 
 TIMER_SECONDS = 0.001
@@ -24,7 +24,7 @@ TIMER_SECONDS = 0.001
 class Meter:
     """The largest CPU time, number of function calls and `KeyTable.work_bytes` of one turn, each since the last report."""
 
-    def __init__(self, host: Host, report: Path, is_open: Callable[[], bool], *, counts_calls: bool) -> None:
+    def __init__(self, host: Node, report: Path, is_open: Callable[[], bool], *, counts_calls: bool) -> None:
         self._is_open = is_open
         self._host = host
         self._report = report
@@ -79,7 +79,7 @@ def serve(*, counts_calls: bool) -> None:
     """Runs the command line, with a meter in the node that it starts."""
     serve_cluster = NodeProcess._serve_cluster
 
-    async def metered(process: NodeProcess, host: Host, *others: Any) -> None:
+    async def metered(process: NodeProcess, host: Node, *others: Any) -> None:
         Meter(
             host,
             Path(process._config.node.data_dir).parent / "meter.json",

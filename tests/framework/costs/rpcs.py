@@ -20,7 +20,7 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.config.settings import Limits
+from raftcache.config.settings import LimitsSection
 from raftcache.gateway.grpc.admin import service as admin_service
 from raftcache.gateway.grpc.server.parsing import FIELDS_MAX
 from raftcache.net.http2.grpc_wire import REPLY_BYTES_FIELD
@@ -31,7 +31,7 @@ from raftcache.statemachine.tables.leases import LEASE_KEYS_MAX, LOCK_VALUE_BYTE
 from raftcache.v1 import kv_pb2, watch_pb2
 from tests.framework.processes.cluster import Node
 
-LIMITS = Limits()
+LIMITS = LimitsSection()
 TIMEOUT_SECONDS = 120
 ANY_REPLY = ((REPLY_BYTES_FIELD.decode(), str(1 << 30)),)
 """Metadata that asks for answers of any size."""

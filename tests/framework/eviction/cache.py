@@ -1,24 +1,24 @@
 """Nodes in this process with one namespace that evicts, and a program that uses it as a cache."""
 
 from raftcache.shard.request import Consistency
-from raftcache.statemachine.model.layout import FIRST_NAMED
+from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
 from raftcache.statemachine.operations import Get, GetResult, PutMany, SetNamespaces
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.namespaces import UNLIMITED, Allotment, Eviction, Namespace, Share
-from tests.framework.nodes.cluster import SHARD, Asked, Node, Nodes
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaAllocation, QuotaShare
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
 
-CACHE = FIRST_NAMED
+CACHE = FIRST_NAMED_NAMESPACE
 ROUNDS_PER_TICK = 20
 
 
 def limits(policy: str, count: int = 1, *, keys_max: int = UNLIMITED, bytes_max: int = UNLIMITED) -> SetNamespaces:
     """Gives a shard the whole of the namespace `CACHE`. Only one with a higher `count` replaces it."""
     namespace = Namespace(CACHE, "cache", bytes_max, keys_max, Eviction[policy.upper()])
-    shares = (Share(Namespace()), Share(namespace, bytes_max, keys_max))
-    return SetNamespaces(Allotment((1 << 32, count), 1 << 32, CACHE + 1, shares))
+    shares = (QuotaShare(Namespace()), QuotaShare(namespace, bytes_max, keys_max))
+    return SetNamespaces(QuotaAllocation((1 << 32, count), 1 << 32, CACHE + 1, shares))
 
 
-def table_of(node: Node) -> KeyTable:
+def table_of(node: InProcessNode) -> KeyTable:
     machine = node.replica().machine
     assert machine is not None
     return machine.table
@@ -27,7 +27,7 @@ def table_of(node: Node) -> KeyTable:
 class Cache:
     """See the module."""
 
-    def __init__(self, nodes: Nodes, policy: str, **limit: int) -> None:
+    def __init__(self, nodes: InProcessCluster, policy: str, **limit: int) -> None:
         self.nodes = nodes
         self._settings = 0
         self.set(policy, **limit)
@@ -42,11 +42,11 @@ class Cache:
         """The leader's."""
         return table_of(self.nodes.lead())
 
-    def put(self, keys: list[bytes], value: bytes = b"v", *, ttl_ms: int = 0, run: bool = True) -> Asked:
+    def put(self, keys: list[bytes], value: bytes = b"v", *, ttl_ms: int = 0, run: bool = True) -> PendingRequest:
         puts = PutMany(keys, [value] * len(keys), ttl_ms, CACHE)
         return self.nodes.ask(self.nodes.lead(), puts, shard=SHARD, run=run)
 
-    def read(self, keys: list[bytes], *, stale_at: Node | None = None) -> list[bool]:
+    def read(self, keys: list[bytes], *, stale_at: InProcessNode | None = None) -> list[bool]:
         """Which of them are hits."""
         node, consistency = (stale_at, Consistency.STALE) if stale_at else (self.nodes.lead(), Consistency.LINEARIZABLE)
         asked = [self.nodes.ask(node, Get(key, CACHE), consistency=consistency, run=False) for key in keys]

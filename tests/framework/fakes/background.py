@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from raftcache.storage.fs.background import Job, Post, Work
+from raftcache.storage.fs.background import BackgroundTask, Post, TaskFunction
 
 
 class InlineBackground:
@@ -11,8 +11,8 @@ class InlineBackground:
     def __init__(self, post: Post) -> None:
         self._post = post
 
-    def start(self, name: str, work: Work) -> Job:
-        job = Job()
+    def start(self, name: str, work: TaskFunction) -> BackgroundTask:
+        job = BackgroundTask()
         job.run(work, self._post)
         return job
 

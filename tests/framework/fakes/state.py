@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 from raftcache.errors import Corruption
 from raftcache.statemachine.logical_dump import dump, load
 from raftcache.statemachine.model.records import Records
-from raftcache.storage.fs.background import Job, Post
+from raftcache.storage.fs.background import BackgroundTask, Post
 from raftcache.storage.fs.disk import Disk, make_directory
 from raftcache.storage.state.checkpoint_file import LOGICAL_FORMAT, BlockDigest
 from raftcache.storage.state.checkpoints import READ_BYTES, checked_blocks
-from raftcache.storage.state.engine import Damaged, Verified
+from raftcache.storage.state.engine import StateDamaged, VerifiedState
 from raftcache.storage.state.store import StateConfig, StateStore
 from tests.framework.fakes.background import InlineBackground
 from tests.framework.fakes.records import MemoryRecords
@@ -35,7 +35,7 @@ def simulated_state_store(directory: str, *, disk: Disk, post: Post, free_bytes_
 
 
 class MemoryLive:
-    """`LiveState` in a dict. A clean shutdown writes it to a file, so that the marker's path is simulated too."""
+    """`StateEngine` in a dict. A clean shutdown writes it to a file, so that the marker's path is simulated too."""
 
     format = LOGICAL_FORMAT
 
@@ -93,7 +93,7 @@ class MemoryLive:
     def space(self) -> tuple[int, int]:
         return 0, 0
 
-    def grown(self) -> bool:
+    def is_fragmented(self) -> bool:
         return False
 
     def sweep(self) -> None:
@@ -110,7 +110,7 @@ class MemoryCopy:
     def __init__(self, records: MemoryRecords) -> None:
         self._records = records
 
-    def draw(self, write: Callable[[bytes], None]) -> None:
+    def stream_to(self, write: Callable[[bytes], None]) -> None:
         for chunk in dump(self._records):
             write(chunk)
 
@@ -119,20 +119,20 @@ class MemoryCopy:
 
 
 class InlineVerifier:
-    """`Verifier` in the same process; the logical stream is its native format, so it converts nothing."""
+    """`StateVerifier` in the same process; the logical stream is its native format, so it converts nothing."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
 
-    def verify(self, path: str, job: Job) -> Verified:
-        job.check()
+    def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
+        task.check()
         digest = BlockDigest()
         try:
-            return Verified.of(_loaded(_digested(self._disk, path, digest)), digest.digest())
+            return VerifiedState.of(_loaded(_digested(self._disk, path, digest)), digest.digest())
         except Corruption as error:
-            raise Damaged(error.message) from error
+            raise StateDamaged(error.message) from error
 
-    def convert(self, source: str, target: str, *, to_logical: bool, job: Job) -> None:
+    def convert(self, source: str, target: str, *, to_logical: bool, task: BackgroundTask) -> None:
         raise AssertionError(f"{source} is a logical stream already")
 
 

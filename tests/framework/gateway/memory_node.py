@@ -6,21 +6,21 @@ Replies come at once, or, with `hold`, when `release` says so: what is in flight
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from raftcache.catalog.jobs import Origin, Replicas
+from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.catalog.metadata import split_slots
-from raftcache.catalog.namespaces import first_namespaces
+from raftcache.catalog.namespaces import initial_namespaces
 from raftcache.clock import Clock
-from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable, WrongShard, error_of
+from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable, WrongShard, error_from_reason
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Answer, Call, Refusal
-from raftcache.gateway.routes import Hint, NodeRoute, RoutingTable, ShardRoute
+from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, CallResponse, ErrorStatus, GrpcCall
+from raftcache.gateway.routes import LeaderHint, NodeRoute, RoutingTable, ShardRoute
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Term
-from raftcache.node.admin.model import ClusterInfo, Filed, Joined, NodeInfo, ReplicaInfo, ShardInfo
-from raftcache.shard.replica.batch_results import deal_out
+from raftcache.node.admin.model import ClusterInfo, JoinResult, NodeInfo, ReplicaInfo, ShardInfo, SubmitResult
+from raftcache.shard.replica.batch_results import match_results
 from raftcache.shard.request import Consistency, Reply, ReplySink, Request
-from raftcache.shard.watch.hub import Watches
-from raftcache.statemachine.codec import PutRun, encode_batch, run_of
-from raftcache.statemachine.machine import Machine
+from raftcache.shard.watch.hub import WatchHub
+from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Command, Failure, PutMany, Result
@@ -35,17 +35,17 @@ EPOCH = 5
 
 
 class MemoryNode:
-    """`Submit` and `Routes` over one state machine for each of `shards` shards, numbered from 1."""
+    """`Submitter` and `Routes` over one state machine for each of `shards` shards, numbered from 1."""
 
     def __init__(self, *, shards: int = 3, clock: Clock | None = None, limits: KvLimits | None = None) -> None:
-        self.namespaces = first_namespaces()
+        self.namespaces = initial_namespaces()
         self.clock = clock or ManualClock(monotonic_ns=1_000_000_000)
         self.limits = limits or KvLimits()
         self.ranges = split_slots(shards)
-        self.machines: dict[ShardId, Machine] = {}
+        self.machines: dict[ShardId, StateMachine] = {}
         for number, pair in enumerate(self.ranges, 1):
             records = MemoryRecords()
-            Machine.create(
+            StateMachine.create(
                 records,
                 shard=ShardId(number),
                 ranges=(pair,),
@@ -54,7 +54,7 @@ class MemoryNode:
                 term=Term(1),
                 configuration=b"",
             )
-            self.machines[ShardId(number)] = Machine(records, self.limits)
+            self.machines[ShardId(number)] = StateMachine(records, self.limits)
         self.submitted: list[list[Request]] = []
         """Every list that was handed over."""
         self.hold = False
@@ -104,12 +104,12 @@ class MemoryNode:
         else:
             command: Command | PutRun = Command(operation, request.slot, request.stamp)
             if request.stamp is not None and isinstance(operation, PutMany):
-                command = run_of(operation, request.stamp)
+                command = put_run_of(operation, request.stamp)
             data = encode_batch([command], proposed_ms=0)
             results = machine.apply(Index(machine.applied_index + 1), Term(1), data)
-            (result,) = deal_out(results, [request], shard)
+            (result,) = match_results(results, [request], shard)
         if isinstance(result, Failure):
-            result = error_of(result.reason, result.message)
+            result = error_from_reason(result.reason, result.message)
         age_ms = 40 if request.consistency is Consistency.STALE else 0
         return Reply(request.token, result, shard, machine.applied_index, age_ms)
 
@@ -147,11 +147,11 @@ class MemoryNode:
     def namespace(self, name: str) -> int:
         return self.namespaces.named(name or "default").number
 
-    def hint(self, shard: ShardId) -> Hint | None:
-        return Hint(OTHER_ADDRESS, EPOCH) if shard in self.led_elsewhere else None
+    def leader_hint(self, shard: ShardId) -> LeaderHint | None:
+        return LeaderHint(OTHER_ADDRESS, EPOCH) if shard in self.led_elsewhere else None
 
     @staticmethod
-    def watches() -> Watches:
+    def watches() -> WatchHub:
         """It has no log to watch."""
         raise Unavailable("this node keeps no history")
 
@@ -191,20 +191,20 @@ class CollectingSink:
     """A front that keeps the answers."""
 
     def __init__(self) -> None:
-        self.answers: dict[object, bytes | Refusal] = {}
+        self.answers: dict[object, bytes | ErrorStatus] = {}
         self.pieces: list[int] = []
         """How many answers came at once, each time."""
 
-    def deliver(self, answers: list[Answer]) -> None:
+    def deliver(self, answers: list[CallResponse]) -> None:
         self.pieces.append(len(answers))
         for call, answer in answers:
             assert call.token not in self.answers, f"two answers to {call.token!r}"
             self.answers[call.token] = answer
 
 
-def call_of(method: str, message: bytes, token: object = None, *, deadline_ns: int = NO_DEADLINE) -> Call:
+def call_of(method: str, message: bytes, token: object = None, *, deadline_ns: int = NO_DEADLINE) -> GrpcCall:
     """A call of the key-value service."""
-    return Call(f"/raftcache.v1.KvService/{method}", message, deadline_ns, NobodyPeer(), token)
+    return GrpcCall(f"/raftcache.v1.KvService/{method}", message, deadline_ns, NobodyPeer(), token)
 
 
 class MemoryAdministration:
@@ -235,23 +235,25 @@ class MemoryAdministration:
         )
         return ClusterInfo(CLUSTER, EPOCH, [node], [shard], 0, False, ["one voter"], feature_level=1)
 
-    async def node_join(self, peer_address: str) -> Joined:
+    async def node_join(self, peer_address: str) -> JoinResult:
         self._ask("node_join", peer_address)
-        return Joined(OTHER_NODE, "has joined")
+        return JoinResult(OTHER_NODE, "has joined")
 
     async def node_replace(
-        self, nodes: list[NodeId], peer_address: str, origin: Origin, *, dry_run: bool = False, force: bool = False
-    ) -> list[Filed]:
+        self, nodes: list[NodeId], peer_address: str, origin: JobOrigin, *, dry_run: bool = False, force: bool = False
+    ) -> list[SubmitResult]:
         self._ask("node_replace", nodes, peer_address, origin, dry_run, force)
-        return [Filed("replaced")]
+        return [SubmitResult("replaced")]
 
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str:
         self._ask("node_remove", node, dry_run)
         return "removed"
 
-    async def change_replicas(self, goal: Replicas, origin: Origin, *, dry_run: bool = False) -> Filed:
+    async def change_replicas(
+        self, goal: ReplicaChangeSpec, origin: JobOrigin, *, dry_run: bool = False
+    ) -> SubmitResult:
         self._ask("change_replicas", goal, origin, dry_run)
-        return Filed("changed")
+        return SubmitResult("changed")
 
     async def transfer_leader(self, shard: ShardId, target: NodeId | None) -> str:
         self._ask("transfer_leader", shard, target)

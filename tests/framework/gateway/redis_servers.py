@@ -12,14 +12,14 @@ from types import SimpleNamespace
 import hiredis
 
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.listener import ClientLimits, ClientPort, Clients
+from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
 from raftcache.gateway.redis.connection import RedisConnection
-from raftcache.gateway.redis.server import RedisFront, RedisSettings
+from raftcache.gateway.redis.server import RedisServer, RedisSettings
 from raftcache.ids import ShardId
-from raftcache.node.namespaces import NamespaceCatalog
-from raftcache.server.listeners import routes_of
+from raftcache.node.namespaces import NamespaceUpdater
+from raftcache.server.listeners import build_routes
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.nodes.cluster import Node, Nodes
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
 
 Words = str | Sequence[bytes]
 PATIENT = RedisSettings(deadline_ms=20_000)
@@ -34,7 +34,7 @@ def packed(*commands: Words) -> bytes:
 class Wire:
     """A client, and the transport of its connection. An error reply is a `str`."""
 
-    def __init__(self, fronts: "Fronts", connection: RedisConnection) -> None:
+    def __init__(self, fronts: "RedisServers", connection: RedisConnection) -> None:
         self.fronts, self.connection = fronts, connection
         self.received = bytearray()
         self.closed = False
@@ -86,7 +86,7 @@ class Wire:
     abort, resume_reading = close, pause_reading
 
 
-class Fronts:
+class RedisServers:
     """See the module."""
 
     def __init__(
@@ -99,10 +99,10 @@ class Fronts:
         **engine_settings: int,
     ) -> None:
         self.limits = limits
-        self.nodes = Nodes(count, init=False, **engine_settings)
+        self.nodes = InProcessCluster(count, init=False, **engine_settings)
         self.settings = settings
-        self.fronts: dict[Node, RedisFront] = {}
-        self._timers: list[tuple[Node, int, Callable[[], None]]] = []
+        self.fronts: dict[InProcessNode, RedisServer] = {}
+        self._timers: list[tuple[InProcessNode, int, Callable[[], None]]] = []
         for node in self.nodes:
             node.clock.jump_wall_ms(1_700_000_000_000)
             self.attach(node)
@@ -113,7 +113,7 @@ class Fronts:
         assert 0 == first.call("DBSIZE")  # Creates database 0.
         first.close()
 
-    def attach(self, node: Node) -> None:
+    def attach(self, node: InProcessNode) -> None:
         """Gives a node that has started its front."""
         host, call_soon = node.host, node.scheduler.call_soon
         assert host is not None
@@ -124,17 +124,17 @@ class Fronts:
         def on_bug(error: Exception) -> None:
             raise error
 
-        gateway = Gateway(host, routes_of(host, ""), node.clock, *self.limits)
-        clients = Clients(
+        gateway = Gateway(host, build_routes(host, ""), node.clock, *self.limits)
+        clients = ClientLimiter(
             ClientLimits(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
         )
         loop = SimpleNamespace(call_soon=call_soon, call_later=call_later)
-        self.fronts[node] = RedisFront(gateway, host.relay, NamespaceCatalog(host), clients, self.settings, loop)
+        self.fronts[node] = RedisServer(gateway, host.relay, NamespaceUpdater(host), clients, self.settings, loop)
 
-    def connect(self, node: Node | None = None) -> Wire:
+    def connect(self, node: InProcessNode | None = None) -> Wire:
         """By default to a node that does not lead the first shard."""
         front = self.fronts[node or next(each for each in self.nodes if not each.leads())]
-        return Wire(self, front.connect(ClientPort(front.clients, front.connect)))
+        return Wire(self, front.connect(ClientListener(front.limiter, front.connect)))
 
     def tick(self) -> None:
         self.nodes.tick()

@@ -7,11 +7,11 @@ from raftcache.raft.messages import (
     Append,
     AppendReply,
     Configuration,
-    Entry,
     EntryKind,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
+    LogEntry,
     Message,
     ReadIndexReply,
     ReadIndexRequest,
@@ -36,7 +36,7 @@ def appends(draw: st.DrawFn) -> Append:
     previous = draw(indexes)
     bodies = draw(st.lists(st.tuples(terms, st.sampled_from(EntryKind), st.binary(max_size=200)), max_size=6))
     entries = [
-        Entry(term, Index(previous + 1 + offset), kind, data) for offset, (term, kind, data) in enumerate(bodies)
+        LogEntry(term, Index(previous + 1 + offset), kind, data) for offset, (term, kind, data) in enumerate(bodies)
     ]
     return Append(draw(replicas), draw(replicas), draw(terms), previous, draw(terms), draw(indexes), entries)
 
@@ -65,7 +65,7 @@ MESSAGES: dict[type, st.SearchStrategy[Message]] = {
     AppendReply: st.builds(
         AppendReply, **header, index=indexes, rejected=st.booleans(), hint_index=indexes, hint_term=terms
     ),
-    Heartbeat: st.builds(Heartbeat, **header, commit=indexes, read_position=u64, level=st.booleans()),
+    Heartbeat: st.builds(Heartbeat, **header, commit=indexes, read_position=u64, caught_up=st.booleans()),
     HeartbeatReply: st.builds(HeartbeatReply, **header, read_position=u64),
     RequestVote: st.builds(
         RequestVote, **header, last_index=indexes, last_term=terms, pre=st.booleans(), transfer=st.booleans()

@@ -12,20 +12,20 @@ from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.net.tls import PeerTls
-from raftcache.raft.messages import Append, Entry, EntryKind, Heartbeat, Message
-from raftcache.storage.boot_ids import Lives
+from raftcache.raft.messages import Append, EntryKind, Heartbeat, LogEntry, Message
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.transport.codec import decode_section
 from raftcache.transport.frames import FrameParser, FrameType, encode_frame
 from raftcache.transport.handshake import (
     DURABLE,
-    NEVER,
+    NEVER_SEEN,
     PROTOCOL_VERSION_MAX,
     Address,
+    BootPosition,
+    ConnectionPurpose,
     Hello,
     HelloReply,
-    Identity,
-    Met,
-    Purpose,
+    PeerIdentity,
     decode_hello,
     encode_hello,
     encode_hello_reply,
@@ -53,7 +53,7 @@ def heartbeat(commit: int = 1, to: int = 2) -> Heartbeat:
 
 
 def append(index: int, size: int, to: int = 2) -> Append:
-    entry = Entry(Term(1), Index(index), EntryKind.COMMANDS, bytes(size))
+    entry = LogEntry(Term(1), Index(index), EntryKind.COMMANDS, bytes(size))
     return Append(ReplicaId(to), ReplicaId(1), Term(1), Index(index - 1), Term(1), Index(0), [entry])
 
 
@@ -73,11 +73,11 @@ class Node:
     early: set[Address] = field(default_factory=set)
     """Where nodes live that have to wait."""
     copies: list[str] = field(default_factory=list)
-    """What `on_copy` was told."""
+    """What `on_stale_copy` was told."""
     disk: SimulatedDisk = field(default_factory=lambda: SimulatedDisk(random.Random(1)))
     """Has the lives of its directory."""
-    lives: Lives = field(init=False)
-    met: dict[NodeId, Met] = field(default_factory=dict)
+    lives: BootHistory = field(init=False)
+    met: dict[NodeId, BootPosition] = field(default_factory=dict)
     durable: tuple[int, int] = (1, 1)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     network: PeerNetwork = field(init=False)
@@ -121,10 +121,10 @@ class Node:
     def on_connected(self, node: NodeId, address: Address) -> None:
         self._event("connected", node)
 
-    def is_early(self, node: NodeId, address: Address) -> bool:
+    def must_wait_for_original(self, node: NodeId, address: Address) -> bool:
         return address in self.early
 
-    def on_found(self, node: NodeId, address: Address) -> None:
+    def on_address_learned(self, node: NodeId, address: Address) -> None:
         self._event("found", node)
 
     def on_disconnected(self, node: NodeId) -> None:
@@ -133,13 +133,13 @@ class Node:
     def on_dropped(self, node: NodeId) -> None:
         self._event("dropped", node)
 
-    def on_met(self, node: NodeId) -> None:
+    def on_durable_position(self, node: NodeId) -> None:
         self.changed.set()
 
     def on_housekeeping(self) -> None:
         pass
 
-    def on_copy(self, reason: str, by: NodeId, life: int) -> None:
+    def on_stale_copy(self, reason: str, by: NodeId, life: int) -> None:
         self.copies.append(reason)
         self.changed.set()
 
@@ -227,14 +227,19 @@ class HandPeer:
         self.hello = decode_hello(frame[1])
         identity = hand_identity(node, cluster=cluster, frame_bytes_max=frame_bytes_max)
         self.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(identity, PROTOCOL_VERSION_MAX)))
-        if self.hello.purpose is Purpose.LINK and same_cluster(identity, self.hello.identity):
+        if self.hello.purpose is ConnectionPurpose.LINK and same_cluster(identity, self.hello.identity):
             await self.read_frame()  # The dialer's DURABLE frame, unless it refuses this answer.
 
 
 def hand_identity(
-    node: int, *, cluster: ClusterId = CLUSTER, incarnation: int = 1, frame_bytes_max: int = 8 << 20, life: Met = NEVER
-) -> Identity:
-    return Identity(cluster, NodeId(node), incarnation, ("127.0.0.1", 9), frame_bytes_max, life=life)
+    node: int,
+    *,
+    cluster: ClusterId = CLUSTER,
+    incarnation: int = 1,
+    frame_bytes_max: int = 8 << 20,
+    life: BootPosition = NEVER_SEEN,
+) -> PeerIdentity:
+    return PeerIdentity(cluster, NodeId(node), incarnation, ("127.0.0.1", 9), frame_bytes_max, boot_position=life)
 
 
 FAST = PeerSettings(
@@ -272,7 +277,7 @@ class Rig:
     ) -> Node:
         """`disk` is that of an earlier life, which ended at `durable`."""
         node = Node(NodeId(number), disk=disk or SimulatedDisk(random.Random(number)), durable=durable)
-        node.lives = Lives(node.disk, ".")
+        node.lives = BootHistory(node.disk, ".")
         node.lives.begin(*node.durable)
         local = LocalNode(
             identity_of(settings, cluster, node.number, incarnation, realm),
@@ -281,15 +286,15 @@ class Rig:
             clock=CLOCK,
             random=random.Random(number),
             incarnations={},
-            met=node.met,
+            last_seen=node.met,
             realm=realm,
             tls=tls,
             report=node.report,
-            bootstrap_kinds=frozenset({KIND_IDENTIFY}),
+            bootstrap_rpcs=frozenset({KIND_IDENTIFY}),
         )
         node.network = PeerNetwork(local, address_of=self.book.get, begin_snapshot=begin_snapshot)
         node.address = self.book[node.number] = await node.network.start(self._tasks)
-        node.network.begin_life(node.lives, lambda: node.durable, lambda: self.feature_level)
+        node.network.enable_membership(node.lives, lambda: node.durable, lambda: self.feature_level)
         self.nodes.append(node)
         return node
 
@@ -299,12 +304,14 @@ class Rig:
         self.peers.append(peer)
         return peer
 
-    async def dial(self, node: Node, identity: Identity, *, purpose: Purpose = Purpose.LINK) -> HandPeer:
+    async def dial(
+        self, node: Node, identity: PeerIdentity, *, purpose: ConnectionPurpose = ConnectionPurpose.LINK
+    ) -> HandPeer:
         """Connects to a node and says HELLO; the answer is still to be read."""
         peer = await self.connect(node)
         peer.write(FrameType.HELLO, encode_hello(Hello(identity, node.number, purpose)))
-        if purpose is Purpose.LINK and identity.cluster == CLUSTER:
-            peer.write(FrameType.DURABLE, DURABLE.pack(*identity.life[1:]))
+        if purpose is ConnectionPurpose.LINK and identity.cluster == CLUSTER:
+            peer.write(FrameType.DURABLE, DURABLE.pack(*identity.boot_position[1:]))
         return peer
 
     async def pair(self, settings: PeerSettings = FAST) -> tuple[Node, Node]:
@@ -329,7 +336,7 @@ async def rig() -> AsyncIterator[Rig]:
             for peer in made.peers:
                 peer.cut()
             for node in made.nodes:
-                await node.network.aclose(patience_ms=200)
+                await node.network.aclose(timeout_ms=200)
             await settle()
 
 

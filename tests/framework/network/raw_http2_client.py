@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from hpack import Decoder as OracleDecoder
 
 from raftcache.net.http2 import frames
-from raftcache.net.http2.grpc_wire import framed
-from raftcache.net.http2.hpack import Encoder, Fields
+from raftcache.net.http2.grpc_wire import frame_message
+from raftcache.net.http2.hpack import Fields, HpackEncoder
 
 SHARD_MAP = b"/raftcache.v1.KvService/ShardMap"
 PUT = b"/raftcache.v1.KvService/Put"
@@ -46,7 +46,7 @@ class WireClient:
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
-    encoder: Encoder = field(default_factory=Encoder)
+    encoder: HpackEncoder = field(default_factory=HpackEncoder)
     decoder: OracleDecoder = field(default_factory=OracleDecoder)
     next_id: int = 1
     _together: list[bytes] | None = None
@@ -70,7 +70,7 @@ class WireClient:
             self._together.append(data)
 
     @contextmanager
-    def together(self) -> Iterator[None]:
+    def call_all(self) -> Iterator[None]:
         """What is sent inside arrives at once: the server reads all of it before it answers."""
         self._together = parts = list[bytes]()
         yield
@@ -87,7 +87,7 @@ class WireClient:
     def call(self, message: bytes = b"", fields: Fields | None = None) -> int:
         """A whole unary call."""
         stream_id = self.open(fields)
-        self.send(frames.frame(frames.DATA, frames.END_STREAM, stream_id, framed(message)))
+        self.send(frames.frame(frames.DATA, frames.END_STREAM, stream_id, frame_message(message)))
         return stream_id
 
     async def frame(self) -> Frame | None:

@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from raftcache.net.http2.connection import Http2Limits
-from raftcache.net.http2.grpc_wire import OK_RESPONSE, framed
+from raftcache.net.http2.grpc_wire import OK_RESPONSE, frame_message
 from raftcache.net.http2.hpack import Fields
-from raftcache.net.http2.server import ServerConnection
-from raftcache.net.http2.stream import DataReceived, Event, HeadersReceived, Stream, StreamReset
+from raftcache.net.http2.server import Http2ServerConnection
+from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Event, Http2Stream, StreamReset
 
 OK_BODY = b"answer"
 PATIENCE_SECONDS = 30.0
@@ -21,12 +21,12 @@ class Peer(asyncio.Protocol):
 
     def __init__(self, node: "WireNode") -> None:
         self.node = node
-        self.http2 = ServerConnection(node.limits, 0)
+        self.http2 = Http2ServerConnection(node.limits, 0)
         self.transport: asyncio.Transport | None = None
         self.reads: list[int] = []
         """Requests that came whole with each piece of data."""
         self.resets: list[int] = []
-        self.events: list[Event] = []
+        self.events: list[Http2Event] = []
         self.open_max = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -55,8 +55,8 @@ class Peer(asyncio.Protocol):
         self.reads.append(count)
         self.flush()
 
-    def answer(self, stream: Stream, body: bytes = OK_BODY) -> None:
-        self.http2.sender.respond(stream, OK_RESPONSE, framed(body))
+    def answer(self, stream: Http2Stream, body: bytes = OK_BODY) -> None:
+        self.http2.sender.respond(stream, OK_RESPONSE, frame_message(body))
 
     def raw(self, data: bytes) -> None:
         """Sends what it is told to."""
@@ -90,7 +90,7 @@ class WireNode:
         self.endpoint = ""
 
 
-def when_complete(do: Callable[[Peer, Stream], None]) -> On:
+def when_complete(do: Callable[[Peer, Http2Stream], None]) -> On:
     """Does something when a request is complete."""
 
     def on_event(peer: Peer, event: HeadersReceived | DataReceived) -> None:

@@ -20,24 +20,24 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import NoReturn, TypeVar
 
-from raftcache.catalog.jobs import Replicas
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
+from raftcache.catalog.jobs import ReplicaChangeSpec
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId, Slot
-from raftcache.node.admin.cluster import Administrator
+from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.engine import Engine
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.raft.messages import InstallSnapshot, Message
-from raftcache.server.node_files import DiskHome
-from raftcache.shard.env import Surroundings
+from raftcache.server.node_files import DiskNodeFiles
+from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.settings import MS, EngineSettings
 from raftcache.statemachine.model.limits import CEILINGS, KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, LeaseOperation, Operation, Put, SessionStamp
-from raftcache.storage.boot_ids import Lives
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.state.store import OutgoingCheckpoint
 from raftcache.storage.wal.wal import WalConfig
@@ -54,7 +54,7 @@ SHARD = ShardId(1)
 PORT_BASE = 7000
 DATA = "data"
 SETTINGS = EngineSettings(
-    patience_ns=2_000 * MS, log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=0, scrub_bytes_per_second=0
+    leader_timeout_ns=2_000 * MS, log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=0, scrub_bytes_per_second=0
 )
 ROUNDS_MAX = 100_000
 TIMEOUT_NS = 5_000 * MS
@@ -62,7 +62,7 @@ TIMEOUT_NS = 5_000 * MS
 Result = TypeVar("Result")
 
 
-class Ended(BaseException):
+class ProcessEnded(BaseException):
     """The process ended itself."""
 
 
@@ -124,10 +124,10 @@ class Scheduler:
 
 
 @dataclass(slots=True)
-class Call:
+class RecordedRpc:
     """A request between nodes on its way."""
 
-    origin: Node
+    origin: InProcessNode
     target: NodeId
     kind: int
     payload: bytes
@@ -143,9 +143,9 @@ class Call:
 
 
 class Network:
-    """One node's end; the mail lies in `Nodes`."""
+    """One node's end; the mail lies in `InProcessCluster`."""
 
-    def __init__(self, nodes: Nodes, owner: Node) -> None:
+    def __init__(self, nodes: InProcessCluster, owner: InProcessNode) -> None:
         self._nodes = nodes
         self._owner = owner
         self.sent: list[tuple[NodeId, ShardId, Message]] = []
@@ -170,7 +170,7 @@ class Network:
         on_reply: Callable[[bytes | RaftCacheError], None],
         deadline_ns: int,
     ) -> None:
-        self._nodes.call(Call(self._owner, node, kind, payload, deadline_ns, self._owner.life, on_reply))
+        self._nodes.call(RecordedRpc(self._owner, node, kind, payload, deadline_ns, self._owner.life, on_reply))
 
     def request_address(
         self,
@@ -235,30 +235,30 @@ class Network:
         peer = self._nodes.nodes.get(node)
         return peer is not None and peer.host is not None and not self._nodes.is_cut(self._owner.node, node)
 
-    def stranger_at(self, node: NodeId) -> bool:
-        port = int(self._owner.engine.directory.nodes[node].peer_address.rpartition(":")[2])
+    def is_address_taken(self, node: NodeId) -> bool:
+        port = int(self._owner.engine.metadata.nodes[node].peer_address.rpartition(":")[2])
         there = self._nodes.nodes.get(self._nodes.at_port(port))
         return there is not None and there.host is not None and (there.node != node or there.host.cluster is None)
 
     def drops_connections(self, node: NodeId) -> bool:
         return (self._owner.node, node) in self._nodes.no_new_connections
 
-    def resting(self, node: NodeId) -> bool:
+    def is_backing_off(self, node: NodeId) -> bool:
         del node
         return False
 
-    def begin_life(
-        self, lives: Lives, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+    def enable_membership(
+        self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
         del lives, durable, feature_level
 
-    def greet(self, nodes: Iterable[NodeId]) -> None:
+    def connect_to(self, nodes: Iterable[NodeId]) -> None:
         del nodes
 
     def refusals(self) -> dict[NodeId, str]:
         return {}
 
-    def answer_bytes_waiting(self, node: NodeId) -> int:
+    def response_bytes_waiting(self, node: NodeId) -> int:
         del node
         return 0
 
@@ -267,7 +267,7 @@ class Network:
 
 
 @dataclass(slots=True, eq=False)
-class Asked:
+class PendingRequest:
     """One request and what came of it. A sink."""
 
     request: Request
@@ -288,10 +288,10 @@ class Asked:
 
 
 @dataclass(eq=False)
-class Node:
+class InProcessNode:
     """One node: its disk outlives its processes."""
 
-    nodes: Nodes
+    nodes: InProcessCluster
     node: NodeId
     disk: SimulatedDisk
     clock: ManualClock
@@ -300,7 +300,7 @@ class Node:
     observer: Recorder = field(default_factory=Recorder)
     scheduler: Scheduler = field(default_factory=Scheduler)
     life: int = 0
-    host: Host | None = None
+    host: Node | None = None
     disk_free: int = 1 << 40
     memory_free: int = 1 << 40
     busy: bool = False
@@ -317,9 +317,9 @@ class Node:
         return self.host.engine
 
     @property
-    def administration(self) -> Administrator:
+    def administration(self) -> ClusterAdmin:
         assert self.host is not None, f"node {self.node} is down"
-        return Administrator(self.host)
+        return ClusterAdmin(self.host)
 
     @property
     def network(self) -> Network:
@@ -339,7 +339,7 @@ class Node:
 
     def leads(self, shard: ShardId = SHARD) -> bool:
         found = self.engine.local(shard) if self.host is not None and self.host.engine is not None else None
-        return found is not None and found.leads
+        return found is not None and found.is_leader
 
     def start(self) -> None:
         self.life += 1
@@ -347,8 +347,8 @@ class Node:
         self.observer = Recorder()
         scheduler = self.scheduler
         data = DataDirectory.open(self.disk, DATA, process_id=self.life, new_node_id=lambda: self.node)
-        home = DiskHome(self.disk, data, WalConfig(segment_bytes=self.nodes.segment_bytes), self.fatal)
-        surroundings = Surroundings(
+        home = DiskNodeFiles(self.disk, data, WalConfig(segment_bytes=self.nodes.segment_bytes), self.fatal)
+        surroundings = Env(
             settings=self.settings,
             limits=KvLimits(),
             clock=self.clock,
@@ -366,14 +366,14 @@ class Node:
             tracer=self.nodes.tracer,
             realm=self.realm,
         )
-        entry = DirectoryNode(self.node, self.name or f"n{self.node}", self.address, self.address, self.address)
-        host = Host(surroundings, home, entry=entry.labelled(self.labels), version="test", build="interpreted")
+        entry = NodeMetadata(self.node, self.name or f"n{self.node}", self.address, self.address, self.address)
+        host = Node(surroundings, home, entry=entry.with_labels(self.labels), version="test", build="interpreted")
         self.host = host
         host.open()
 
     def fatal(self, reason: str) -> NoReturn:
         self.fatal_reason = reason
-        raise Ended(reason)
+        raise ProcessEnded(reason)
 
     def crash(self, *, power_cut: bool = True) -> None:
         """The process ends, and what was not synced is lost."""
@@ -403,7 +403,7 @@ class Node:
             self.host.engine.on_messages(from_node, decode_section(data))
 
 
-class Nodes:
+class InProcessCluster:
     """See the module."""
 
     def __init__(
@@ -422,14 +422,14 @@ class Nodes:
         self.settings = replace(settings, **overrides)  # type: ignore[arg-type]
         self.segment_bytes = segment_bytes
         self.tracer = tracer
-        self.nodes: dict[NodeId, Node] = {}
+        self.nodes: dict[NodeId, InProcessNode] = {}
         self.cuts: set[tuple[NodeId, NodeId]] = set()
-        self.mail: deque[tuple[NodeId, NodeId, Callable[[Node], None]]] = deque()
-        self.calls: list[Call] = []
-        self.hold_calls: Callable[[Call], bool] = lambda call: False
+        self.mail: deque[tuple[NodeId, NodeId, Callable[[InProcessNode], None]]] = deque()
+        self.calls: list[RecordedRpc] = []
+        self.hold_calls: Callable[[RecordedRpc], bool] = lambda call: False
         """Requests between nodes that stay in `held` until the test lets them go."""
-        self.lose_answers: Callable[[Call], bool] = lambda call: False
-        self.held: list[Call] = []
+        self.lose_answers: Callable[[RecordedRpc], bool] = lambda call: False
+        self.held: list[RecordedRpc] = []
         self.answer_bytes_max = 0
         """The largest answer between nodes so far."""
         self.transfers: list[tuple[NodeId, Callable[[bool], None]]] = []
@@ -444,25 +444,25 @@ class Nodes:
         if init:
             self.init(shards)
 
-    def __getitem__(self, number: int) -> Node:
+    def __getitem__(self, number: int) -> InProcessNode:
         return self.nodes[NodeId(number)]
 
-    def __iter__(self) -> Iterator[Node]:
+    def __iter__(self) -> Iterator[InProcessNode]:
         return iter(self.nodes.values())
 
-    def add(self) -> Node:
+    def add(self) -> InProcessNode:
         """One more node, running, in no cluster."""
         number = NodeId(len(self.nodes) + 1)
         disk = SimulatedDisk(random.Random(number))
-        node = Node(self, number, disk, ManualClock(wall_ms=1_000_000), PORT_BASE + number, self.settings)
+        node = InProcessNode(self, number, disk, ManualClock(wall_ms=1_000_000), PORT_BASE + number, self.settings)
         self.nodes[number] = node
         node.start()
         return node
 
-    def init(self, shards: int, *, feature_level: int = BASE) -> Directory:
+    def init(self, shards: int, *, feature_level: int = BASE) -> ClusterMetadata:
         """All nodes become one cluster."""
         entries = [node.host.entry for node in self if node.host is not None]
-        plan = first_directory(ClusterId(77), entries, shards, feature_level=feature_level)
+        plan = initial_metadata(ClusterId(77), entries, shards, feature_level=feature_level)
         for node in self:
             assert node.host is not None
             for _ in node.host.init_steps(plan):
@@ -479,10 +479,10 @@ class Nodes:
     def is_cut(self, a: NodeId, b: NodeId) -> bool:
         return (a, b) in self.cuts
 
-    def cut(self, a: Node, b: Node) -> None:
+    def cut(self, a: InProcessNode, b: InProcessNode) -> None:
         self.cuts |= {(a.node, b.node), (b.node, a.node)}
 
-    def isolate(self, node: Node) -> None:
+    def isolate(self, node: InProcessNode) -> None:
         for other in self:
             if other is not node:
                 self.cut(node, other)
@@ -490,17 +490,17 @@ class Nodes:
     def heal(self) -> None:
         self.cuts.clear()
 
-    def post(self, origin: Node, target: NodeId, function: Callable[[Node], None]) -> None:
+    def post(self, origin: InProcessNode, target: NodeId, function: Callable[[InProcessNode], None]) -> None:
         self.mail.append((origin.node, target, function))
 
-    def call(self, call: Call) -> None:
+    def call(self, call: RecordedRpc) -> None:
         self.calls.append(call)
         if self.hold_calls(call):
             self.held.append(call)
         else:
             self.let_go(call)
 
-    def let_go(self, call: Call) -> None:
+    def let_go(self, call: RecordedRpc) -> None:
         """The request sets out."""
         target = self.nodes.get(call.target)
         if target is None or target.host is None or self.is_cut(call.origin.node, call.target):
@@ -513,7 +513,7 @@ class Nodes:
             if not self.lose_answers(call):
                 self.post(target, call.origin.node, lambda _: call.answer(reply))
 
-        def arrive(peer: Node) -> None:
+        def arrive(peer: InProcessNode) -> None:
             if peer.host is not None:
                 peer.host.on_request(call.origin.node, call.kind, call.payload, answer)
 
@@ -531,7 +531,7 @@ class Nodes:
                 try:
                     while node.host is not None and node.scheduler.step():
                         moved = True
-                except Ended:
+                except ProcessEnded:
                     node.crash()
             if self.mail:
                 origin, target, function = self.mail.popleft()
@@ -540,7 +540,7 @@ class Nodes:
                 if peer is not None and peer.host is not None and not self.is_cut(origin, target):
                     try:
                         function(peer)
-                    except Ended:
+                    except ProcessEnded:
                         peer.crash()
             if not moved:
                 return
@@ -555,7 +555,7 @@ class Nodes:
                 if node.host is not None and node.host.engine is not None:
                     try:
                         node.host.engine.tick()
-                    except Ended:
+                    except ProcessEnded:
                         node.crash()
             for call in self.calls:
                 if not call.over and call.deadline_ns <= call.origin.clock.monotonic_ns():
@@ -571,10 +571,10 @@ class Nodes:
             self.tick()
         raise AssertionError(f"waited {ticks} ticks for {what}")
 
-    def lead(self, shard: ShardId = SHARD) -> Node:
+    def lead(self, shard: ShardId = SHARD) -> InProcessNode:
         """The node that leads the shard, once the leader has committed in its term."""
 
-        def leader() -> Node | None:
+        def leader() -> InProcessNode | None:
             leading = [node for node in self if node.host is not None and node.leads(shard)]
             newest = max(leading, key=lambda node: node.replica(shard).raft.term, default=None)
             return newest if newest is not None and newest.replica(shard).raft.committed_in_own_term() else None
@@ -584,18 +584,18 @@ class Nodes:
         assert found is not None
         return found
 
-    def make_leader(self, node: Node, shard: ShardId = SHARD) -> Node:
+    def make_leader(self, node: InProcessNode, shard: ShardId = SHARD) -> InProcessNode:
         """Hands leadership of the shard to `node`."""
         leader = self.lead(shard)
         if leader is not node:
-            leader.engine.leaderships.transfer(leader.replica(shard), node.replica(shard).replica_id)
+            leader.engine.leader_transfers.transfer(leader.replica(shard), node.replica(shard).replica_id)
             self.run()
         self.until(
             lambda: node.leads(shard) and node.replica(shard).raft.committed_in_own_term(), f"{node.node} to lead"
         )
         return node
 
-    def away(self, node: Node) -> None:
+    def away(self, node: InProcessNode) -> None:
         """The node crashes, and is away for so long that nobody keeps the log for it."""
         node.crash()
         self.tick(2 * self.settings.election_timeout_ticks + 2)
@@ -615,7 +615,7 @@ class Nodes:
 
     def ask(
         self,
-        node: Node,
+        node: InProcessNode,
         operation: Operation,
         *,
         timeout_ns: int = TIMEOUT_NS,
@@ -624,7 +624,7 @@ class Nodes:
         ordered: bool = False,
         shard: ShardId | None = None,
         run: bool = True,
-    ) -> Asked:
+    ) -> PendingRequest:
         """Submits one request at `node`."""
         key = getattr(operation, "key", None)
         slot = slot_of(key) if key is not None and shard is None else Slot(-1)
@@ -641,37 +641,37 @@ class Nodes:
             consistency=consistency,
             ordered=ordered,
         )
-        asked = Asked(request)
+        asked = PendingRequest(request)
         assert node.host is not None, f"node {node.node} is down"
         node.host.submit([request], asked)
         if run:
             self.run()
         return asked
 
-    def put(self, node: Node, key: bytes, value: bytes = b"v", **options: object) -> Asked:
+    def put(self, node: InProcessNode, key: bytes, value: bytes = b"v", **options: object) -> PendingRequest:
         return self.ask(node, Put(key, value), **options)  # type: ignore[arg-type]
 
-    def get(self, node: Node, key: bytes, **options: object) -> Asked:
+    def get(self, node: InProcessNode, key: bytes, **options: object) -> PendingRequest:
         return self.ask(node, Get(key), **options)  # type: ignore[arg-type]
 
 
 @contextlib.contextmanager
-def at_end_nothing_in_flight(nodes: Nodes) -> Iterator[None]:
+def at_end_nothing_in_flight(nodes: InProcessCluster) -> Iterator[None]:
     """Whatever happened inside: in the end every request was answered and nothing is counted any more."""
     yield
     for node in nodes:
         if node.host is not None and node.host.engine is not None:
-            requests = node.engine.requests
+            requests = node.engine.pending
             assert (0, 0) == (len(requests), requests.bytes), f"node {node.node} leaks"
 
 
-def replica_ids(nodes: Nodes, shard: ShardId = SHARD) -> dict[NodeId, ReplicaId]:
+def replica_ids(nodes: InProcessCluster, shard: ShardId = SHARD) -> dict[NodeId, ReplicaId]:
     """Where the replicas of the shard are, by the newest directory."""
-    directory = max((node.engine.directory for node in nodes if node.host and node.host.engine), key=lambda d: d.epoch)
+    directory = max((node.engine.metadata for node in nodes if node.host and node.host.engine), key=lambda d: d.epoch)
     return {placed.node: placed.replica for placed in directory.shards[shard].replicas}
 
 
-def administer(nodes: Nodes, call: Coroutine[object, object, Result], *, ticks: int = 400) -> Result:
+def administer(nodes: InProcessCluster, call: Coroutine[object, object, Result], *, ticks: int = 400) -> Result:
     """Runs an operator's call to its end, while time passes as it needs."""
 
     passed = 0
@@ -697,26 +697,33 @@ def administer(nodes: Nodes, call: Coroutine[object, object, Result], *, ticks: 
 
 
 def change(
-    nodes: Nodes, asked: Node, action: str, node: Node, target: Node | None = None, shard: ShardId = SHARD
+    nodes: InProcessCluster,
+    asked: InProcessNode,
+    action: str,
+    node: InProcessNode,
+    target: InProcessNode | None = None,
+    shard: ShardId = SHARD,
 ) -> str:
     """Asks `asked` for a change of replicas; what it says."""
     assert asked.host is not None
     to = target.node if target is not None else None
-    return administer(nodes, asked.administration.change_replicas(Replicas(shard, action, node.node, to))).description
+    return administer(
+        nodes, asked.administration.change_replicas(ReplicaChangeSpec(shard, action, node.node, to))
+    ).description
 
 
-def join(nodes: Nodes, node: Node, through: Node) -> None:
+def join(nodes: InProcessCluster, node: InProcessNode, through: InProcessNode) -> None:
     """Takes a new node in."""
     assert through.host is not None
     administer(nodes, through.administration.node_join(node.address))
 
 
-def settled(nodes: Nodes, asked: Node, shard: ShardId = SHARD) -> bool:
+def settled(nodes: InProcessCluster, asked: InProcessNode, shard: ShardId = SHARD) -> bool:
     """Whether no change is in progress, as `asked` knows."""
-    return asked.engine.directory.shards[shard].change is None
+    return asked.engine.metadata.shards[shard].change is None
 
 
-def voters(node: Node, shard: ShardId = SHARD) -> set[NodeId]:
+def voters(node: InProcessNode, shard: ShardId = SHARD) -> set[NodeId]:
     """The nodes whose replicas vote, by the group's own log."""
-    found = {node.engine.places.node_of(replica) for replica in node.replica(shard).raft.configuration.voters}
+    found = {node.engine.registry.node_of(replica) for replica in node.replica(shard).raft.configuration.voters}
     return {each for each in found if each is not None}

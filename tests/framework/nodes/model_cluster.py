@@ -4,12 +4,21 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 
-from raftcache.catalog.placement import Site, spread
+from raftcache.catalog.placement import Locality, place_groups
 from raftcache.catalog.settings import ClusterSettings
-from raftcache.controller.balancer.cluster_stats import Survey
-from raftcache.controller.balancer.cluster_view import Cancel, Decision, Hold, Lead, Move, NodeView, Picture, ShardView
-from raftcache.controller.balancer.load_reports import Led, LoadReport
-from raftcache.controller.balancer.planner import COPIES, plan
+from raftcache.controller.balancer.cluster_stats import ClusterStats
+from raftcache.controller.balancer.cluster_view import (
+    CancelMove,
+    CannotAct,
+    ClusterView,
+    Decision,
+    MoveReplica,
+    NodeView,
+    PreferLeader,
+    ShardView,
+)
+from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
+from raftcache.controller.balancer.planner import STATE_COPIES, plan
 from raftcache.ids import NodeId, ShardId
 
 ROUND_MS = 20_000
@@ -17,30 +26,30 @@ SETTINGS = ClusterSettings(heal_after_ms=5 * ROUND_MS)
 DISK_BYTES = 1 << 40
 
 
-def in_three_zones(node: int) -> Site:
+def in_three_zones(node: int) -> Locality:
     """Two nodes a host, four racks a zone."""
     host = node // 2
-    return Site(f"z{host % 3}", f"r{host // 3 % 4}", f"h{host}")
+    return Locality(f"z{host % 3}", f"r{host // 3 % 4}", f"h{host}")
 
 
 class PaperCluster:
     """See the module. Every decision is checked before it is carried out."""
 
     def __init__(
-        self, nodes: int, shards: int, site: Callable[[int], Site] = lambda _: Site(), **settings: int
+        self, nodes: int, shards: int, site: Callable[[int], Locality] = lambda _: Locality(), **settings: int
     ) -> None:
         self.settings = replace(SETTINGS, **settings)
         self.site = site
         self.nodes = [NodeId(node) for node in range(nodes)]
-        placed = spread({node: site(node) for node in self.nodes}, groups=shards + 1, voters=3)
+        placed = place_groups({node: site(node) for node in self.nodes}, groups=shards + 1, voters=3)
         self.voters = {ShardId(shard): members for shard, members in enumerate(placed)}
         self.down: set[int] = set()
         self.lagging: set[int] = set()
         self.sizes: Counter[int] = Counter()
         self.loads: Counter[int] = Counter()
         self.disks: dict[int, int] = {}
-        self.survey = Survey()
-        self.moving: dict[ShardId, Move] = {}
+        self.survey = ClusterStats()
+        self.moving: dict[ShardId, MoveReplica] = {}
         self._now_ms = 0
         self._requests: Counter[int] = Counter()
         self._lost_ms: Counter[int] = Counter()
@@ -65,7 +74,7 @@ class PaperCluster:
         """Until nothing has been decided for longer than the planner waits."""
         decided: list[Decision] = []
         for _ in range(100):
-            if not (steps := [each for each in self.run(7) if not isinstance(each, Hold)]):
+            if not (steps := [each for each in self.run(7) if not isinstance(each, CannotAct)]):
                 return decided
             decided += steps
         raise AssertionError(f"it does not come to rest: {decided[-5:]}")
@@ -78,31 +87,31 @@ class PaperCluster:
                 sums[node] += 1 if measure is None else measure[shard]
         return [sums[node] for node in self.nodes if node not in self.down]
 
-    def picture(self) -> Picture:
+    def picture(self) -> ClusterView:
         """After one more round of reports."""
         self._now_ms += ROUND_MS
         self._lost_ms.update(dict.fromkeys(self.lagging, ROUND_MS // 2))
-        led: dict[NodeId, list[Led]] = {node: [] for node in self.nodes}
+        led: dict[NodeId, list[ShardLoad]] = {node: [] for node in self.nodes}
         room = {node: self.disks.get(node, DISK_BYTES) for node in self.nodes}
         heard = {}
         for shard, voters in self.voters.items():
             self._requests[shard] += self.loads[shard] * ROUND_MS // 1_000
             for node in voters:
-                room[node] -= COPIES * self.sizes[shard]
+                room[node] -= STATE_COPIES * self.sizes[shard]
             up = [node for node in voters if node not in self.down]
             if 2 * len(up) > len(voters):
                 heard[shard] = tuple(up)
-                led[up[0]].append(Led(shard, 1, self.sizes[shard], self._requests[shard], up))
+                led[up[0]].append(ShardLoad(shard, 1, self.sizes[shard], self._requests[shard], up))
         reports = {
             node: LoadReport(self._now_ms, self._lost_ms[node], room[node], True, False, led[node])
             for node in self.nodes
         }
-        self.survey.take(reports | dict.fromkeys(self.down), ROUND_MS, self.settings)
+        self.survey.record_round(reports | dict.fromkeys(self.down), ROUND_MS, self.settings)
         nodes = {
             node: NodeView(f"n{node}", self.site(node), watched.health(self.settings), room[node])
             for node, watched in self.survey.nodes.items()
         }
-        return Picture(self.settings, nodes, [self._view(shard, heard.get(shard, ())) for shard in self.voters])
+        return ClusterView(self.settings, nodes, [self._view(shard, heard.get(shard, ())) for shard in self.voters])
 
     def _view(self, shard: ShardId, heard: tuple[NodeId, ...]) -> ShardView:
         load, move = round(self.survey.shards[shard].load) if heard else 0, self.moving.get(shard)
@@ -110,15 +119,15 @@ class PaperCluster:
 
     def _carry_out(self, decision: Decision) -> None:
         match decision:
-            case Move(shard, source, target):
+            case MoveReplica(shard, source, target):
                 assert shard not in self.moving, decision
                 hosts = {self.site(node).host or node for node in self.voters[shard] if node != source}
                 assert (self.site(target).host or target) not in hosts, decision
                 assert source in self.down or self.down.isdisjoint(self.voters[shard]), decision
                 self.moving[shard] = decision
-            case Lead(shard, _, target):
+            case PreferLeader(shard, _, target):
                 assert target not in self.down, decision
                 self.voters[shard].remove(target)
                 self.voters[shard].insert(0, target)
-            case Cancel(shard):
+            case CancelMove(shard):
                 del self.moving[shard]

@@ -1,12 +1,12 @@
-"""A `Watch` stream to one of the `Nodes`, without a front."""
+"""A `Watch` stream to one of the `InProcessCluster`, without a front."""
 
 from typing import Any
 
 from raftcache.gateway.grpc.kv.watch import WATCH, WatchService
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Call, Refusal
+from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, ErrorStatus, GrpcCall
 from raftcache.v1.watch_pb2 import WatchCreate, WatchEvent, WatchRequest, WatchResponse
 from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
-from tests.framework.nodes.cluster import Node
+from tests.framework.nodes.cluster import InProcessNode
 
 GATEWAY = MemoryNode().gateway()
 
@@ -14,19 +14,19 @@ GATEWAY = MemoryNode().gateway()
 class Stream:
     """The client's end. Is a `StreamSink`."""
 
-    def __init__(self, node: Node, gateway: Any = GATEWAY) -> None:
+    def __init__(self, node: InProcessNode, gateway: Any = GATEWAY) -> None:
         self.node = node
         self.responses: list[WatchResponse] = []
         self.unread: list[bytes] = []
-        self.finished: list[Refusal | None] = []
-        call = Call(WATCH, b"", NO_DEADLINE, NobodyPeer(), None)
+        self.finished: list[ErrorStatus | None] = []
+        call = GrpcCall(WATCH, b"", NO_DEADLINE, NobodyPeer(), None)
         self.handler = WatchService(gateway, lambda: node.engine.watches).open(call, self)
 
     def send(self, messages: list[bytes]) -> None:
         assert not self.finished, "a response after the end"
         self.unread += messages
 
-    def finish(self, refusal: Refusal | None) -> None:
+    def finish(self, refusal: ErrorStatus | None) -> None:
         self.finished.append(refusal)
 
     def resume(self) -> None:

@@ -30,11 +30,11 @@ from raftcache.raft.messages import (
     Append,
     AppendReply,
     Configuration,
-    Entry,
     EntryKind,
     HardState,
     Heartbeat,
     InstallSnapshot,
+    LogEntry,
     Message,
     ReadState,
     Ready,
@@ -72,9 +72,9 @@ def ids(*numbers: int) -> tuple[ReplicaId, ...]:
     return tuple(ReplicaId(number) for number in sorted(numbers))
 
 
-def entry(term: int, index: int, data: bytes | None = None, kind: EntryKind = EntryKind.COMMANDS) -> Entry:
+def entry(term: int, index: int, data: bytes | None = None, kind: EntryKind = EntryKind.COMMANDS) -> LogEntry:
     """An entry whose data, unless given, follow from its position: two entries of one position are equal."""
-    return Entry(
+    return LogEntry(
         term=Term(term), index=Index(index), kind=kind, data=b"%d.%d" % (term, index) if data is None else data
     )
 
@@ -94,7 +94,7 @@ class Image:
     hard_state: HardState
     start: SnapshotMeta
     """The log begins after this position."""
-    entries: list[Entry]
+    entries: list[LogEntry]
     checkpoint: Checkpoint
 
     def last_index(self) -> Index:
@@ -147,9 +147,9 @@ class MemoryLog:
     def term(self, index: Index) -> Term | None:
         return self.image.term_at(index)
 
-    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[Entry]:
+    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
         assert self.first_index() <= lo < hi <= self.last_index() + 1, f"[{lo}, {hi}) of [{self.first_index()}, ...]"
-        found: list[Entry] = []
+        found: list[LogEntry] = []
         size = 0
         for item in self.image.entries[lo - self.image.start.index - 1 : hi - self.image.start.index - 1]:
             size += len(item.data)
@@ -199,7 +199,7 @@ class Shell:
         group: Group | None = None,
         seed: int = 0,
         checked: bool = True,
-        entries: Sequence[Entry] | None = None,
+        entries: Sequence[LogEntry] | None = None,
         **options: Any,
     ) -> None:
         """A replica that starts with the synthetic snapshot at (1, term 1) and entries of the terms in `log` from 2 on.
@@ -236,7 +236,7 @@ class Shell:
         self.log = MemoryLog(self.written)
         checkpoint = self.image.checkpoint
         self.machine: list[Applied] = list(checkpoint.content)
-        self.to_apply: deque[Entry] = deque()
+        self.to_apply: deque[LogEntry] = deque()
         self.read_states: list[ReadState] = []
         self.reads_dropped: list[int] = []
         self.reads_asked: dict[int, Index] = {}
@@ -528,14 +528,14 @@ class Shell:
         configuration = self.raft.configuration
         return set(configuration.voters) | set(configuration.voters_outgoing)
 
-    def _register(self, item: Entry, previous_term: Term | None) -> None:
+    def _register(self, item: LogEntry, previous_term: Term | None) -> None:
         if not self.checked:
             return
         self.group.ghost.check_log_matching(item, previous_term)
         if item.kind is EntryKind.CONFIGURATION:
             self.group.ghost.configurations[item.index, item.term] = decode_configuration(item.data)
 
-    def _check_handed_out(self, item: Entry) -> None:
+    def _check_handed_out(self, item: LogEntry) -> None:
         if item.index != self.handed_out + 1:
             raise InvariantViolated(
                 "apply_without_gaps", f"{self.id} is handed {item.index} after {self.handed_out}: skipped or repeated"

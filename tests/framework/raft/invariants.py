@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
-from raftcache.raft.messages import Configuration, Entry, EntryKind, HardState, Role
+from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, Role
 
 
 class InvariantViolated(AssertionError):
@@ -374,7 +374,7 @@ class Durable:
 class CommittedEntry:
     """An entry that some replica has declared committed, and the smallest term of a replica that declared it."""
 
-    entry: Entry | None
+    entry: LogEntry | None
     """None where the entry was first seen inside a snapshot's position."""
     term: Term
     in_term: Term
@@ -414,7 +414,7 @@ class Ghost:
                 "check_vote_is_given_once", f"{replica} voted in term {term} for {earlier} and for {candidate}"
             )
 
-    def check_log_matching(self, entry: Entry, previous_term: Term | None) -> None:
+    def check_log_matching(self, entry: LogEntry, previous_term: Term | None) -> None:
         """Figure 3, log matching, by induction: (index, term) names one entry and one predecessor, for ever."""
         seen = self.entries.get((entry.index, entry.term))
         if seen is None:
@@ -433,7 +433,7 @@ class Ghost:
                 f"({entry.index}, term {entry.term}) follows an entry of term {before} and one of term {previous_term}",
             )
 
-    def check_state_machine_safety(self, replica: ReplicaId, entry: Entry) -> None:
+    def check_state_machine_safety(self, replica: ReplicaId, entry: LogEntry) -> None:
         """Figure 3, state-machine safety: nobody applies something else at an index where somebody applied already."""
         mine = (entry.term, entry.kind, entry.data)
         other = self.applied.setdefault(entry.index, mine)

@@ -23,14 +23,14 @@ from typing import NamedTuple
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft import log_repair
 from raftcache.raft.core import Raft, RaftConfig
-from raftcache.raft.log_repair import OPEN_END, LogEnd, Span, spans_of
+from raftcache.raft.log_repair import OPEN_END, LogEnd, TermSpan, spans_of
 from raftcache.raft.messages import (
     Append,
     AppendReply,
     Configuration,
-    Entry,
     HardState,
     Heartbeat,
+    LogEntry,
     RequestVote,
     VoteReply,
 )
@@ -95,11 +95,11 @@ def _vote(raft: Raft, term: Term, log: Log) -> None:
 
 
 def _mend(raft: Raft, log: Log) -> None:
-    raft.mend(_end(log[:-1])[0], _entries(log)[-1:])
+    raft.repair_log(_end(log[:-1])[0], _entries(log)[-1:])
 
 
 def _lower_floor(raft: Raft, log: Log) -> None:
-    raft.lower_floor(_end(log))
+    raft.lower_vote_floor(_end(log))
 
 
 def _open(state: State, storage: Storage) -> Raft:
@@ -141,7 +141,7 @@ def _campaigns(state: State) -> bool:
     return _open(state, Storage(entries=_entries(state.log))).promotable()
 
 
-def _entries(log: Log) -> list[Entry]:
+def _entries(log: Log) -> list[LogEntry]:
     return [entry(index, term) for index, term in enumerate(log, 1)]
 
 
@@ -324,7 +324,7 @@ def _subsets(entries: list[Log]) -> list[tuple[Log, ...]]:
 
 def _mended(logs: tuple[Log, ...], sound: tuple[tuple[Log, ...], ...]) -> list[State]:
     offers = {
-        ReplicaId(holder): [Span(*_end(each), Index(len(each)), _end(each[:-1])[0]) for each in held]
+        ReplicaId(holder): [TermSpan(*_end(each), Index(len(each)), _end(each[:-1])[0]) for each in held]
         for holder, held in enumerate(sound)
     }
     named = {_end(each): each for held in sound for each in held}

@@ -1,18 +1,18 @@
 """A `LogReader` over a list, for the tests of single replicas."""
 
 from raftcache.ids import Index, Term
-from raftcache.raft.messages import Entry, EntryKind, SnapshotMeta
+from raftcache.raft.messages import EntryKind, LogEntry, SnapshotMeta
 
 
-def entry(index: int, term: int, size: int = 1) -> Entry:
+def entry(index: int, term: int, size: int = 1) -> LogEntry:
     """An entry of `size` payload bytes."""
-    return Entry(Term(term), Index(index), EntryKind.COMMANDS, b"x" * size)
+    return LogEntry(Term(term), Index(index), EntryKind.COMMANDS, b"x" * size)
 
 
 class Storage:
     """A `LogReader` over a list: everything written, whether synced or not."""
 
-    def __init__(self, start: int = 0, term: int = 0, entries: list[Entry] | None = None) -> None:
+    def __init__(self, start: int = 0, term: int = 0, entries: list[LogEntry] | None = None) -> None:
         self.start, self.start_term = Index(start), Term(term)
         self.held = entries or []
 
@@ -29,9 +29,9 @@ class Storage:
             return self.held[index - self.start - 1].term
         return None
 
-    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[Entry]:
+    def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
         assert self.start < lo < hi <= self.last_index() + 1, f"[{lo}, {hi}) of ({self.start}, {self.last_index()}]"
-        found: list[Entry] = []
+        found: list[LogEntry] = []
         size = 0
         for each in self.held[lo - self.start - 1 : hi - self.start - 1]:
             size += len(each.data)
@@ -43,7 +43,7 @@ class Storage:
     def snapshot(self) -> SnapshotMeta | None:
         return None
 
-    def write(self, entries: list[Entry], snapshot: SnapshotMeta | None, keeps_log: bool) -> None:
+    def write(self, entries: list[LogEntry], snapshot: SnapshotMeta | None, keeps_log: bool) -> None:
         """What storage does with one write."""
         if snapshot is not None and not keeps_log:
             self.start, self.start_term, self.held = snapshot.index, snapshot.term, []

@@ -14,9 +14,9 @@ from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.messages import (
     AppendReply,
     Configuration,
-    Entry,
     EntryKind,
     InstallSnapshot,
+    LogEntry,
     Message,
     Ready,
     RequestVote,
@@ -45,7 +45,7 @@ def configuration_words(configuration: Configuration) -> str:
     return words
 
 
-def entry_words(item: Entry) -> str:
+def entry_words(item: LogEntry) -> str:
     """One entry as a reader wants to see it."""
     match item.kind:
         case EntryKind.COMMANDS:

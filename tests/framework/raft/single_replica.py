@@ -9,10 +9,10 @@ from raftcache.raft.messages import (
     Append,
     AppendReply,
     Configuration,
-    Entry,
     HardState,
     Heartbeat,
     HeartbeatReply,
+    LogEntry,
     Message,
     Ready,
     RequestVote,
@@ -35,7 +35,7 @@ class Solo:
     def __init__(
         self,
         *,
-        entries: list[Entry] | None = None,
+        entries: list[LogEntry] | None = None,
         start: tuple[int, int] = (1, 1),
         term: int = 1,
         vote: int = 0,
@@ -110,7 +110,7 @@ class Solo:
 
 
 def append(
-    term: int, previous: tuple[int, int], entries: list[Entry] | None = None, *, commit: int = 0, from_: int = 2
+    term: int, previous: tuple[int, int], entries: list[LogEntry] | None = None, *, commit: int = 0, from_: int = 2
 ) -> Append:
     """An Append to replica 1 after (index, term) `previous`."""
     index, previous_term = previous

@@ -9,7 +9,7 @@ from hashlib import sha256
 
 from raftcache.ids import Slot
 from raftcache.statemachine.codec import encode_batch, encode_result
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import (
     CloseSession,
@@ -86,7 +86,7 @@ def _operation(rng: random.Random, opened: list[int], *, epoch: int) -> Operatio
     return SetOwnership(((Slot(0), Slot(rng.choice([9000, 16384]))),), max(0, epoch - rng.choice([0, 0, 30])))
 
 
-def store(machine: Machine, number: int) -> None:
+def store(machine: StateMachine, number: int) -> None:
     """Stores all, or a part of it: what is recent, or a whole state that goes on changing meanwhile."""
     if number % 5 == 0:
         machine.flush()

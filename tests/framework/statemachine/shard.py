@@ -3,7 +3,7 @@
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import CEILINGS, KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.operations import (
@@ -22,7 +22,7 @@ from raftcache.statemachine.operations import (
     SetNamespaces,
 )
 from raftcache.statemachine.tables.changes import Change
-from raftcache.statemachine.tables.namespaces import FIRST_ALLOTMENT, Allotment, Share
+from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, QuotaAllocation, QuotaShare
 from raftcache.statemachine.verification import verify
 from tests.framework.fakes.records import MemoryRecords
 
@@ -43,7 +43,7 @@ class Shard:
     ) -> None:
         self.limits = limits or KvLimits()
         self._records = MemoryRecords() if records is None else records
-        Machine.create(
+        StateMachine.create(
             self._records,
             shard=ShardId(shard),
             ranges=ranges,
@@ -53,7 +53,7 @@ class Shard:
             configuration=b"members",
             limits=self.limits,
         )
-        self.machine = Machine(self._records, self.limits)
+        self.machine = StateMachine(self._records, self.limits)
 
     @property
     def records(self) -> MemoryRecords:
@@ -87,12 +87,12 @@ class Shard:
         assert before == (self.machine.revision, self.machine.state_hash, self.machine.record_count)
         return result
 
-    def allot(self, *shares: Share) -> None:
+    def allot(self, *shares: QuotaShare) -> None:
         """From now on the shard has these namespaces, and the default one."""
-        old = self.machine.namespaces.allotment
-        listed = {share.namespace.number: share for share in (*FIRST_ALLOTMENT.shares, *shares)}
+        old = self.machine.namespaces.allocation
+        listed = {share.namespace.number: share for share in (*FIRST_ALLOCATION.shares, *shares)}
         next_number = max(old.next_number, max(listed) + 1)
-        self.one(SetNamespaces(Allotment((1, old.stamp[1] + 1), old.epoch, next_number, tuple(listed.values()))))
+        self.one(SetNamespaces(QuotaAllocation((1, old.stamp[1] + 1), old.epoch, next_number, tuple(listed.values()))))
 
     def open(self) -> int:
         """Open a session."""
@@ -121,7 +121,7 @@ class Shard:
     def reload(self) -> None:
         """Flush, and take the state up again from the records."""
         self.machine.flush()
-        self.machine = Machine(self.records, self.limits)
+        self.machine = StateMachine(self.records, self.limits)
 
     def assert_verified(self) -> None:
         """Flush; the scrub must find nothing, and the machine's own totals."""

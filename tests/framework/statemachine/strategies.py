@@ -7,7 +7,6 @@ from raftcache.statemachine.operations import (
     Append,
     CloseSession,
     Command,
-    Commit,
     CompareAndSwap,
     Comparison,
     Condition,
@@ -15,6 +14,7 @@ from raftcache.statemachine.operations import (
     CountKeys,
     Delete,
     DeleteMany,
+    DeleteOnlyCommit,
     Expire,
     Failure,
     Get,
@@ -25,11 +25,11 @@ from raftcache.statemachine.operations import (
     ListKeys,
     OpenSession,
     Operation,
+    OptimisticCommit,
     PickKey,
     Put,
     PutMany,
     PutManyResult,
-    Removal,
     Renew,
     Result,
     Scan,
@@ -87,7 +87,8 @@ SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)
 SEEN = st.lists(st.tuples(KEYS, st.binary(min_size=16, max_size=16)), max_size=3)
 CHANGES = st.lists(PUTS | DELETES | TOUCHES, max_size=3)
 TRANSACTIONS |= st.one_of(
-    st.builds(kind, st.integers(0, 65535), SEEN, CHANGES, VALUES, NAMESPACES) for kind in (Commit, Removal)
+    st.builds(kind, st.integers(0, 65535), SEEN, CHANGES, VALUES, NAMESPACES)
+    for kind in (OptimisticCommit, DeleteOnlyCommit)
 )
 
 WRITES = (

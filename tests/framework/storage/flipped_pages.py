@@ -13,11 +13,11 @@ from pathlib import Path
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Slot
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult, Put, Scan, ScanResult
-from raftcache.statemachine.scrub import Audit
+from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords, page_bytes
 from tests.framework.statemachine.shard import Shard
 
@@ -39,7 +39,7 @@ def write(directory: Path) -> None:
 
 def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
     """Flips a bit under a running machine. `refused`, `sound`, or what it denied."""
-    machine = Machine(records, KvLimits())
+    machine = StateMachine(records, KvLimits())
     said = "sound"
     place = chance.randrange(2, file.stat().st_size // page_bytes()) * page_bytes() + chance.choice(OFFSETS)
     with file.open("r+b", buffering=0) as pages:
@@ -68,7 +68,7 @@ def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
     except RaftCacheError:
         said = "refused"
     try:
-        audit = Audit(machine.table)
+        audit = LiveStateCheck(machine.table)
         while not audit.done:
             audit.step()
     except RaftCacheError:

@@ -7,7 +7,7 @@ from random import Random
 from typing import NoReturn
 
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
-from raftcache.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
+from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, SnapshotMeta
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.wal.wal import ReplicaWrite, Wal, WalConfig
 from tests.framework.fakes.disk import SimulatedDisk
@@ -26,16 +26,16 @@ def fatal(reason: str) -> NoReturn:
     raise Fatal(reason)
 
 
-def entry(index: int, term: int = 1, data: bytes = b"", kind: EntryKind = EntryKind.COMMANDS) -> Entry:
-    return Entry(Term(term), Index(index), kind, data or b"%d/%d" % (index, term))
+def entry(index: int, term: int = 1, data: bytes = b"", kind: EntryKind = EntryKind.COMMANDS) -> LogEntry:
+    return LogEntry(Term(term), Index(index), kind, data or b"%d/%d" % (index, term))
 
 
-def entries(lo: int, hi: int, term: int = 1, size: int = 0) -> list[Entry]:
+def entries(lo: int, hi: int, term: int = 1, size: int = 0) -> list[LogEntry]:
     """Entries `[lo, hi)`, each with `size` bytes (or a few)."""
     return [entry(index, term, (b"%d/%d." % (index, term)).ljust(size, b"x")) for index in range(lo, hi)]
 
 
-def write(replica: int, new: list[Entry], **more: object) -> ReplicaWrite:
+def write(replica: int, new: list[LogEntry], **more: object) -> ReplicaWrite:
     return ReplicaWrite(ReplicaId(replica), new, **more)  # type: ignore[arg-type]
 
 
@@ -105,7 +105,7 @@ class ReplicaModel:
 
     shard: ShardId
     start: tuple[int, int] = (0, 0)
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[LogEntry] = field(default_factory=list)
 
     @property
     def last_index(self) -> int:
@@ -200,8 +200,8 @@ class Workload:
             self.sync()
         elif action == "collect":
             self.sync()
-            self.wal.collect()
-            self.wal.loosen()
+            self.wal.delete_unneeded_segments()
+            self.wal.relocate_oldest()
         elif action == "preallocate":
             self.wal.preallocate()
         elif action == "mark":
@@ -223,7 +223,7 @@ class Workload:
         assert isinstance(removed, tuple)
         self.model.removed = set(removed)
         self.model.replicas = {
-            replica: ReplicaModel(shard, start, [Entry(Term(t), Index(i), k, d) for i, t, k, d in held])
+            replica: ReplicaModel(shard, start, [LogEntry(Term(t), Index(i), k, d) for i, t, k, d in held])
             for replica, shard, start, held in logs
         }
         for replica, model in self.model.replicas.items():

@@ -9,7 +9,7 @@ from raftcache.ids import Index, ReplicaId, ShardId, Slot, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import Configuration, SnapshotMeta
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
@@ -17,7 +17,7 @@ from raftcache.statemachine.operations import Command, Get, GetResult, Put
 from raftcache.storage.fs.disk import Disk
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import lmdb_state_store
-from raftcache.storage.state.engine import Verified
+from raftcache.storage.state.engine import VerifiedState
 from raftcache.storage.state.store import CheckpointResult, CheckpointVerified, StateConfig, StateStore
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.state import simulated_state_store
@@ -89,10 +89,10 @@ class Replica:
         self.number = number
         self.log: dict[Index, bytes] = {}
         self.store = home.store(number)
-        self._machine: Machine | None = None
+        self._machine: StateMachine | None = None
 
     @property
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         assert self._machine is not None, "the replica has no state"
         return self._machine
 
@@ -120,7 +120,7 @@ class Replica:
 
     def adopt(self, records: Records) -> None:
         self.records = records
-        self._machine = Machine(records, KvLimits())
+        self._machine = StateMachine(records, KvLimits())
 
     def put(self, key: bytes, value: bytes) -> None:
         self.put_many({key: value})
@@ -154,13 +154,13 @@ class Replica:
         self.home.loop.drain()
 
     def verify(self) -> None:
-        """The live records add up. Raises: `Damaged`."""
+        """The live records add up. Raises: `StateDamaged`."""
         self.machine.flush()
-        Verified.of(self.records, b"")
+        VerifiedState.of(self.records, b"")
 
 
 def write_first_state(records: Records) -> None:
-    Machine.create(
+    StateMachine.create(
         records,
         shard=ShardId(1),
         ranges=((Slot(0), Slot(16384)),),

@@ -18,11 +18,11 @@ from pathlib import Path
 from random import Random
 
 from raftcache.errors import RaftCacheError
-from raftcache.storage.fs.background import Job
+from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import Buffer, OsDisk, OsFile
-from raftcache.storage.lmdb.state import ChildVerifier
+from raftcache.storage.lmdb.state import SubprocessVerifier
 from raftcache.storage.lmdb.verify_checkpoint import verify
-from raftcache.storage.state.engine import Damaged, Verified
+from raftcache.storage.state.engine import StateDamaged, VerifiedState
 from raftcache.storage.state.store import CheckpointDamaged, CheckpointVerified
 from tests.framework.storage.state_driver import Home, Replica, transfer, verified
 
@@ -87,7 +87,7 @@ class KillingFile(OsFile):
         super().truncate(size)
 
 
-def verify_here(self: ChildVerifier, path: str, job: Job) -> Verified:
+def verify_here(self: SubprocessVerifier, path: str, task: BackgroundTask) -> VerifiedState:
     """In place of a child process: these lives are short and many."""
     return verify(path)
 
@@ -219,7 +219,7 @@ def flipped_life(path: Path, position: float, bit: int) -> int:
         file.write(bytes([byte ^ (1 << bit)]))
     try:
         result = replica.checkpoint()
-    except (AssertionError, RaftCacheError, Damaged, struct.error, ValueError, KeyError):
+    except (AssertionError, RaftCacheError, StateDamaged, struct.error, ValueError, KeyError):
         # The machine or LMDB met the damage before the copy did.
         return 10
     if isinstance(result, CheckpointDamaged):
@@ -266,7 +266,7 @@ def run_busy(directory: Path) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    ChildVerifier.verify = verify_here  # type: ignore[method-assign]
+    SubprocessVerifier.verify = verify_here  # type: ignore[method-assign]
     match arguments:
         case ["operations", directory, stride]:
             run_operations(Path(directory), int(stride))

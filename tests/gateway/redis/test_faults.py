@@ -11,10 +11,10 @@ import pytest
 from raftcache.errors import PermissionDenied
 from raftcache.gateway.grpc.server.handlers import Peer
 from raftcache.gateway.redis.server import RedisSettings
-from raftcache.shard.request import OneReply, Request
+from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import Access, CloseSession, Put
-from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire, Words, packed
+from raftcache.statemachine.operations import CloseSession, KeyAccess, Put
+from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire, Words, packed
 from tests.framework.nodes.cluster import SHARD
 from tests.fuzz.on_resp import parsed
 
@@ -29,9 +29,9 @@ def send_held(wire: Wire, *commands: Words) -> None:
     assert nodes.held
 
 
-def assert_nothing_is_held(fronts: Fronts) -> None:
+def assert_nothing_is_held(fronts: RedisServers) -> None:
     for front in fronts.fronts.values():
-        assert (0, 0, 0) == (front.clients.in_flight, front.clients.held, front.gateway.unfinished.bytes)
+        assert (0, 0, 0) == (front.limiter.in_flight, front.limiter.held_bytes, front.gateway.in_flight.bytes)
 
 
 # --- Order, and exactly once ------------------------------------------------------------------------------------------
@@ -39,7 +39,7 @@ def assert_nothing_is_held(fronts: Fronts) -> None:
 
 def test_a_read_sees_no_less_than_the_one_before_it() -> None:
     """The first is delayed on its way."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
     send_held(wire, "GET k")
     wire.send("GET k")
@@ -51,7 +51,7 @@ def test_a_read_sees_no_less_than_the_one_before_it() -> None:
 @pytest.mark.parametrize(("strict", "seen"), [(False, b"1"), (True, None)])
 def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
     """Without it, a flag may be seen before its data."""
-    fronts = Fronts(settings=replace(PATIENT, strict_order=strict))
+    fronts = RedisServers(settings=replace(PATIENT, strict_order=strict))
     wire = fronts.connect()
     wire.call("SET session opened")
     send_held(wire, "SET data 1")
@@ -63,7 +63,7 @@ def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
 
 def test_a_lost_write_gets_past_replies_that_fill_the_session() -> None:
     """It takes a new number, and its first attempt is refused when it arrives after all."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, other = fronts.connect(), fronts.connect()
     other.call([b"GETSET", b"large", bytes(1 << 20)])
     send_held(wire, "INCRBYFLOAT n 1")
@@ -76,7 +76,7 @@ def test_a_lost_write_gets_past_replies_that_fill_the_session() -> None:
 
 def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     """The next write opens one."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
     wire.call("SET n 0")
     fronts.nodes.lose_answers = lambda call: True
@@ -84,16 +84,16 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     fronts.nodes.run()
     fronts.nodes.lose_answers = lambda call: False
     front = wire.connection.client.front
-    close = CloseSession(front.courier._outlets[SHARD, True].session.id)
+    close = CloseSession(front.dispatcher._write_queues[SHARD, True].session.id)
     deadline_ns = front.gateway.clock.monotonic_ns() + 10**9
-    front.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], OneReply(lambda _: None))
+    front.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
     assert wire.replies(1)[0].startswith("UNCERTAIN")
     assert 2 == wire.call("INCR n")
 
 
 def test_puts_that_travel_together_keep_their_own_ttls_and_databases() -> None:
     """Only those that are alike share an operation."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     wire.pipeline("SET a 1", "SET b 1 EX 900", "SET c 1 PX 500000", "SET d 1")
     assert [-1, 900, 500, -1] == wire.pipeline("TTL a", "TTL b", "TTL c", "TTL d")
     other = wire.fronts.connect()
@@ -105,7 +105,7 @@ def test_puts_that_travel_together_keep_their_own_ttls_and_databases() -> None:
 
 def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
     """The first attempt of a later one may still find room."""
-    fronts = Fronts()
+    fronts = RedisServers()
     nodes, (first, second, wire) = fronts.nodes, [fronts.connect() for _ in range(3)]
     first.call([b"GETSET", b"large", bytes(1 << 20)])
     send_held(first, "INCRBYFLOAT slow1 1")
@@ -126,7 +126,7 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
 
 def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
     """The read among them had no effect, and says so."""
-    fronts = Fronts(settings=RedisSettings(deadline_ms=300))
+    fronts = RedisServers(settings=RedisSettings(deadline_ms=300))
     wire = fronts.connect()
     fronts.nodes.lose_answers = lambda call: b"INCR" in call.payload
     replies = wire.pipeline("SET n 0", "INCR n", "GET n")
@@ -135,7 +135,7 @@ def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
 
 def test_reads_of_a_slot_in_several_rounds_see_one_moment() -> None:
     """An MSET falls between the rounds."""
-    fronts = Fronts()
+    fronts = RedisServers()
     leader, wire = fronts.nodes.lead(), fronts.connect()
     executor, rounds = fronts.fronts[leader]._executor, []
     gateway = executor._gateway
@@ -154,7 +154,7 @@ def test_reads_of_a_slot_in_several_rounds_see_one_moment() -> None:
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
 def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
     """Requests come late, answers never, and leaders are cut off; each reply is the true length."""
-    fronts, dice = Fronts(shards=2, settings=RedisSettings()), random.Random(seed)
+    fronts, dice = RedisServers(shards=2, settings=RedisSettings()), random.Random(seed)
     nodes, wires = fronts.nodes, [fronts.connect(node) for node in fronts.nodes]
     sent: dict[Wire, list[tuple[str, bytes, int]]] = {wire: [] for wire in wires}
     nodes.hold_calls = nodes.lose_answers = lambda call: dice.random() < 0.15
@@ -193,7 +193,7 @@ def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
 
 def test_a_command_on_many_slots_has_one_deadline() -> None:
     """A client that waits longer would time out, and send it again."""
-    fronts = Fronts(settings=RedisSettings(deadline_ms=500))
+    fronts = RedisServers(settings=RedisSettings(deadline_ms=500))
     wire = fronts.connect(fronts.nodes[1])
     fronts.nodes.isolate(fronts.nodes[1])
     began_ns = fronts.nodes[1].clock.monotonic_ns()
@@ -206,7 +206,7 @@ def test_a_command_on_many_slots_has_one_deadline() -> None:
 
 def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
     """Other keys do not count, nor what came before; a history that is too short does."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, other = fronts.connect(), fronts.connect()
     for key, reply in (("lock", None), ("{lock}other", [0])):
         wire.call("WATCH lock")
@@ -219,7 +219,7 @@ def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
 
 def test_watch_goes_by_expiry_and_not_by_removal() -> None:
     """A key that expires aborts (Redis #9068); one that had expired before does not."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
     for before, after, reply in (("WATCH k", "PING", None), ("PING", "WATCH k", [1])):
         wire.pipeline("SET k 5 PX 150", before)
@@ -231,7 +231,7 @@ def test_watch_goes_by_expiry_and_not_by_removal() -> None:
 
 def test_exec_aborts_after_a_watch_that_failed() -> None:
     """Some clients do not wait for its reply."""
-    fronts = Fronts(settings=RedisSettings(deadline_ms=200))
+    fronts = RedisServers(settings=RedisSettings(deadline_ms=200))
     wire = fronts.connect()
     send_held(wire, "WATCH k")
     assert wire.replies(1)[0].startswith("TRYAGAIN")
@@ -240,7 +240,7 @@ def test_exec_aborts_after_a_watch_that_failed() -> None:
 
 def test_a_transaction_is_repeated_if_a_native_write_gets_in_between() -> None:
     """The write is proposed when the transaction has read."""
-    fronts = Fronts()
+    fronts = RedisServers()
     leader = fronts.nodes.lead()
     wire, executor = fronts.connect(), fronts.fronts[leader]._executor
     wire.call("SET n 1")
@@ -249,7 +249,7 @@ def test_a_transaction_is_repeated_if_a_native_write_gets_in_between() -> None:
     def submit(requests: list[Request], sink: object) -> None:
         if intruders and requests[0].operation.writes():
             intruder = Request(None, intruders.pop(), requests[0].slot, requests[0].deadline_ns)
-            leader.host.submit([intruder], OneReply(lambda _: None))
+            leader.host.submit([intruder], CallbackSink(lambda _: None))
         leader.host.submit(requests, sink)
 
     executor._gateway = replace(executor._gateway, node=SimpleNamespace(submit=submit))
@@ -258,9 +258,9 @@ def test_a_transaction_is_repeated_if_a_native_write_gets_in_between() -> None:
 
 def test_an_old_connection_ends_only_between_transactions() -> None:
     """A new one would know nothing of the WATCH."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     wire.call("WATCH k")
-    wire.connection.leave(1)
+    wire.connection.close_gracefully(1)
     assert [None, b"OK", b"QUEUED", [1]] == [wire.call(each) for each in ("GET k", "MULTI", "INCR k", "EXEC")]
     assert wire.closed
 
@@ -270,7 +270,7 @@ def test_an_old_connection_ends_only_between_transactions() -> None:
 
 def test_a_full_shard_takes_transactions_that_add_nothing() -> None:
     """They are the way out."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
     wire.call("MSET {t}a 1 {t}b 1")
     fronts.nodes.lead().replica().full = "the state is full"
@@ -281,8 +281,8 @@ def test_a_full_shard_takes_transactions_that_add_nothing() -> None:
 
 def test_many_pipelines_are_slowed_and_not_refused() -> None:
     """Together they have more commands than may be in flight. The metrics count each."""
-    fronts = Fronts()
-    clients, counted = fronts.fronts[fronts.nodes[1]].clients, Counter[tuple[str, str]]()
+    fronts = RedisServers()
+    clients, counted = fronts.fronts[fronts.nodes[1]].limiter, Counter[tuple[str, str]]()
     clients.limits = replace(clients.limits, in_flight_max=20)
     clients.on_ended = lambda method, code, took_ns, count=1: counted.update({(method, code): count})
     wires = [fronts.connect(fronts.nodes[1]) for _ in range(10)]
@@ -294,9 +294,9 @@ def test_many_pipelines_are_slowed_and_not_refused() -> None:
 
 def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
     """Its whole commands take effect; half a command and an open MULTI do not."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, half, queued = fronts.connect(), fronts.connect(), fronts.connect()
-    unfinished = wire.connection.client.front.gateway.unfinished
+    unfinished = wire.connection.client.front.gateway.in_flight
     half.connection.data_received(packed("SET half 1")[:-1])
     queued.send("MULTI", "SET queued 1")
     send_held(wire, [b"MSET", b"a", bytes(50_000), b"b", b""])
@@ -311,7 +311,7 @@ def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
 
 def test_commands_that_arrived_before_a_close_are_run() -> None:
     """They include those behind a command that runs alone, those beyond one turn, and a transaction after WATCH."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, other = fronts.connect(), fronts.connect()
     wire.send("PUBLISH c 1", *["INCR n"] * 300, "WATCH n", "MULTI", "INCR n", "EXEC", "SUBSCRIBE c", "PING")
     wire.close()
@@ -322,12 +322,12 @@ def test_commands_that_arrived_before_a_close_are_run() -> None:
 
 def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() -> None:
     """They are counted while they wait, and an eviction drops them."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
     send_held(wire, "DBSIZE", [b"SET", b"k", bytes(50_000)])
     wire.close()
     fronts.nodes.run()
-    assert wire.connection.client.front.clients.held > 50_000
+    assert wire.connection.client.front.limiter.held_bytes > 50_000
     wire.connection.evict()
     fronts.until(wire.connection.client.is_idle)
     assert 0 == fronts.connect().call("EXISTS k")
@@ -336,7 +336,7 @@ def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() ->
 
 def test_a_flood_of_empty_lines_takes_turns_with_others() -> None:
     """They get no reply, so no limit on replies ends the turn."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     wire.connection.data_received(b"\n*0\r\n" * 1000 + b"PING\r\n")
     wire.connection.turn(1)
     assert not wire.received
@@ -345,7 +345,7 @@ def test_a_flood_of_empty_lines_takes_turns_with_others() -> None:
 
 def test_large_replies_are_made_a_few_in_a_turn() -> None:
     """Each MGET makes 5 MB of one small value, so the node's limit on reads does not see it."""
-    fronts = Fronts(1)
+    fronts = RedisServers(1)
     node = fronts.nodes[1]
     wires = [fronts.connect(node) for _ in range(3)]
     wires[0].call([b"SET", b"k", bytes(50_000)])
@@ -390,7 +390,7 @@ def test_inline_commands_have_the_quotes_of_redis() -> None:
 class Secretive:
     """Nobody touches `{t}secret`, or writes `{t}fixed`."""
 
-    def authorize(self, peer: Peer, method: str, accesses: Sequence[Access]) -> None:
+    def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
         for access in accesses:
             for key in (b"{t}secret", b"{t}fixed")[: 1 + access.writes]:
                 if access.lo <= key and (access.hi is None or key < access.hi):
@@ -399,7 +399,7 @@ class Secretive:
 
 def test_every_way_to_a_key_passes_the_authorizer() -> None:
     """A refusal inside MULTI ends all of it."""
-    fronts = Fronts()
+    fronts = RedisServers()
     for front in fronts.fronts.values():
         front.gateway = replace(front.gateway, authorizer=Secretive())
     wire = fronts.connect()
@@ -414,7 +414,7 @@ def test_every_way_to_a_key_passes_the_authorizer() -> None:
 @pytest.mark.parametrize("rounds", [2, pytest.param(60, marks=pytest.mark.long)])
 def test_any_arguments_to_any_command_get_a_reply(rounds: int) -> None:
     """The harness raises what the front takes for a bug."""
-    fronts, dice = Fronts(), random.Random(rounds)
+    fronts, dice = RedisServers(), random.Random(rounds)
     words = b"k k {k}2 0 0 1 1 2 -1 1e9999 nan 4294967296 9223372036854775807 -9223372036854775808 * [ \\ \xff".split()
     words += [b"", b"a\r\nb", b"9" * 5000, *b"EX PXAT NX GET GT COUNT MATCH TYPE DB AUTH SETNAME ID".split()]
     for command in fronts.fronts[fronts.nodes[1]].commands * rounds:

@@ -13,7 +13,7 @@ from redis import Redis
 
 from raftcache.cli import main
 from raftcache.cli.data import redis_import
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
 
@@ -27,7 +27,7 @@ class Both:
     old: Redis
     new: Redis
 
-    def run(self, *words: str, code: Exit = Exit.OK) -> str:
+    def run(self, *words: str, code: ExitCode = ExitCode.OK) -> str:
         result = CliRunner().invoke(main, [*words, "--endpoints", self.endpoint, "--timeout", "120s"])
         assert code == result.exit_code, (result.output, result.exception)
         return result.output
@@ -67,7 +67,7 @@ def test_strings_arrive_with_their_ttls_and_the_rest_is_named(both: Both) -> Non
     both.old.mset({b"\xff\r\n": b"\0\r\n", "": 1, "k" * 401: 1, "large": bytes(2 << 20), "huge": bytes(9 << 20)})
     both.old.set("mortal", "", ex=9000)
     both.old.rpush("list", 1)
-    said = both.run("import", both.url, code=Exit.FAILURE)
+    said = both.run("import", both.url, code=ExitCode.FAILURE)
     assert "imported 2 keys into namespace redis-2; skipped 1 that are no strings" in said
     assert "4 keys were refused" in said
     assert [b"\0\r\n", b""] == both.new.mget(b"\xff\r\n", "mortal")
@@ -87,9 +87,9 @@ def test_an_import_goes_on_where_its_connection_broke(both: Both, monkeypatch: p
     with monkeypatch.context() as patch:
         patch.setattr(redis_import, "PROGRESS_EVERY_NS", 0)
         patch.setattr(redis_import, "note", note)
-        both.run("import", both.url, code=Exit.UNAVAILABLE)
+        both.run("import", both.url, code=ExitCode.UNAVAILABLE)
     token = notes[-1].split()[-1]
-    both.run("import", both.url, "--resume", token, "--namespace", "default", code=Exit.PRECONDITION)
+    both.run("import", both.url, "--resume", token, "--namespace", "default", code=ExitCode.PRECONDITION)
     assert int(re.findall(r"imported (\d+)", both.run("import", both.url, "--resume", token))[0]) < 600
     assert set(both.old.keys()) == set(both.new.scan_iter(count=100))
 
@@ -99,7 +99,7 @@ def test_a_namespace_that_is_too_small_fails_the_import(both: Both) -> None:
     """Eviction would otherwise lose keys unnoticed."""
     both.old.mset({f"k{number}": number for number in range(600)})
     both.run("namespace", "create", "small", "--max-keys", "100", "--evict", "lru")
-    assert "the namespace is full" in both.run("import", both.url, "--namespace", "small", code=Exit.FAILURE)
+    assert "the namespace is full" in both.run("import", both.url, "--namespace", "small", code=ExitCode.FAILURE)
 
 
 def url_of_user(both: Both, *rules: str) -> str:
@@ -128,7 +128,7 @@ def test_a_user_who_can_only_read_imports_and_is_told_what_stays(both: Both, rul
 def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
     """SCAN lists them all the same. They fail the command, and stop no others."""
     both.old.mset({"app:1": 1, "secret": 2})
-    said = both.run("import", url_of_user(both, "~app:*", "+@read", "+select"), code=Exit.FAILURE)
+    said = both.run("import", url_of_user(both, "~app:*", "+@read", "+select"), code=ExitCode.FAILURE)
     assert ("refused b'secret': Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
 
 
@@ -143,6 +143,6 @@ def test_a_far_expiry_is_cut_like_a_long_ttl_at_the_redis_port(both: Both) -> No
 def test_errors_do_not_show_the_password(both: Both) -> None:
     """Each has its exit code."""
     url = both.url.replace("p%40ss", "secret")
-    assert "secret" not in both.run("import", url, code=Exit.PERMISSION) + both.run(
-        "import", url + "x", code=Exit.USAGE
+    assert "secret" not in both.run("import", url, code=ExitCode.PERMISSION) + both.run(
+        "import", url + "x", code=ExitCode.USAGE
     )

@@ -12,8 +12,8 @@ import pytest
 from redis import Redis
 
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
-from raftcache.gateway.redis.protocol.patterns import Pattern
-from tests.framework.gateway.redis_servers import Fronts, Words, packed
+from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from tests.framework.gateway.redis_servers import RedisServers, Words, packed
 from tests.framework.processes.cluster import wait_until
 from tests.framework.processes.ports import free_port
 
@@ -186,7 +186,7 @@ def redis() -> Iterator[socket.socket]:
 @pytest.mark.parametrize("groups", [200, pytest.param(600, marks=pytest.mark.long)])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups: int) -> None:
     """Alone a command takes its shortcut; in a pipeline or MULTI mostly its definition. Hits and misses count alike."""
-    draw, wire = random.Random(protocol), Fronts(shards=2).connect()
+    draw, wire = random.Random(protocol), RedisServers(shards=2).connect()
 
     def both(*commands: object) -> tuple[bytes, bytes]:
         redis.sendall(packed(*commands, "ECHO end"))
@@ -211,7 +211,7 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups:
 
 def differences(redis: socket.socket, pipelines: list[list[Words]]) -> list[tuple[object, bytes, bytes]]:
     """Returns the pipelines that get other bytes than from Redis, with both answers. Each begins with the key `s` and a fresh state."""
-    fronts, differing = Fronts(1), []
+    fronts, differing = RedisServers(1), []
     wire = fronts.connect(fronts.nodes[1])
     wire.write = wire.received.extend
     for commands in pipelines:
@@ -242,7 +242,7 @@ def test_errors_of_scripts_are_those_of_redis(redis: socket.socket) -> None:
 
 def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> None:
     """This decides whether a call that fails undoes the script: only if Redis would have run it."""
-    ours = {name.decode().lower(): each for name, each in Fronts(1).fronts.popitem()[1].table.commands.items()}
+    ours = {name.decode().lower(): each for name, each in RedisServers(1).fronts.popitem()[1].table.commands.items()}
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
         theirs = real.command()
     assert set(theirs) - set(ours) == UNSUPPORTED
@@ -259,14 +259,14 @@ def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:
         real.mset(dict.fromkeys(names, 1))
         for _ in range(1000):
             glob = bytes(draw.choices(letters + b"[", k=draw.randint(0, 6)))
-            assert set(real.keys(glob)) == set(filter(Pattern(glob).matches, names)), glob
-    assert not Pattern(b"a*" * 100 + b"b").matches(b"a" * 400)
+            assert set(real.keys(glob)) == set(filter(GlobPattern(glob).matches, names)), glob
+    assert not GlobPattern(b"a*" * 100 + b"b").matches(b"a" * 400)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_subscribers_get_the_bytes_of_redis(redis: socket.socket, protocol: int) -> None:
     """Confirmations, what a subscriber may send, and the messages of a second connection."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect(fronts.nodes[3])
     before = (
         "UNSUBSCRIBE,SUBSCRIBE a b a,PSUBSCRIBE [a-c]*,SSUBSCRIBE a,GET k,PING,CLIENT GETNAME,UNSUBSCRIBE b x,"

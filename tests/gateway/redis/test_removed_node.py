@@ -6,29 +6,29 @@ import pytest
 
 from raftcache.catalog.metadata import without_node
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.shard.watch.watcher import Events, Selection
-from tests.framework.gateway.redis_servers import Fronts
-from tests.framework.nodes.cluster import Node, administer, join
+from raftcache.shard.watch.watcher import WatchEvents, WatchFilter
+from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.nodes.cluster import InProcessNode, administer, join
 from tests.framework.nodes.watch_stream import Stream
 
 
 @pytest.fixture
-def fronts() -> Fronts:
+def fronts() -> RedisServers:
     """One node with all replicas, and a second one without any."""
-    fronts = Fronts(1)
+    fronts = RedisServers(1)
     extra = fronts.nodes.add()
     fronts.attach(extra)
     join(fronts.nodes, extra, fronts.nodes[1])
     return fronts
 
 
-def hear_of_removal(node: Node) -> None:
+def hear_of_removal(node: InProcessNode) -> None:
     """The node adopts a directory without itself, as it does at any moment between two of its callbacks."""
-    directory = node.engine.directory
-    node.engine.directory_copy.adopt(replace(without_node(directory, node.node), epoch=directory.epoch + 1))
+    directory = node.engine.metadata
+    node.engine.metadata_cache.adopt(replace(without_node(directory, node.node), epoch=directory.epoch + 1))
 
 
-def test_a_keyspace_event_after_the_removal_ends_only_the_subscriber(fronts: Fronts) -> None:
+def test_a_keyspace_event_after_the_removal_ends_only_the_subscriber(fronts: RedisServers) -> None:
     """The subscriber is disconnected, so that it goes to a node that has events for it."""
     member, extra = fronts.nodes
     subscriber, writer = fronts.connect(extra), fronts.connect(member)
@@ -40,7 +40,7 @@ def test_a_keyspace_event_after_the_removal_ends_only_the_subscriber(fronts: Fro
     fronts.until(lambda: subscriber.closed)
 
 
-def test_watchers_of_a_removed_node_are_told_to_go_elsewhere(fronts: Fronts) -> None:
+def test_watchers_of_a_removed_node_are_told_to_go_elsewhere(fronts: RedisServers) -> None:
     """The error may be retried, and comes with the position to resume from."""
     member, extra = fronts.nodes
     stream = Stream(extra).watch(prefix=b"k")
@@ -50,7 +50,7 @@ def test_watchers_of_a_removed_node_are_told_to_go_elsewhere(fronts: Fronts) -> 
     assert (Unavailable.reason, True, True) == (last.error.reason, "removed" in last.error.message, bool(last.position))
 
 
-def test_a_change_of_namespaces_is_answered_after_the_removal(fronts: Fronts) -> None:
+def test_a_change_of_namespaces_is_answered_after_the_removal(fronts: RedisServers) -> None:
     """Otherwise the front would wait for that answer for ever, also after the node has joined again."""
     member, extra = fronts.nodes
     fronts.nodes.isolate(extra)
@@ -59,7 +59,7 @@ def test_a_change_of_namespaces_is_answered_after_the_removal(fronts: Fronts) ->
     answers: list[RaftCacheError | None] = []
     fronts.fronts[extra].databases.catalog.update(lambda listed: listed, answers.append)
     fronts.until(lambda: bool(answers))
-    assert extra.engine.places.removed
+    assert extra.engine.registry.removed
 
 
 class BrokenSink:
@@ -74,14 +74,14 @@ class BrokenSink:
         if name == self.broken:
             raise Unavailable(f"{name} is broken")
 
-    def has_room(self) -> bool:
-        self._called("has_room")
+    def accepts_events(self) -> bool:
+        self._called("accepts_events")
         return True
 
     def created(self, position: str) -> None:
         self._called("created")
 
-    def changed(self, events: Events, position: str) -> None:
+    def changed(self, events: WatchEvents, position: str) -> None:
         self._called("changed")
 
     def progressed(self, position: str) -> None:
@@ -92,18 +92,18 @@ class BrokenSink:
         self._called("ended")
 
 
-@pytest.mark.parametrize("broken", ["has_room", "created", "changed", "progressed", "ended"])
-def test_an_error_in_a_front_ends_only_its_own_watcher(fronts: Fronts, broken: str) -> None:
+@pytest.mark.parametrize("broken", ["accepts_events", "created", "changed", "progressed", "ended"])
+def test_an_error_in_a_front_ends_only_its_own_watcher(fronts: RedisServers, broken: str) -> None:
     """It is reported as a bug, and the node and the other watchers go on."""
     nodes, sink = fronts.nodes, BrokenSink(broken)
     watches, other = nodes[1].engine.watches, Stream(nodes[1]).watch(prefix=b"k")
-    watcher = watches.open(Selection(b"", None), sink, progress_ms=100)
+    watcher = watches.open(WatchFilter(b"", None), sink, progress_ms=100)
     nodes.tick()
     nodes.put(nodes[1], b"k")
     nodes.tick(3)
     if broken == "ended":
         watches.end(watcher)
-    assert (True, "ended") == (watcher.over, sink.calls[-1])
+    assert (True, "ended") == (watcher.ended, sink.calls[-1])
     assert 1 == len(nodes[1].observer.of("replies_lost"))
     assert [b"k"] == [event.key for event in other.events()]
     assert not sink.position or broken == "ended", "a position would pass over what the sink has missed"

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.framework.gateway.redis_servers import Fronts, Wire
+from tests.framework.gateway.redis_servers import RedisServers, Wire
 
 HOUR_MS = 3_600_000
 
 
 def led_by_a_wrong_clock(wrong_ms: int) -> tuple[Wire, int]:
     """A client of a cluster whose leader's wall clock is off by `wrong_ms`, and the true time in seconds."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
     now = fronts.nodes.lead().clock.wall_ms() // 1000
     fronts.nodes.lead().clock.jump_wall_ms(wrong_ms)

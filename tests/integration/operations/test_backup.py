@@ -21,19 +21,19 @@ from raftcache import Client, ops
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli import main
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.exits import Exit
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.clock import SystemClock
 from raftcache.errors import Fenced, InvalidRequest, LeaseExpired
 from raftcache.statemachine.model.layout import decode_record
 from raftcache.storage.backup import archive as backup_archive
-from raftcache.storage.backup.archive import Archive, ArchiveError
+from raftcache.storage.backup.archive import ArchiveError, BackupArchive
 from tests.framework.processes.cluster import Cluster, running
 
 KEYS = {b"key:%d" % number: random.Random(number).randbytes(20_000) for number in range(120)}
 """Several blocks for each of two shards."""
 
 
-def command(cluster: Cluster | None, *words: object, code: int = Exit.OK, stdin: str = "") -> str:
+def command(cluster: Cluster | None, *words: object, code: int = ExitCode.OK, stdin: str = "") -> str:
     """Its standard output; standard error if it is to fail."""
     where = [] if cluster is None else ["--endpoints", cluster.endpoints]
     done = CliRunner().invoke(main, [*map(str, words), *where], stdin, env={"RAFTCACHE_TIMEOUT": "60s"})
@@ -61,22 +61,22 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def content(location: object) -> dict[bytes, bytes]:
-    (archive,) = Archive.all_in(str(location))
+    (archive,) = BackupArchive.all_in(str(location))
     blocks = [columns for shard in archive.manifest().shards.values() for columns in archive.read_shard(shard)]
     return {entry.key: entry.value for columns in blocks for entry in map(decode_record, *columns)}
 
 
 def before_each_part(monkeypatch: pytest.MonkeyPatch, act: Callable[[str], None]) -> None:
     """Each block is a part, and `act` gets its name."""
-    write = Archive._write
+    write = BackupArchive._write
 
-    def acting(archive: Archive, file: str, data: bytes) -> None:
+    def acting(archive: BackupArchive, file: str, data: bytes) -> None:
         if file.endswith(".part"):
             act(file)
         write(archive, file, data)
 
     monkeypatch.setattr(backup_archive, "PART_BYTES", 1)
-    monkeypatch.setattr(Archive, "_write", acting)
+    monkeypatch.setattr(BackupArchive, "_write", acting)
 
 
 @pytest.mark.slow
@@ -94,7 +94,7 @@ def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path
             rc.put("leased", b"", lease=lease)
             command(old, "backup", "save", tmp_path / "b")
         later, left = rc.put("job", b"after the backup").revision, rc.ttl("timed")
-    assert "holds keys" in command(old, "backup", "restore", tmp_path / "b", code=Exit.PRECONDITION)
+    assert "holds keys" in command(old, "backup", "restore", tmp_path / "b", code=ExitCode.PRECONDITION)
 
     with running(tmp_path / "new", nodes=1, shards=3) as new, client(new) as rc, client(new, "hot") as hot:
         command(new, "backup", "restore", tmp_path / "b")
@@ -112,7 +112,7 @@ def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path
         with rc.lock("job", wait=0, ttl=600) as lock:
             assert lock.token > later
         rc.delete("key:1")
-        assert "already" in command(new, "backup", "restore", tmp_path / "b", code=Exit.PRECONDITION)
+        assert "already" in command(new, "backup", "restore", tmp_path / "b", code=ExitCode.PRECONDITION)
         assert rc.get("key:1") is None
 
 
@@ -134,15 +134,15 @@ def test_an_interrupted_save_goes_on_behind_its_last_part(
             raise ArchiveError("the store is away")
 
     before_each_part(monkeypatch, fail_once)
-    assert "--resume" in command(old, "backup", "save", tmp_path, "one", code=Exit.FAILURE)
+    assert "--resume" in command(old, "backup", "save", tmp_path, "one", code=ExitCode.FAILURE)
     assert "unfinished" in command(None, "backup", "list", tmp_path)
-    assert "unfinished" in command(old, "backup", "restore", tmp_path, "one", code=Exit.PRECONDITION)
+    assert "unfinished" in command(old, "backup", "restore", tmp_path, "one", code=ExitCode.PRECONDITION)
     command(old, "backup", "save", tmp_path, "--resume")
     assert written[2] == written[3]
     assert KEYS.items() <= content(tmp_path).items()
     assert "backup" not in str(old.info().notices)
     (tmp_path / "one" / written[1]).write_bytes(b"other")
-    assert written[1] in command(old, "backup", "restore", tmp_path, code=Exit.FAILURE)
+    assert written[1] in command(old, "backup", "restore", tmp_path, code=ExitCode.FAILURE)
 
 
 @pytest.mark.slow
@@ -157,8 +157,8 @@ def test_a_shard_whose_copy_is_gone_is_saved_from_its_start(
 
     with monkeypatch.context() as failing:
         before_each_part(failing, fail)
-        command(old, "backup", "save", tmp_path, "one", code=Exit.FAILURE)
-    begun = (archive := Archive(str(tmp_path), "one")).manifest()
+        command(old, "backup", "save", tmp_path, "one", code=ExitCode.FAILURE)
+    begun = (archive := BackupArchive(str(tmp_path), "one")).manifest()
     of = admin_pb2.CopyOf(backup=begun.id, shard=1, node=begun.shards[1].source.node)
     old.admin(old.nodes[0]).ReleaseCopy(admin_pb2.ReleaseCopyRequest(of=of))
     command(old, "backup", "save", archive.url, "--resume")
@@ -218,7 +218,7 @@ def test_a_slow_reader_of_an_export_prolongs_no_ttl(old: Cluster, monkeypatch: p
 )
 def test_import_names_the_line_that_is_wrong(old: Cluster, line: str) -> None:
     """Empty lines count."""
-    assert "line 2: " in command(old, "import", stdin=f"\n{line}", code=Exit.FAILURE)
+    assert "line 2: " in command(old, "import", stdin=f"\n{line}", code=ExitCode.FAILURE)
 
 
 @pytest.mark.long
@@ -233,7 +233,7 @@ def test_a_save_under_load_outlives_the_node_that_it_reads(tmp_path: Path, monke
 
         def kill_source(file: str) -> None:
             if file.startswith("shard-0001-00001") and all(node.running for node in old.nodes):
-                source = Archive(str(tmp_path / "b"), "one").manifest().shards[1].source.node
+                source = BackupArchive(str(tmp_path / "b"), "one").manifest().shards[1].source.node
                 next(node for node in old.nodes if old.node_id(node) == source).kill()
 
         before_each_part(monkeypatch, kill_source)

@@ -10,11 +10,11 @@ from click.testing import CliRunner, Result
 
 import raftcache
 from raftcache.cli.main import main
-from raftcache.cli.toolkit.exits import Exit
-from raftcache.storage.backup.archive import Archive
-from raftcache.storage.boot_ids import Lives
+from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.storage.backup.archive import BackupArchive
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsDisk
-from raftcache.storage.quarantine import set_aside
+from raftcache.storage.quarantine import quarantine
 from tests.framework.processes.cluster import running, wait_until
 
 VALUES = [b"<value %d>" % number for number in range(10)]
@@ -54,8 +54,8 @@ def run(*arguments: object, typed: str = "") -> Result:
 def recovered(*disks: Path) -> tuple[list[bytes], str]:
     """The values in the backup, and what the dry run called missing."""
     told, location = json.loads(run(*disks, "--dry-run", "-o", "json").stdout), disks[0].parent / "backup"
-    assert Exit.OK == run(*disks, "--to", location, typed=told["cluster"]).exit_code
-    archive = Archive.all_in(str(location))[-1]
+    assert ExitCode.OK == run(*disks, "--to", location, typed=told["cluster"]).exit_code
+    archive = BackupArchive.all_in(str(location))[-1]
     shards = archive.manifest().shards.values()
     data = b"".join(b"".join(records) for shard in shards for _, records in archive.read_shard(shard))
     values = [value for value in VALUES if value in data]
@@ -108,8 +108,8 @@ def test_directory_that_forgot_gives_its_data_but_proves_nothing(disks: list[Pat
     """One without hard state, and a known copy that was set aside."""
     for path in disks[0].glob("log/hard_state.*"):
         path.unlink()
-    Lives(OsDisk(), str(disks[1])).renounce("an old copy")
-    set_aside(OsDisk(), str(disks[1]))
+    BootHistory(OsDisk(), str(disks[1])).mark_stale("an old copy")
+    quarantine(OsDisk(), str(disks[1]))
     assert "set-aside/1 holds older data" in run(*disks, "--dry-run").stdout
     for forgetful in (disks[0], disks[1] / "set-aside/1"):
         values, missing = recovered(disks[2], forgetful)
@@ -128,9 +128,9 @@ def test_state_is_enough_and_a_log_is_not(disks: list[Path]) -> None:
 def test_nothing_is_written_in_doubt(disks: list[Path], tmp_path: Path) -> None:
     """In a dry run, without the cluster's id, from two clusters, or while a node runs."""
     to = ("--to", tmp_path / "backup")
-    assert Exit.OK == run(disks[0], *to, "--dry-run").exit_code
-    assert Exit.PRECONDITION == run(disks[0], *to, typed="yes").exit_code
-    Lives(OsDisk(), str(disks[1]), realm="staging").begin(0, 0)
+    assert ExitCode.OK == run(disks[0], *to, "--dry-run").exit_code
+    assert ExitCode.PRECONDITION == run(disks[0], *to, typed="yes").exit_code
+    BootHistory(OsDisk(), str(disks[1]), realm="staging").begin(0, 0)
     assert "different clusters" in run(*disks, *to).stderr
     lock = OsDisk().open(f"{disks[0]}/lock")
     assert lock.lock()

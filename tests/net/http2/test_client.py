@@ -10,26 +10,26 @@ from hypothesis import strategies as st
 
 from raftcache.net.http2 import flood_limits as floods
 from raftcache.net.http2 import frames
-from raftcache.net.http2.client import ClientConnection
+from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.connection import Http2Limits
-from raftcache.net.http2.grpc_wire import OK_RESPONSE, OK_TRAILERS, RESPONSE_HEAD, framed
-from raftcache.net.http2.hpack import Encoder, Fields
-from raftcache.net.http2.sender import RequestShape
-from raftcache.net.http2.server import ServerConnection
+from raftcache.net.http2.grpc_wire import OK_RESPONSE, OK_TRAILERS, RESPONSE_HEAD, frame_message
+from raftcache.net.http2.hpack import Fields, HpackEncoder
+from raftcache.net.http2.sender import RequestTemplate
+from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import (
     ConnectionEnded,
     DataReceived,
-    Event,
+    GoawayReceived,
     HeadersReceived,
-    PeerLeaving,
-    Stream,
+    Http2Event,
+    Http2Stream,
     StreamRefused,
     StreamReset,
     TrailersReceived,
 )
 from tests.framework.network.raw_http2_client import request_fields
 
-SHAPE = RequestShape(request_fields())
+SHAPE = RequestTemplate(request_fields())
 INTERNAL_ERROR, NO_ERROR, CANCEL, REFUSED = 2, 0, 8, 7
 
 
@@ -37,10 +37,10 @@ class Pair:
     """Our client and our server, joined."""
 
     def __init__(self, client: Http2Limits | None = None, server: Http2Limits | None = None) -> None:
-        self.client = ClientConnection(client or Http2Limits(), 0)
-        self.server = ServerConnection(server or Http2Limits(), 0)
-        self.of_server: list[Event] = []
-        self.of_client: list[Event] = []
+        self.client = Http2ClientConnection(client or Http2Limits(), 0)
+        self.server = Http2ServerConnection(server or Http2Limits(), 0)
+        self.of_server: list[Http2Event] = []
+        self.of_client: list[Http2Event] = []
         self.exchange()
 
     def exchange(self) -> None:
@@ -52,13 +52,13 @@ class Pair:
             self.of_server += self.server.receive(sent, 0)
             self.of_client += self.client.receive(received, 0)
 
-    def request(self, body: bytes = b"x", shape: RequestShape = SHAPE) -> Stream:
+    def request(self, body: bytes = b"x", shape: RequestTemplate = SHAPE) -> Http2Stream:
         stream = self.client.open()
-        self.client.sender.request(stream, shape, framed(body))
+        self.client.sender.request(stream, shape, frame_message(body))
         return stream
 
 
-def outline(events: list[Event]) -> dict[int, tuple[Fields, bytes, Fields | None]]:
+def outline(events: list[Http2Event]) -> dict[int, tuple[Fields, bytes, Fields | None]]:
     """Head, data and trailers of each stream, however they came."""
     found: dict[int, tuple[Fields, bytes, Fields | None]] = {}
     for event in events:
@@ -90,21 +90,21 @@ def test_both_roles_carry_bodies_of_any_size_through_any_windows(
     def open_windows() -> None:
         for connection in (pair.client, pair.server):
             for stream in connection.streams.values():
-                connection.allow(stream, 50_000)
+                connection.open_window(stream, 50_000)
         pair.exchange()
 
     pair.exchange()
     while any(not stream.local_ended for stream in streams):
         open_windows()
     received = outline(pair.of_server)
-    assert [framed(body) for body, _ in bodies] == [received[stream.id][1] for stream in streams]
+    assert [frame_message(body) for body, _ in bodies] == [received[stream.id][1] for stream in streams]
     for stream, (_, answer) in zip(list(pair.server.streams.values()), bodies, strict=True):
-        pair.server.sender.respond(stream, OK_RESPONSE, framed(answer))
+        pair.server.sender.respond(stream, OK_RESPONSE, frame_message(answer))
     pair.exchange()
     while pair.client.streams:
         open_windows()
     answers = outline(pair.of_client)
-    expected = [(RESPONSE_HEAD, framed(answer), OK_TRAILERS) for _, answer in bodies]
+    expected = [(RESPONSE_HEAD, frame_message(answer), OK_TRAILERS) for _, answer in bodies]
     assert expected == [answers[stream.id] for stream in streams]
     assert ({}, {}, 0, 0) == (
         pair.client.streams,
@@ -118,10 +118,10 @@ def test_both_roles_carry_bodies_of_any_size_through_any_windows(
 @settings(max_examples=30, deadline=None)
 def test_h2_as_a_server_takes_our_requests_and_we_take_its_answers(bodies: list[bytes], window: int) -> None:
     """Whatever windows it has, it gets every request whole; its answers come back as what they are."""
-    client = ClientConnection(Http2Limits(), 0)
+    client = Http2ClientConnection(Http2Limits(), 0)
     server = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding=None))
     server.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: window})
-    events: list[Event] = []
+    events: list[Http2Event] = []
     requests: dict[int, bytes] = {}
     answered: set[int] = set()
 
@@ -140,7 +140,7 @@ def test_h2_as_a_server_takes_our_requests_and_we_take_its_answers(bodies: list[
                 elif isinstance(event, h2.events.StreamEnded) and event.stream_id is not None:
                     stream_id = event.stream_id
                     server.send_headers(stream_id, RESPONSE_HEAD)
-                    server.send_data(stream_id, framed(b"answer"))
+                    server.send_data(stream_id, frame_message(b"answer"))
                     server.send_headers(stream_id, OK_TRAILERS, end_stream=True)
                     answered.add(stream_id)
 
@@ -148,46 +148,48 @@ def test_h2_as_a_server_takes_our_requests_and_we_take_its_answers(bodies: list[
     streams = []
     for body in bodies:
         streams.append(client.open())
-        client.sender.request(streams[-1], SHAPE, framed(body))
+        client.sender.request(streams[-1], SHAPE, frame_message(body))
     exchange()
     while ids := [stream.id for stream in streams if stream.id not in answered]:
         server.increment_flow_control_window(20_000)
         for stream_id in ids:
             server.increment_flow_control_window(20_000, stream_id)
         exchange()
-    assert [framed(body) for body in bodies] == [requests[stream.id] for stream in streams]
+    assert [frame_message(body) for body in bodies] == [requests[stream.id] for stream in streams]
     answers = outline(events)
-    assert [(RESPONSE_HEAD, framed(b"answer"), OK_TRAILERS)] * len(bodies) == [answers[one.id] for one in streams]
+    assert [(RESPONSE_HEAD, frame_message(b"answer"), OK_TRAILERS)] * len(bodies) == [
+        answers[one.id] for one in streams
+    ]
     assert not client.streams
 
 
 def test_an_answer_may_be_cut_anywhere() -> None:
     """Byte by byte it is the same answer; in one piece it is one event."""
-    server = ServerConnection(Http2Limits(), 0)
-    whole, cut = (ClientConnection(Http2Limits(), 0) for _ in range(2))
+    server = Http2ServerConnection(Http2Limits(), 0)
+    whole, cut = (Http2ClientConnection(Http2Limits(), 0) for _ in range(2))
     for client in (whole, cut):
-        client.sender.request(client.open(), SHAPE, framed(b"x"))
+        client.sender.request(client.open(), SHAPE, frame_message(b"x"))
     events = server.receive(whole.sender.data_to_send(), 0)
-    server.sender.respond(events[-1].stream, OK_RESPONSE, framed(b"answer"))  # type: ignore[union-attr]
+    server.sender.respond(events[-1].stream, OK_RESPONSE, frame_message(b"answer"))  # type: ignore[union-attr]
     data = server.sender.data_to_send()
     in_one = whole.receive(data, 0)
     in_bytes = [event for byte in data for event in cut.receive(bytes([byte]), 0)]
     assert ([HeadersReceived], outline(in_one)) == ([type(event) for event in in_one], outline(in_bytes))
-    assert (RESPONSE_HEAD, framed(b"answer"), OK_TRAILERS) == outline(in_one)[1]
+    assert (RESPONSE_HEAD, frame_message(b"answer"), OK_TRAILERS) == outline(in_one)[1]
 
 
 def test_no_more_streams_are_opened_than_the_server_allows() -> None:
     """Before it has said how many, a hundred."""
-    client = ClientConnection(Http2Limits(), 0)
-    assert 100 == client.room
+    client = Http2ClientConnection(Http2Limits(), 0)
+    assert 100 == client.streams_available
     client.receive(frames.settings({frames.MAX_CONCURRENT_STREAMS: 2}), 0)
     client.open()
-    assert 1 == client.room
+    assert 1 == client.streams_available
     client.open()
-    assert 0 == client.room
-    unlimited = ClientConnection(Http2Limits(), 0)
+    assert 0 == client.streams_available
+    unlimited = Http2ClientConnection(Http2Limits(), 0)
     unlimited.receive(frames.settings({}), 0)
-    assert unlimited.room > 1_000_000
+    assert unlimited.streams_available > 1_000_000
 
 
 def test_what_the_server_has_not_looked_at_is_refused_and_the_rest_is_answered() -> None:
@@ -195,17 +197,17 @@ def test_what_the_server_has_not_looked_at_is_refused_and_the_rest_is_answered()
     pair = Pair()
     first = pair.request()
     pair.exchange()
-    pair.server.accept_no_more()
+    pair.server.send_final_goaway()
     late = [pair.request(), pair.request()]
     pair.exchange()
     assert late == [event.stream for event in pair.of_client if isinstance(event, StreamRefused)]
     assert [(NO_ERROR, b"")] == [
-        (event.code, event.reason) for event in pair.of_client if isinstance(event, PeerLeaving)
+        (event.code, event.reason) for event in pair.of_client if isinstance(event, GoawayReceived)
     ]
-    assert (0, [first]) == (pair.client.room, list(pair.client.streams.values()))
-    pair.server.sender.respond(pair.server.streams[first.id], OK_RESPONSE, framed(b"answer"))
+    assert (0, [first]) == (pair.client.streams_available, list(pair.client.streams.values()))
+    pair.server.sender.respond(pair.server.streams[first.id], OK_RESPONSE, frame_message(b"answer"))
     pair.exchange()
-    assert framed(b"answer") == outline(pair.of_client)[first.id][1]
+    assert frame_message(b"answer") == outline(pair.of_client)[first.id][1]
     assert not [event for event in pair.of_client if isinstance(event, StreamReset)]
 
 
@@ -213,28 +215,28 @@ def test_a_goodbye_that_announces_itself_refuses_nothing() -> None:
     """The first of two GOAWAYs names the highest id there is."""
     pair = Pair()
     stream = pair.request()
-    pair.server.announce_end()
+    pair.server.send_first_goaway()
     pair.exchange()
-    assert (0, {stream.id: stream}) == (pair.client.room, pair.client.streams)
+    assert (0, {stream.id: stream}) == (pair.client.streams_available, pair.client.streams)
 
 
 @pytest.mark.parametrize("headed", [False, True])
 def test_refused_is_only_what_was_not_answered_in_part(headed: bool) -> None:
     """RFC 9113 §8.7. A server that answers and then says that it has not looked contradicts itself, and is not believed."""
     for refusal in (frames.rst_stream(1, REFUSED), frames.goaway(0, NO_ERROR)):
-        client = ClientConnection(Http2Limits(), 0)
-        client.sender.request(client.open(), SHAPE, framed(b"x"))
+        client = Http2ClientConnection(Http2Limits(), 0)
+        client.sender.request(client.open(), SHAPE, frame_message(b"x"))
         client.receive(frames.settings({}), 0)
         if headed:
             client.receive(answer_head(), 0)
-        events = [event for event in client.receive(refusal, 0) if not isinstance(event, PeerLeaving)]
+        events = [event for event in client.receive(refusal, 0) if not isinstance(event, GoawayReceived)]
         assert [StreamReset if headed else StreamRefused] == [type(event) for event in events]
 
 
 def test_a_reset_for_another_reason_is_no_refusal() -> None:
     """The server may have done what it was asked."""
-    client = ClientConnection(Http2Limits(), 0)
-    client.sender.request(client.open(), SHAPE, framed(b"x"))
+    client = Http2ClientConnection(Http2Limits(), 0)
+    client.sender.request(client.open(), SHAPE, frame_message(b"x"))
     (event,) = client.receive(frames.settings({}) + frames.rst_stream(1, CANCEL), 0)
     assert isinstance(event, StreamReset)
     assert CANCEL == event.code
@@ -261,26 +263,26 @@ def test_the_answer_to_a_stream_that_was_given_up_is_passed_over() -> None:
     answers = list(pair.server.streams.values())
     pair.client.reset(given_up, CANCEL)
     for stream in answers:
-        pair.server.sender.respond(stream, OK_RESPONSE, framed(b"answer"))
+        pair.server.sender.respond(stream, OK_RESPONSE, frame_message(b"answer"))
     pair.exchange()
-    assert {other.id: (RESPONSE_HEAD, framed(b"answer"), OK_TRAILERS)} == outline(pair.of_client)
+    assert {other.id: (RESPONSE_HEAD, frame_message(b"answer"), OK_TRAILERS)} == outline(pair.of_client)
 
 
 def answer_head(*more: tuple[bytes, bytes], status: bytes = b"200", stream_id: int = 1, end: bool = False) -> bytes:
     """HEADERS of a response."""
     fields = ((b":status", status), (b"content-type", b"application/grpc"), *more)
-    return frames.headers(stream_id, Encoder().encode(fields), end_stream=end, frame_bytes_max=16_384)
+    return frames.headers(stream_id, HpackEncoder().encode(fields), end_stream=end, frame_bytes_max=16_384)
 
 
 def trailers(*fields: tuple[bytes, bytes], end: bool = True) -> bytes:
     """HEADERS that end a response."""
-    return frames.headers(1, Encoder().encode(fields), end_stream=end, frame_bytes_max=16_384)
+    return frames.headers(1, HpackEncoder().encode(fields), end_stream=end, frame_bytes_max=16_384)
 
 
-def asked() -> ClientConnection:
+def asked() -> Http2ClientConnection:
     """A client that has sent one request."""
-    client = ClientConnection(Http2Limits(), 0)
-    client.sender.request(client.open(), SHAPE, framed(b"x"))
+    client = Http2ClientConnection(Http2Limits(), 0)
+    client.sender.request(client.open(), SHAPE, frame_message(b"x"))
     client.receive(frames.settings({}), 0)
     return client
 
@@ -294,7 +296,7 @@ def test_interim_responses_are_passed_over() -> None:
 
 def of_fields(*fields: tuple[bytes, bytes]) -> bytes:
     """HEADERS of whatever fields."""
-    return frames.headers(1, Encoder().encode(fields), end_stream=False, frame_bytes_max=16_384)
+    return frames.headers(1, HpackEncoder().encode(fields), end_stream=False, frame_bytes_max=16_384)
 
 
 ENDS_A_STREAM = {
@@ -330,7 +332,7 @@ def test_what_ends_a_stream(flaw: str) -> None:
     events = client.receive(ENDS_A_STREAM[flaw], 0)
     assert [1] == [event.stream.id for event in events if isinstance(event, StreamReset)]
     assert not [event for event in events if isinstance(event, ConnectionEnded | StreamRefused)]
-    assert (True, {}) == (client.room > 0, client.streams)
+    assert (True, {}) == (client.streams_available > 0, client.streams)
     assert frames.rst_stream(1, 0)[:9] in client.sender.data_to_send()
 
 
@@ -338,8 +340,8 @@ def test_answers_that_are_alike_are_compared_with_their_content_length() -> None
     """RFC 9113 §8.1.1, each time: one that is longer than the ones before it is found."""
     client = asked()
     for _ in range(3):
-        client.sender.request(client.open(), SHAPE, framed(b"x"))
-    events: list[Event] = []
+        client.sender.request(client.open(), SHAPE, frame_message(b"x"))
+    events: list[Http2Event] = []
     for stream_id, body in ((1, b"abc"), (3, b"def"), (5, b"toolong"), (7, b"ghi")):
         head = frames.frame(frames.HEADERS, frames.END_HEADERS, stream_id, b"\x88\x0f\x0d\x013")
         last = frames.END_HEADERS | frames.END_STREAM
@@ -382,13 +384,13 @@ ENDS_A_CONNECTION = {
 @pytest.mark.parametrize("flaw", ENDS_A_CONNECTION)
 def test_what_ends_a_connection(flaw: str) -> None:
     """A server that breaks the protocol, or that sends without end what is no answer: its streams are lost, not refused."""
-    client = ClientConnection(Http2Limits(), 0)
-    client.sender.request(client.open(), SHAPE, framed(b"x"))
+    client = Http2ClientConnection(Http2Limits(), 0)
+    client.sender.request(client.open(), SHAPE, frame_message(b"x"))
     events = client.receive(ENDS_A_CONNECTION[flaw], 0)
     assert 1 == sum(isinstance(event, ConnectionEnded) for event in events)
     assert not [event for event in events if isinstance(event, StreamRefused)]
     assert [1] == [event.stream.id for event in events if isinstance(event, StreamReset)]
-    assert (0, []) == (client.room, client.receive(SETTLED, 0))
+    assert (0, []) == (client.streams_available, client.receive(SETTLED, 0))
 
 
 kinds = st.integers(0, 12)
@@ -403,9 +405,9 @@ answers = st.sampled_from(
 @given(st.lists(st.one_of(any_frame, answers, st.binary(max_size=30)), max_size=12), st.booleans())
 def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], is_settled: bool) -> None:
     """Any bytes: each stream ends at most once, and never as refused unless the server said so."""
-    client = ClientConnection(Http2Limits(), 0)
+    client = Http2ClientConnection(Http2Limits(), 0)
     for _ in range(3):
-        client.sender.request(client.open(), SHAPE, framed(b"x"))
+        client.sender.request(client.open(), SHAPE, frame_message(b"x"))
     if is_settled:
         client.receive(frames.settings({}), 0)
     events = [event for piece in pieces for event in client.receive(piece, 0)]
@@ -421,7 +423,7 @@ def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], is_set
 
 def test_requests_of_several_shapes_keep_their_heads() -> None:
     """What a second shape puts into the compression table moves the entries that the first one's kept frames name."""
-    shapes = [RequestShape(request_fields(b"/m/%d" % number, (b"x-shape", b"%d" % number))) for number in range(3)]
+    shapes = [RequestTemplate(request_fields(b"/m/%d" % number, (b"x-shape", b"%d" % number))) for number in range(3)]
     pair = Pair()
     expected = [shapes[number].head for number in (0, 0, 1, 0, 1, 2, 0, 1, 2)]
     for number in (0, 0, 1, 0, 1, 2, 0, 1, 2):
@@ -432,16 +434,16 @@ def test_requests_of_several_shapes_keep_their_heads() -> None:
 
 def test_a_stream_id_is_used_once_and_the_last_one_ends_the_connection() -> None:
     """RFC 9113 §5.1.1."""
-    client = ClientConnection(Http2Limits(), 0)
+    client = Http2ClientConnection(Http2Limits(), 0)
     client.receive(frames.settings({}), 0)
     assert [1, 3, 5] == [client.open().id for _ in range(3)]
     client._last_stream_id = frames.WINDOW_MAX - 2
-    assert (frames.WINDOW_MAX, 0) == (client.open().id, client.room)
+    assert (frames.WINDOW_MAX, 0) == (client.open().id, client.streams_available)
 
 
 def test_a_long_stream_earns_its_window_updates() -> None:
     """A pipeline lives for ever, and the most eager servers open two windows for each frame that they get."""
-    client = ClientConnection(Http2Limits(), 0)
+    client = Http2ClientConnection(Http2Limits(), 0)
     client.receive(frames.settings({}), 0)
     stream = client.open()
     client.sender.send_headers(stream, SHAPE.head)
@@ -455,7 +457,7 @@ def test_a_long_stream_earns_its_window_updates() -> None:
 
 def test_windows_opened_by_a_few_bytes_earn_nothing() -> None:
     """To send frames of one byte is work that a peer makes for next to nothing."""
-    client = ClientConnection(Http2Limits(), 0)
+    client = Http2ClientConnection(Http2Limits(), 0)
     client.receive(frames.settings({frames.INITIAL_WINDOW_SIZE: 0}), 0)
     stream = client.open()
     client.sender.send_headers(stream, SHAPE.head)

@@ -4,13 +4,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.net.http2.grpc_client import ReplyHead, percent_decoded, reply_head, request_head, status_of, timeout_ms
-from raftcache.net.http2.grpc_wire import Refusal, percent_encoded, trailers_of
-from raftcache.net.http2.grpc_wire import request_head as head_of_request
-from raftcache.net.http2.headers import flaw_of_request
+from raftcache.net.http2.grpc_client import (
+    ResponseHead,
+    build_request_headers,
+    parse_response_head,
+    percent_decode,
+    status_of,
+    timeout_ms,
+)
+from raftcache.net.http2.grpc_wire import ErrorStatus, percent_encode, trailers_of
+from raftcache.net.http2.grpc_wire import parse_request_head as head_of_request
+from raftcache.net.http2.headers import validate_request
 from raftcache.net.http2.hpack import Fields, HeaderList
 
-GOOD = ReplyHead(None, False)
+GOOD = ResponseHead(None, False)
 
 
 @given(st.floats(1e-6, 90_000))
@@ -23,8 +30,8 @@ def test_the_server_is_told_of_no_less_time_than_there_is(seconds: float) -> Non
 @pytest.mark.parametrize("ms", [None, 1, 2_000])
 def test_our_server_understands_the_head(ms: int | None) -> None:
     """A valid header list, a gRPC request, and the same time."""
-    fields = request_head("/a/B", ms, authority="n1:7400", scheme="http", agent="x")
-    assert "" == flaw_of_request(HeaderList(fields, False))
+    fields = build_request_headers("/a/B", ms, authority="n1:7400", scheme="http", agent="x")
+    assert "" == validate_request(HeaderList(fields, False))
     head = head_of_request(HeaderList(fields, False))
     assert ("/a/B", None if ms is None else ms * 1_000_000, None, b"200") == (
         head.method,
@@ -37,16 +44,16 @@ def test_our_server_understands_the_head(ms: int | None) -> None:
 @given(st.integers(1, 16), st.text(), st.binary(max_size=100))
 def test_a_status_arrives_as_it_was_sent(code: int, message: str, details: bytes) -> None:
     """Whatever its message and details are."""
-    sent = Refusal(code, message.encode("utf-8", "replace").decode(), details)
+    sent = ErrorStatus(code, message.encode("utf-8", "replace").decode(), details)
     assert sent == status_of(trailers_of(sent), GOOD)
 
 
 @given(st.binary())
 def test_any_bytes_are_some_message(data: bytes) -> None:
     """What is no escape, or no UTF-8, is no exception."""
-    assert isinstance(percent_decoded(data), str)
-    assert "100 %" == percent_decoded(b"100 %")
-    assert "ö" == percent_decoded(percent_encoded("ö"))
+    assert isinstance(percent_decode(data), str)
+    assert "100 %" == percent_decode(b"100 %")
+    assert "ö" == percent_decode(percent_encode("ö"))
 
 
 @pytest.mark.parametrize(
@@ -63,5 +70,5 @@ def test_any_bytes_are_some_message(data: bytes) -> None:
 )
 def test_what_is_no_grpc_has_a_status_as_well(fields: Fields, code: int | None) -> None:
     """Proxies answer in HTTP; gRPC's project says which status that is."""
-    refusal = reply_head(HeaderList(fields, False)).refusal
+    refusal = parse_response_head(HeaderList(fields, False)).error_status
     assert code == (None if refusal is None else refusal.code)

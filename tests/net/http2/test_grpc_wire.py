@@ -8,16 +8,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.gateway.grpc.server.handlers import Refusal
+from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.net.http2 import grpc_wire
-from raftcache.net.http2.grpc_wire import INTERNAL, RESOURCE_EXHAUSTED, MessageReader, WireError, framed, request_head
-from raftcache.net.http2.headers import flaw_of_trailers
+from raftcache.net.http2.grpc_wire import (
+    INTERNAL,
+    RESOURCE_EXHAUSTED,
+    MessageReader,
+    WireError,
+    frame_message,
+    parse_request_head,
+)
+from raftcache.net.http2.headers import validate_trailers
 from raftcache.net.http2.hpack import Fields, HeaderList
 from tests.framework.network.raw_http2_client import request_fields
 
 
 def head_of(*more: tuple[bytes, bytes], fields: Fields | None = None) -> grpc_wire.RequestHead:
-    return request_head(HeaderList((fields or request_fields()) + more, too_large=False))
+    return parse_request_head(HeaderList((fields or request_fields()) + more, too_large=False))
 
 
 @pytest.mark.parametrize(
@@ -76,7 +83,7 @@ def test_metadata() -> None:
 @given(st.text())
 def test_messages_of_statuses_are_percent_encoded(message: str) -> None:
     """Printable ASCII on the wire, and the text again behind it; lone surrogates become escapes."""
-    encoded = grpc_wire.percent_encoded(message)
+    encoded = grpc_wire.percent_encode(message)
     assert all(0x20 <= byte <= 0x7E for byte in encoded)
     assert message.encode("utf-8", "backslashreplace").decode() == unquote(encoded.decode())
 
@@ -84,14 +91,14 @@ def test_messages_of_statuses_are_percent_encoded(message: str) -> None:
 @pytest.mark.parametrize("message", [" ", " a", "a ", "  a b  "])
 def test_spaces_at_the_ends_of_a_message_are_encoded(message: str) -> None:
     """RFC 9113 §8.2.1 forbids them there, and a client may take the whole answer for malformed."""
-    trailers = grpc_wire.trailers_of(Refusal(5, message))
-    assert "" == flaw_of_trailers(trailers)
+    trailers = grpc_wire.trailers_of(ErrorStatus(5, message))
+    assert "" == validate_trailers(trailers)
     assert message == unquote(dict(trailers)[b"grpc-message"].decode())
 
 
 def test_trailers_carry_details_without_padding() -> None:
     """As the other implementations send them."""
-    trailers = dict(grpc_wire.trailers_of(Refusal(5, "no", b"\0")))
+    trailers = dict(grpc_wire.trailers_of(ErrorStatus(5, "no", b"\0")))
     assert {b"grpc-status": b"5", b"grpc-message": b"no", b"grpc-status-details-bin": b"AA"} == trailers
 
 
@@ -99,7 +106,7 @@ def test_trailers_carry_details_without_padding() -> None:
 def test_messages_may_be_cut_anywhere(messages: list[bytes], cuts: list[int]) -> None:
     """The same messages, however their bytes arrive; gzip or not."""
     data = b"".join(
-        framed(message) if number % 2 else b"\x01" + framed(gzip.compress(message))[1:]
+        frame_message(message) if number % 2 else b"\x01" + frame_message(gzip.compress(message))[1:]
         for number, message in enumerate(messages)
     )
     reader = MessageReader(1_000, gzip=True)
@@ -117,26 +124,26 @@ def test_a_bomb_is_not_unpacked() -> None:
     """A message that unpacks to more than is allowed is refused at the limit."""
     reader = MessageReader(10_000, gzip=True)
     packed = gzip.compress(bytes(5_000_000))
-    reader.feed(b"\x01" + framed(packed)[1:])
+    reader.feed(b"\x01" + frame_message(packed)[1:])
     with pytest.raises(WireError) as caught:
         reader.next()
-    assert RESOURCE_EXHAUSTED == caught.value.refusal.code
+    assert RESOURCE_EXHAUSTED == caught.value.error_status.code
 
 
 @pytest.mark.parametrize("more", [b"more", gzip.compress(b"more", mtime=0)], ids=["anything", "a second member"])
 def test_what_is_behind_gzip_data_is_not_lost_in_silence(more: bytes) -> None:
     """A second member, or anything else: the call fails, as with gRPC's own libraries."""
     reader = MessageReader(10_000, gzip=True)
-    reader.feed(b"\x01" + framed(gzip.compress(b"first") + more)[1:])
+    reader.feed(b"\x01" + frame_message(gzip.compress(b"first") + more)[1:])
     with pytest.raises(WireError) as caught:
         reader.next()
-    assert INTERNAL == caught.value.refusal.code
+    assert INTERNAL == caught.value.error_status.code
 
 
 def test_a_message_is_not_lost_by_what_follows_it() -> None:
     """However the bytes are cut: the message first, then the error of the next one's prefix."""
     reader = MessageReader(1_000, gzip=False)
-    reader.feed(framed(b"good") + b"\x02\x00\x00\x00\x00")
+    reader.feed(frame_message(b"good") + b"\x02\x00\x00\x00\x00")
     assert b"good" == reader.next()
     with pytest.raises(WireError):
         reader.next()
@@ -145,7 +152,7 @@ def test_a_message_is_not_lost_by_what_follows_it() -> None:
 def test_a_message_that_cannot_be_unpacked_stays_counted() -> None:
     """Whoever counts what is buffered takes off what the reader still holds, and comes to nothing."""
     reader = MessageReader(1_000, gzip=True)
-    reader.feed(data := b"\x01" + framed(b"no gzip")[1:])
+    reader.feed(data := b"\x01" + frame_message(b"no gzip")[1:])
     with pytest.raises(WireError):
         reader.next()
     assert len(data) == reader.buffered
@@ -163,4 +170,4 @@ def test_bad_prefixes_are_refused_before_the_message_comes(data: bytes, code: in
     """Too long, of an unknown kind, or compressed by nothing that was named."""
     with pytest.raises(WireError) as caught:
         MessageReader(1_000, gzip=False).feed(data)
-    assert code == caught.value.refusal.code
+    assert code == caught.value.error_status.code

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftcache.net.http2 import huffman
 from raftcache.net.http2.errors import HpackError
-from raftcache.net.http2.hpack import Decoder, Encoder, Fields, HeaderList
+from raftcache.net.http2.hpack import Fields, HeaderList, HpackDecoder, HpackEncoder
 from raftcache.net.http2.hpack_static import STATIC_TABLE
 
 names = st.sampled_from([b":path", b":method", b"te", b"user-agent", b"authorization", b"x-a", b"grpc-timeout"])
@@ -19,8 +19,8 @@ values = st.one_of(st.sampled_from([b"POST", b"trailers", b"", b"1S"]), st.binar
 header_lists = st.lists(st.tuples(names, values), max_size=12).map(tuple)
 
 
-def decoder() -> Decoder:
-    return Decoder(1 << 20)
+def decoder() -> HpackDecoder:
+    return HpackDecoder(1 << 20)
 
 
 def pairs(headers: object) -> Fields:
@@ -73,7 +73,7 @@ def test_huffman_accepts_what_the_oracle_accepts(data: bytes) -> None:
 @given(st.lists(header_lists, max_size=8), st.lists(st.integers(0, 8192), max_size=8))
 def test_the_oracle_decodes_what_we_encode(lists: list[Fields], sizes: list[int]) -> None:
     """Any sequence of header lists, with table sizes that change between them."""
-    ours, theirs = Encoder(), oracle.Decoder(max_header_list_size=1 << 20)
+    ours, theirs = HpackEncoder(), oracle.Decoder(max_header_list_size=1 << 20)
     own = decoder()
     for number, fields in enumerate(lists):
         if number < len(sizes):
@@ -139,7 +139,7 @@ def test_mutated_traffic_is_decoded_alike() -> None:
 
 def test_a_repeated_block_is_decoded_once() -> None:
     """The same object comes back while the table stays as it is, and another one when indexes mean something else."""
-    ours, encoder = decoder(), Encoder()
+    ours, encoder = decoder(), HpackEncoder()
     fields: Fields = ((b":path", b"/a"), (b"x-a", b"1"))
     ours.decode(encoder.encode(fields))
     block = encoder.encode(fields)
@@ -151,7 +151,7 @@ def test_a_repeated_block_is_decoded_once() -> None:
 
 def test_a_list_beyond_the_limit_keeps_the_tables_in_step() -> None:
     """What does not fit is dropped, and the entries that the block added are there."""
-    ours, encoder = Decoder(200), Encoder()
+    ours, encoder = HpackDecoder(200), HpackEncoder()
     large = ours.decode(encoder.encode(tuple((b"x-%d" % number, b"v" * 20) for number in range(20))))
     assert (True, 3) == (large.too_large, len(large.fields))
     assert ((b"x-19", b"v" * 20),) == ours.decode(encoder.encode(((b"x-19", b"v" * 20),))).fields
@@ -159,7 +159,7 @@ def test_a_list_beyond_the_limit_keeps_the_tables_in_step() -> None:
 
 def test_secrets_never_enter_a_table() -> None:
     """They are marked as never indexed (§6.2.3)."""
-    block = Encoder().encode(((b"authorization", b"Bearer x"),))
+    block = HpackEncoder().encode(((b"authorization", b"Bearer x"),))
     assert 0x10 == block[0] & 0xF0
     decoded: HeaderList = decoder().decode(block)
     assert ((b"authorization", b"Bearer x"),) == decoded.fields

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from raftcache.net.http2 import frames
 from raftcache.net.http2.connection import Http2Limits
-from raftcache.net.http2.grpc_wire import OK_RESPONSE, OK_TRAILERS, RESPONSE_HEAD, framed
-from raftcache.net.http2.hpack import Encoder
-from raftcache.net.http2.sender import ResponseShape
-from raftcache.net.http2.server import ServerConnection
-from raftcache.net.http2.stream import ConnectionEnded, DataReceived, Event, HeadersReceived, StreamReset
+from raftcache.net.http2.grpc_wire import OK_RESPONSE, OK_TRAILERS, RESPONSE_HEAD, frame_message
+from raftcache.net.http2.hpack import HpackEncoder
+from raftcache.net.http2.sender import ResponseTemplate
+from raftcache.net.http2.server import Http2ServerConnection
+from raftcache.net.http2.stream import ConnectionEnded, DataReceived, HeadersReceived, Http2Event, StreamReset
 from tests.framework.network.raw_http2_client import request_fields
 
 
@@ -24,7 +24,7 @@ class Pair:
     """An `h2` client and our server, joined."""
 
     def __init__(self, **settings_of_client: int) -> None:
-        self.server = ServerConnection(Http2Limits(), 0)
+        self.server = Http2ServerConnection(Http2Limits(), 0)
         self.client = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True))
         self.client.initiate_connection()
         if settings_of_client:
@@ -34,9 +34,9 @@ class Pair:
         self.seen: list[h2.events.Event] = []
         self.exchange()
 
-    def exchange(self) -> list[Event]:
+    def exchange(self) -> list[Http2Event]:
         """Carries bytes both ways until there are none."""
-        events: list[Event] = []
+        events: list[Http2Event] = []
         while True:
             sent, received = self.client.data_to_send(), self.server.sender.data_to_send()
             if not sent and not received:
@@ -68,7 +68,7 @@ def test_answers_of_any_size_arrive_through_any_window(bodies: list[bytes], wind
     opened = [event for event in pair.exchange() if isinstance(event, HeadersReceived)]
     assert ids == [event.stream.id for event in opened]
     for event, body in zip(opened, bodies, strict=True):
-        pair.server.sender.respond(event.stream, OK_RESPONSE, framed(body))
+        pair.server.sender.respond(event.stream, OK_RESPONSE, frame_message(body))
     for _ in range(100):
         pair.exchange()
         if pair.ended() == set(ids):
@@ -76,19 +76,19 @@ def test_answers_of_any_size_arrive_through_any_window(bodies: list[bytes], wind
         pair.client.increment_flow_control_window(30_000)
         for stream_id in set(ids) - pair.ended():
             pair.client.increment_flow_control_window(30_000, stream_id)
-    assert [framed(body) for body in bodies] == [pair.body(stream_id) for stream_id in ids]
+    assert [frame_message(body) for body in bodies] == [pair.body(stream_id) for stream_id in ids]
     assert ({}, 0) == (pair.server.streams, pair.server.sender.unsent)
 
 
 def requests() -> bytes:
     """What a client sends: settings, requests whole and in pieces, padded, with priority, a ping, a reset, trailers."""
-    encoder = Encoder()
+    encoder = HpackEncoder()
     head = encoder.encode(request_fields())
     parts = [
         frames.PREFACE,
         frames.settings({frames.INITIAL_WINDOW_SIZE: 100_000}),
         frames.headers(1, head, end_stream=False, frame_bytes_max=7),
-        frames.frame(frames.DATA, frames.PADDED | frames.END_STREAM, 1, b"\x03" + framed(b"one") + bytes(3)),
+        frames.frame(frames.DATA, frames.PADDED | frames.END_STREAM, 1, b"\x03" + frame_message(b"one") + bytes(3)),
         frames.frame(
             frames.HEADERS,
             frames.PRIORITY_FIELDS | frames.END_HEADERS,
@@ -96,7 +96,7 @@ def requests() -> bytes:
             b"\x00\x00\x00\x00\x10" + encoder.encode(request_fields()),
         ),
         frames.frame(frames.PING, 0, 0, b"12345678"),
-        frames.frame(frames.DATA, 0, 3, framed(b"two")),
+        frames.frame(frames.DATA, 0, 3, frame_message(b"two")),
         frames.headers(3, encoder.encode(((b"x-trailer", b"1"),)), end_stream=True, frame_bytes_max=100),
         frames.headers(5, encoder.encode(request_fields()), end_stream=False, frame_bytes_max=100),
         frames.rst_stream(5, 8),
@@ -105,7 +105,7 @@ def requests() -> bytes:
     return b"".join(parts)
 
 
-def outline(events: list[Event]) -> list[object]:
+def outline(events: list[Http2Event]) -> list[object]:
     """What happened on each stream, however it was cut."""
     found: dict[int, list[object]] = {}
     for event in events:
@@ -119,15 +119,15 @@ def outline(events: list[Event]) -> list[object]:
     return sorted(found.items())
 
 
-WHOLE = [(1, [framed(b"one"), True, None]), (3, [framed(b"two"), True, None]), (5, [b"", False, 8])]
+WHOLE = [(1, [frame_message(b"one"), True, None]), (3, [frame_message(b"two"), True, None]), (5, [b"", False, 8])]
 
 
 @given(st.lists(st.integers(1, 400), max_size=30))
 def test_input_may_be_cut_anywhere(cuts: list[int]) -> None:
     """The events are the same, however the bytes arrive."""
-    data, server = requests(), ServerConnection(Http2Limits(), 0)
+    data, server = requests(), Http2ServerConnection(Http2Limits(), 0)
     places = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
-    events: list[Event] = []
+    events: list[Http2Event] = []
     for lo, hi in itertools.pairwise(places):
         events += server.receive(data[lo:hi], 0)
     assert WHOLE == outline(events)
@@ -135,7 +135,7 @@ def test_input_may_be_cut_anywhere(cuts: list[int]) -> None:
 
 def test_input_may_come_byte_by_byte() -> None:
     """The extreme of it."""
-    server = ServerConnection(Http2Limits(), 0)
+    server = Http2ServerConnection(Http2Limits(), 0)
     events = [event for byte in requests() for event in server.receive(bytes([byte]), 0)]
     assert WHOLE == outline(events)
 
@@ -149,14 +149,14 @@ any_frame = st.builds(frames.frame, kinds, st.integers(0, 255), st.integers(0, 7
 @given(st.lists(st.one_of(any_frame, st.binary(max_size=30), st.just(requests()[24:])), max_size=12), st.booleans())
 def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], has_preface: bool) -> None:
     """Any bytes: at most the connection ends. What is kept stays in step with what was told."""
-    server = ServerConnection(Http2Limits(streams_max=3), 0)
+    server = Http2ServerConnection(Http2Limits(streams_max=3), 0)
     if has_preface:
         server.receive(frames.PREFACE + frames.settings({}), 0)
     for piece in pieces:
         events = server.receive(piece, 0)
         for event in events:
             if isinstance(event, HeadersReceived) and event.stream.id in server.streams and event.ended:
-                server.sender.respond(event.stream, OK_RESPONSE, framed(b"x"))
+                server.sender.respond(event.stream, OK_RESPONSE, frame_message(b"x"))
         if any(isinstance(event, ConnectionEnded) for event in events):
             assert not server.streams
             assert not server.receive(b"anything", 0)
@@ -170,8 +170,8 @@ def test_one_large_answer_holds_up_no_other() -> None:
     for stream_id in (1, 3):
         pair.client.send_headers(stream_id, request_fields(), end_stream=True)
     large, small = [event.stream for event in pair.exchange() if isinstance(event, HeadersReceived)]
-    pair.server.sender.respond(large, OK_RESPONSE, framed(bytes(500_000)))
-    pair.server.sender.respond(small, OK_RESPONSE, framed(bytes(100)))
+    pair.server.sender.respond(large, OK_RESPONSE, frame_message(bytes(500_000)))
+    pair.server.sender.respond(small, OK_RESPONSE, frame_message(bytes(100)))
     pair.client.increment_flow_control_window(40_000)
     pair.exchange()
     assert {3} == pair.ended()
@@ -203,7 +203,7 @@ def test_table_sizes_of_the_client_are_kept() -> None:
     for stream_id in (1, 3, 5):
         pair.client.send_headers(stream_id, request_fields(), end_stream=True)
         (event,) = [each for each in pair.exchange() if isinstance(each, HeadersReceived)]
-        pair.server.sender.respond(event.stream, OK_RESPONSE, framed(b"x"))
+        pair.server.sender.respond(event.stream, OK_RESPONSE, frame_message(b"x"))
         pair.exchange()
     assert {1, 3, 5} == pair.ended()
 
@@ -211,9 +211,11 @@ def test_table_sizes_of_the_client_are_kept() -> None:
 @pytest.mark.parametrize("padding", [0, 200])
 def test_data_beyond_the_window_is_refused(padding: int) -> None:
     """Padding counts (§6.9.1)."""
-    server = ServerConnection(Http2Limits(stream_window=100), 0)
+    server = Http2ServerConnection(Http2Limits(stream_window=100), 0)
     server.receive(frames.PREFACE + frames.settings({}), 0)
-    server.receive(frames.headers(1, Encoder().encode(request_fields()), end_stream=False, frame_bytes_max=16_384), 0)
+    server.receive(
+        frames.headers(1, HpackEncoder().encode(request_fields()), end_stream=False, frame_bytes_max=16_384), 0
+    )
     payload = bytes([padding]) + bytes(10 + padding) if padding else bytes(101)
     events = server.receive(frames.frame(frames.DATA, frames.PADDED if padding else 0, 1, payload), 0)
     assert [3] == [event.code for event in events if isinstance(event, StreamReset)]
@@ -222,7 +224,7 @@ def test_data_beyond_the_window_is_refused(padding: int) -> None:
 def test_responses_of_several_shapes_keep_their_headers() -> None:
     """What a second shape puts into the compression table moves the entries that the first one's kept frames name."""
     shapes = [
-        ResponseShape(((b":status", b"200"), (b"x-shape", b"%d" % n)), ((b"grpc-status", b"0"),)) for n in range(3)
+        ResponseTemplate(((b":status", b"200"), (b"x-shape", b"%d" % n)), ((b"grpc-status", b"0"),)) for n in range(3)
     ]
     pair = Pair()
     expected: dict[int, bytes] = {}
@@ -232,7 +234,7 @@ def test_responses_of_several_shapes_keep_their_headers() -> None:
         for event in pair.exchange():
             if isinstance(event, HeadersReceived):
                 expected[stream_id] = b"%d" % number
-                pair.server.sender.respond(event.stream, shapes[number], framed(b"x"))
+                pair.server.sender.respond(event.stream, shapes[number], frame_message(b"x"))
         pair.exchange()
     received = {
         event.stream_id: dict(event.headers)[b"x-shape"]

@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.metadata import Directory, with_node
+from raftcache.catalog.metadata import ClusterMetadata, with_node
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError
-from tests.framework.nodes.cluster import CATALOG, Nodes, administer
+from tests.framework.nodes.cluster import CATALOG, InProcessCluster, administer
 
 
 def test_change_without_a_majority_names_the_catalog(monkeypatch: pytest.MonkeyPatch) -> None:
     """The operator has named no shard, so "its shard" would explain nothing."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead(CATALOG)
     nodes.isolate(leader)
     nodes.tick(40)
@@ -23,19 +23,19 @@ def test_change_without_a_majority_names_the_catalog(monkeypatch: pytest.MonkeyP
 
 def test_change_that_loses_its_majority_midway_has_an_unknown_outcome() -> None:
     """It is in the leader's log, and commits when the others return."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead(CATALOG)
     nodes.tick(5)
     others = [node for node in nodes if node is not leader]
 
-    def change(directory: Directory) -> Directory:
+    def change(directory: ClusterMetadata) -> ClusterMetadata:
         for node in others:
             node.kill()
         return with_node(directory, replace(directory.nodes[others[0].node], admin_address="moved:1"))
 
-    outcomes: list[Directory | RaftCacheError] = []
-    leader.engine.shared_directory.update(change, outcomes.append)
+    outcomes: list[ClusterMetadata | RaftCacheError] = []
+    leader.engine.replicated_metadata.update(change, outcomes.append)
     nodes.until(lambda: bool(outcomes), "an answer")
     others[1].start()
-    nodes.until(lambda: "moved:1" == others[1].engine.directory.nodes[others[0].node].admin_address, "the commit")
+    nodes.until(lambda: "moved:1" == others[1].engine.metadata.nodes[others[0].node].admin_address, "the commit")
     assert [OutcomeUnknown] == [type(outcome) for outcome in outcomes]

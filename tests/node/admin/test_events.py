@@ -1,33 +1,35 @@
 """Events in a cluster: reasons, copies, lost nodes, and the times of problems."""
 
-from raftcache.node.admin.event_replication import EventCopies, keepers
+from raftcache.node.admin.event_replication import EventReplicator, keeper_nodes
 from raftcache.node.status import cluster_info, local_status
 from raftcache.shard.rpc.kinds import KIND_KEEP_EVENTS
-from raftcache.telemetry.events import LIMIT_MAX, Event, EventFilter
-from raftcache.telemetry.journal import BYTES_MAX, Journal
-from raftcache.telemetry.problem_times import Onsets
-from tests.framework.nodes.cluster import CATALOG, SHARD, Call, Node, Nodes, administer
+from raftcache.telemetry.events import LIMIT_MAX, EventFilter, JournalEvent
+from raftcache.telemetry.journal import BYTES_MAX, EventJournal
+from raftcache.telemetry.problem_times import ProblemTimes
+from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, RecordedRpc, administer
 
 
 class Journals:
     """Four nodes with journals; three of them are keepers."""
 
     def __init__(self, bytes_max: int = BYTES_MAX) -> None:
-        self.nodes = Nodes(4, init=False)
-        kept = keepers(self.nodes.init(1))
+        self.nodes = InProcessCluster(4, init=False)
+        kept = keeper_nodes(self.nodes.init(1))
         self.keepers = [self.nodes[node] for node in kept]
         (self.other,) = set(self.nodes) - set(self.keepers)
-        self.of: dict[Node, Journal] = {}
-        self._copies: dict[Node, EventCopies] = {}
+        self.of: dict[InProcessNode, EventJournal] = {}
+        self._copies: dict[InProcessNode, EventReplicator] = {}
         for node in self.nodes:
             self.attach(node, bytes_max)
 
-    def attach(self, node: Node, bytes_max: int = BYTES_MAX) -> None:
+    def attach(self, node: InProcessNode, bytes_max: int = BYTES_MAX) -> None:
         assert node.host is not None
-        self.of[node] = Journal(node.node, "n", node.clock.wall_ms, run=f"{node.node}.{node.life}", bytes_max=bytes_max)
-        self._copies[node] = EventCopies(node.host, self.of[node])
+        self.of[node] = EventJournal(
+            node.node, "n", node.clock.wall_ms, run=f"{node.node}.{node.life}", bytes_max=bytes_max
+        )
+        self._copies[node] = EventReplicator(node.host, self.of[node])
 
-    def copy(self, rounds: int = 1) -> list[Call]:
+    def copy(self, rounds: int = 1) -> list[RecordedRpc]:
         """Returns the requests of the last round."""
         for _ in range(rounds):
             before = len(self.nodes.calls)
@@ -37,8 +39,8 @@ class Journals:
             self.nodes.run()
         return [call for call in self.nodes.calls[before:] if call.kind == KIND_KEEP_EVENTS]
 
-    def ask(self, node: Node) -> tuple[list[Event], list[str]]:
-        return administer(self.nodes, node.administration.diagnosis.events(EventFilter(limit=LIMIT_MAX)))
+    def ask(self, node: InProcessNode) -> tuple[list[JournalEvent], list[str]]:
+        return administer(self.nodes, node.administration.diagnostics.events(EventFilter(limit=LIMIT_MAX)))
 
 
 def test_a_storm_without_a_quorum_outlives_the_node_that_reported_it() -> None:
@@ -97,9 +99,9 @@ def test_full_journals_come_to_rest() -> None:
 
 def test_elections_say_why() -> None:
     """A start, a hand-over and a partition, from both sides."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
 
-    def reasons(node: Node, name: str) -> list[object]:
+    def reasons(node: InProcessNode, name: str) -> list[object]:
         return [fields["reason"] for fields in node.observer.of(name) if fields["shard"] == SHARD]
 
     first = nodes.lead()
@@ -117,7 +119,7 @@ def test_elections_say_why() -> None:
 
 def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> None:
     """A busy node reads the request for its vote and the new leader's first entry in one turn."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     nodes.until(nodes.level, "the first entry")
     nodes[2].replica().known_role = nodes[1].replica().raft.role
@@ -128,10 +130,10 @@ def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> Non
 
 def test_a_problem_dates_from_its_latest_beginning() -> None:
     """Not from an earlier time that has ended, and not from the question."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.lead(CATALOG)
     node = nodes.lead()
-    onsets = Onsets(node.clock.wall_ms)
+    onsets = ProblemTimes(node.clock.wall_ms)
     node.observer.event = lambda name, **fields: onsets.record(name, fields)  # type: ignore[method-assign]
     for node.memory_free in (0, 1 << 40, 0):
         nodes.tick()
@@ -139,7 +141,7 @@ def test_a_problem_dates_from_its_latest_beginning() -> None:
     nodes.isolate(node)
     nodes.tick(60)
     answer = local_status(node.engine, version="", build="") | {"since": onsets.since_ms, "notices": ["b'key' is odd"]}
-    found = {each.code: each for each in cluster_info(node.engine.directory, {node.node: answer}).findings}
+    found = {each.code: each for each in cluster_info(node.engine.metadata, {node.node: answer}).findings}
     assert began_ms == found["memory_full"].since_ms
     assert began_ms < found["quorum_lost"].since_ms <= began_ms + 4000
     assert "quorum-lost.md" in found["quorum_lost"].advice

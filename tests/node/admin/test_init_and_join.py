@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.metadata import Directory, DirectoryNode, first_directory
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import (
     DeadlineExpired,
     InvalidRequest,
@@ -17,7 +17,7 @@ from raftcache.errors import (
 )
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.admin.bootstrap import INIT_SHARD_TIMEOUT_NS, INIT_TIMEOUT_NS
-from raftcache.node.node import Host
+from raftcache.node.node import Node
 from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import decode_replies, encode_requests
 from raftcache.shard.rpc.answers import unwrap, wrap, wrap_error
@@ -25,27 +25,37 @@ from raftcache.shard.rpc.kinds import KIND_FORWARD, KIND_IDENTIFY, KIND_INIT, KI
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
 from tests.framework.fakes.disk import SimulatedCrash
-from tests.framework.nodes.cluster import CATALOG, SHARD, Call, Ended, Node, Nodes, administer
+from tests.framework.nodes.cluster import (
+    CATALOG,
+    SHARD,
+    InProcessCluster,
+    InProcessNode,
+    ProcessEnded,
+    RecordedRpc,
+    administer,
+)
 
 
-def blank(count: int = 3) -> Nodes:
-    return Nodes(count, init=False)
+def blank(count: int = 3) -> InProcessCluster:
+    return InProcessCluster(count, init=False)
 
 
-def init(nodes: Nodes, asked: Node, members: list[Node] | None = None, *, shards: int = 1) -> ClusterId:
+def init(
+    nodes: InProcessCluster, asked: InProcessNode, members: list[InProcessNode] | None = None, *, shards: int = 1
+) -> ClusterId:
     assert asked.host is not None
     addresses = [node.address for node in members or list(nodes)]
     return administer(nodes, asked.administration.init(addresses, shards))
 
 
-def answer(host: Host, kind: int, payload: bytes) -> dict[str, object]:
+def answer(host: Node, kind: int, payload: bytes) -> dict[str, object]:
     """What the host answers at once."""
     answers: list[bytes] = []
     host.on_request(host.node, kind, payload, answers.append)
     return unwrap(answers[0])
 
 
-def works(nodes: Nodes) -> None:
+def works(nodes: InProcessCluster) -> None:
     """One cluster, all of whose members began with the very same states."""
     clusters = {node.host.cluster for node in nodes if node.host is not None}
     assert 1 == len(clusters), clusters
@@ -68,7 +78,7 @@ def test_node_that_is_asked_need_not_be_named() -> None:
     nodes = blank()
     init(nodes, nodes[1], [nodes[2], nodes[3]])
     works(nodes)
-    assert {1, 2, 3} == set(nodes[1].engine.directory.nodes)
+    assert {1, 2, 3} == set(nodes[1].engine.metadata.nodes)
 
 
 @pytest.mark.parametrize("asked", [1, 3])
@@ -85,9 +95,9 @@ def test_init_that_is_repeated_reports_what_it_finds(asked: int) -> None:
 def test_init_that_was_interrupted_is_finished_from_any_node(told: int, again: int) -> None:
     """The node that makes the cluster dies after it has told some of the others: whoever is asked next goes on with its plan."""
     nodes = blank()
-    counted: list[Call] = []
+    counted: list[RecordedRpc] = []
 
-    def die(call: Call) -> bool:
+    def die(call: RecordedRpc) -> bool:
         if call.kind != KIND_INIT:
             return False
         counted.append(call)
@@ -117,7 +127,7 @@ def test_crash_of_a_member_at_any_step_of_its_init_is_made_good_by_repeating_it(
         victim.disk.crash_at = victim.disk.operations + step
         try:
             administer(nodes, nodes[1].administration.init([n.address for n in nodes], 1), ticks=5)
-        except (AssertionError, RaftCacheError, SimulatedCrash, Ended, OSError):
+        except (AssertionError, RaftCacheError, SimulatedCrash, ProcessEnded, OSError):
             steps += 1
         else:
             if victim.disk.crash_at is not None and victim.disk.operations < victim.disk.crash_at:
@@ -126,7 +136,7 @@ def test_crash_of_a_member_at_any_step_of_its_init_is_made_good_by_repeating_it(
         victim.start()
         nodes.run()
         assert nodes[1].host is not None
-        nodes[1].host.making = None
+        nodes[1].host.initializing_cluster = None
         init(nodes, nodes[1])
         works(nodes)
     assert steps > 5, "the init of a member was interrupted at many steps"
@@ -169,7 +179,7 @@ def test_member_on_another_port_by_now_is_told_there() -> None:
     init(nodes, nodes[1])
     works(nodes)
     nodes.until(
-        lambda: nodes[1].engine.directory.nodes[NodeId(3)].peer_address == nodes[3].address, "its entry to be corrected"
+        lambda: nodes[1].engine.metadata.nodes[NodeId(3)].peer_address == nodes[3].address, "its entry to be corrected"
     )
 
 
@@ -213,7 +223,7 @@ def test_node_that_tells_others_a_wrong_address_is_refused(where: str) -> None:
     host = nodes[3].host
     assert host is not None
     wrong = "127.0.0.1:9" if where == "nowhere" else nodes[2].address
-    host.entry = DirectoryNode(host.node, "n3", wrong, wrong, wrong)
+    host.entry = NodeMetadata(host.node, "n3", wrong, wrong, wrong)
     with pytest.raises(InvalidRequest, match="advertise_peer"):
         init(nodes, nodes[1])
     assert nodes[1].host is not None
@@ -260,19 +270,19 @@ def test_plan_that_nobody_was_told_can_be_made_anew() -> None:
     nodes.hold_calls = lambda call: False
     nodes.held.clear()
     init(nodes, nodes[1], [nodes[1], nodes[2], nodes[3]], shards=2)
-    assert {1, 2, 3} == set(nodes[1].engine.directory.nodes)
-    assert 3 == len(nodes[1].engine.directory.shards)
+    assert {1, 2, 3} == set(nodes[1].engine.metadata.nodes)
+    assert 3 == len(nodes[1].engine.metadata.shards)
 
 
 def test_init_waits_for_a_member_that_is_still_at_it() -> None:
     """The caller of the first attempt gave up, the member goes on; the second attempt is no failure. It has time by the shard."""
     nodes = blank(3)
-    asked: list[Call] = []
+    asked: list[RecordedRpc] = []
 
-    def observe(call: Call) -> bool:
+    def observe(call: RecordedRpc) -> bool:
         if call.kind == KIND_INIT and call.target == 2:
             asked.append(call)
-            nodes[2].host._initialising = len(asked) < 3  # type: ignore[union-attr]
+            nodes[2].host._init_running = len(asked) < 3  # type: ignore[union-attr]
         return False
 
     nodes.hold_calls = observe
@@ -287,10 +297,10 @@ def test_init_waits_for_a_member_that_is_still_at_it() -> None:
 def test_two_inits_at_once_do_not_tear_the_nodes_apart() -> None:
     """Two operators, two nodes, one moment: at most one goes through, and a repetition ends with one cluster."""
     for seed in range(5):
-        nodes = Nodes(3, init=False, seed=seed)
+        nodes = InProcessCluster(3, init=False, seed=seed)
         addresses = [node.address for node in nodes]
 
-        async def both(nodes: Nodes = nodes, addresses: list[str] = addresses) -> list[object]:
+        async def both(nodes: InProcessCluster = nodes, addresses: list[str] = addresses) -> list[object]:
             calls = [nodes[n].administration.init(addresses, 1) for n in (1, 2)]
             return await asyncio.gather(*calls, return_exceptions=True)
 
@@ -309,8 +319,8 @@ def test_member_that_makes_a_cluster_itself_joins_no_other() -> None:
     nodes = blank(2)
     host = nodes[1].host
     assert host is not None
-    host.making = ClusterId(5)
-    other = first_directory(ClusterId(6), [host.entry], 1)
+    host.initializing_cluster = ClusterId(5)
+    other = initial_metadata(ClusterId(6), [host.entry], 1)
     with pytest.raises(Unavailable):
         answer(host, KIND_INIT, other.encode())
     with pytest.raises(Unavailable):
@@ -322,7 +332,7 @@ def test_restart_in_the_midst_of_an_init_begins_again_from_nothing() -> None:
     """Before the cluster's id is durable nothing of the attempt counts."""
     nodes = blank()
     entries = [node.host.entry for node in nodes if node.host is not None]
-    plan = first_directory(ClusterId(5), entries, 1)
+    plan = initial_metadata(ClusterId(5), entries, 1)
     host = nodes[1].host
     assert host is not None
     steps = host.init_steps(plan)
@@ -338,8 +348,8 @@ def test_restart_in_the_midst_of_an_init_begins_again_from_nothing() -> None:
 # --- Joining ------------------------------------------------------------------------------------------------------
 
 
-def member_and_stranger() -> tuple[Nodes, Node, Node]:
-    nodes = Nodes(3)
+def member_and_stranger() -> tuple[InProcessCluster, InProcessNode, InProcessNode]:
+    nodes = InProcessCluster(3)
     nodes.lead(CATALOG)
     return nodes, nodes[1], nodes.add()
 
@@ -352,7 +362,7 @@ def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
     assert newcomer.host is not None
     with pytest.raises((AssertionError, RaftCacheError)):
         administer(nodes, member.administration.node_join(newcomer.address), ticks=40)
-    assert newcomer.node in member.engine.directory.nodes
+    assert newcomer.node in member.engine.metadata.nodes
     assert newcomer.host.cluster is None
     nodes.hold_calls = lambda call: False
     newcomer.crash()
@@ -360,14 +370,14 @@ def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
     for _ in range(2):
         assert newcomer.node == administer(nodes, member.administration.node_join(newcomer.address)).node
     nodes.tick(5)
-    assert member.engine.directory == newcomer.engine.directory
+    assert member.engine.metadata == newcomer.engine.metadata
 
 
 def test_join_at_a_silent_port_asks_for_a_peer_address() -> None:
     """The admin port, one further, accepts the connection and sends no greeting."""
     nodes, member, newcomer = member_and_stranger()
 
-    def expire(call: Call) -> bool:
+    def expire(call: RecordedRpc) -> bool:
         call.answer(DeadlineExpired("the request never left"))
         return True
 
@@ -383,7 +393,7 @@ def test_join_of_a_node_of_another_cluster_is_refused() -> None:
     assert member.host is not None
     with pytest.raises(PreconditionFailed, match="belongs to cluster"):
         administer(nodes, member.administration.node_join(newcomer.address))
-    assert newcomer.node not in member.engine.directory.nodes
+    assert newcomer.node not in member.engine.metadata.nodes
 
 
 def test_joined_node_serves_clients_before_it_has_a_replica() -> None:
@@ -401,7 +411,7 @@ def test_directory_that_does_not_name_the_node_makes_it_no_member() -> None:
     """A join with somebody else's invitation is refused."""
     _nodes, member, newcomer = member_and_stranger()
     assert newcomer.host is not None
-    payload = (7).to_bytes(8, "little") + member.engine.directory.encode()
+    payload = (7).to_bytes(8, "little") + member.engine.metadata.encode()
     with pytest.raises(InvalidRequest):
         answer(newcomer.host, KIND_JOIN, payload)
     assert newcomer.host.cluster is None
@@ -440,7 +450,7 @@ def test_answer_that_is_none_is_an_unknown_outcome(payload: bytes) -> None:
 @pytest.mark.parametrize("joined", [True, False])
 def test_nonsense_of_every_kind_gets_one_answer_and_ends_nothing(kind: int, payload: bytes, joined: bool) -> None:
     """Nothing that another node sends can end this one."""
-    nodes = Nodes(1, init=joined)
+    nodes = InProcessCluster(1, init=joined)
     node = nodes[1]
     assert node.host is not None
     answers: list[bytes] = []
@@ -453,6 +463,6 @@ def test_nonsense_of_every_kind_gets_one_answer_and_ends_nothing(kind: int, payl
 
 def test_directory_survives_its_bytes() -> None:
     """Encoded and decoded it is the same, epoch and all."""
-    nodes = Nodes(3, shards=3)
-    directory = nodes[1].engine.directory
-    assert directory == Directory.decode(directory.encode(), directory.epoch)
+    nodes = InProcessCluster(3, shards=3)
+    directory = nodes[1].engine.metadata
+    assert directory == ClusterMetadata.decode(directory.encode(), directory.epoch)

@@ -2,20 +2,20 @@
 
 import pytest
 
-from raftcache.catalog.jobs import Drain, Label
+from raftcache.catalog.jobs import DrainSpec, LabelSpec
 from raftcache.errors import PreconditionFailed
 from raftcache.node.admin.findings import Finding
 from tests.controller.balancer.test_balancer import cluster, configure, planned
 from tests.controller.test_node_replacement import empty_node
-from tests.framework.nodes.cluster import SHARD, Node, Nodes, administer, change, settled
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer, change, settled
 
 
-def joined(nodes: Nodes, node: Node) -> str:
+def joined(nodes: InProcessCluster, node: InProcessNode) -> str:
     """Returns what `node join` says about the node."""
     return administer(nodes, nodes[1].administration.node_join(node.address)).description
 
 
-def problems(nodes: Nodes) -> list[Finding]:
+def problems(nodes: InProcessCluster) -> list[Finding]:
     """Returns the problems that `status` lists."""
     return [
         each for each in administer(nodes, nodes[1].administration.cluster()).findings if each.severity == "problem"
@@ -30,7 +30,7 @@ def test_join_tells_new_nodes_from_members() -> None:
         "node n4 (4) at 127.0.0.1:7004 has joined; it holds no replicas yet, and balance begins to move its share to it after 1m (balance.after)"
     ) == joined(nodes, new)
     assert "node n2 (2) at 127.0.0.1:7002 is a member already; it holds 2 replicas" == joined(nodes, nodes[2])
-    administer(nodes, asked.ops.file(Drain((new.node,))))
+    administer(nodes, asked.jobs.submit(DrainSpec((new.node,))))
     assert joined(nodes, new).endswith("is a member already; it is still drained and gets no replicas")
     administer(nodes, asked.node_remove(new.node))
     assert " has joined again; " in joined(nodes, new)
@@ -53,7 +53,7 @@ def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
             new.disk_free = 0
         case "other nodes have a zone":
             for number, zone in enumerate("abc", 1):
-                administer(nodes, nodes[1].administration.ops.file(Label((nodes[number].node,), {"zone": zone})))
+                administer(nodes, nodes[1].administration.jobs.submit(LabelSpec((nodes[number].node,), {"zone": zone})))
         case _:
             for old in (1, 2, 3):
                 change(nodes, nodes[1], "move", nodes[old], nodes[old + 3], SHARD)
@@ -102,5 +102,5 @@ def test_status_follows_the_healing_of_a_dead_node() -> None:
         "node n3 (3) does not answer; its replicas are being rebuilt on other nodes (2 left)" == problems(nodes)[0].text
     )
     configure(nodes, "ops.moves-max 4")
-    nodes.until(lambda: not nodes[1].engine.directory.open_ops(), "healing to end")
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "healing to end")
     assert "its replicas were rebuilt on other nodes: `raftcache node remove n3`" in problems(nodes)[0].text

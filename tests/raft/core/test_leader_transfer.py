@@ -277,13 +277,13 @@ def test_leader_goes_on_where_the_target_cannot_lead() -> None:
         cluster[2].call("request_snapshot", Index(1))
         cluster.settle()
     with cluster.dropping(lambda m: isinstance(m, InstallSnapshot)):
-        assert cluster[1].raft.may_take_over(TWO)
+        assert cluster[1].raft.is_transfer_candidate(TWO)
         hand_over(cluster, 2)
         assert cluster[1].raft.lead_transferee == NO_REPLICA
         cluster.propose(1, b"y")
-        assert not cluster[1].raft.may_take_over(TWO)
+        assert not cluster[1].raft.is_transfer_candidate(TWO)
     cluster.tick(2 * ELECTION_TICKS)
-    assert cluster[1].raft.may_take_over(TWO)
+    assert cluster[1].raft.is_transfer_candidate(TWO)
     hand_over(cluster, 2)
     assert cluster[2].raft.role is Role.LEADER
 
@@ -293,12 +293,12 @@ def test_quorum_check_makes_nobody_unable_to_take_over() -> None:
     cluster = led_by_1(heartbeat_ticks=2)
     for _ in range(3 * ELECTION_TICKS):
         cluster[1].tick()
-        assert cluster[1].raft.may_take_over(TWO)
+        assert cluster[1].raft.is_transfer_candidate(TWO)
         cluster.settle()
     cluster.crash(2)
     cluster.tick(2 * ELECTION_TICKS)
-    assert not cluster[1].raft.may_take_over(TWO)
-    assert cluster[1].raft.may_take_over(THREE)
+    assert not cluster[1].raft.is_transfer_candidate(TWO)
+    assert cluster[1].raft.is_transfer_candidate(THREE)
 
 
 def test_lost_connection_to_the_target_ends_the_transfer() -> None:

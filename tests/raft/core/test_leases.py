@@ -46,7 +46,7 @@ def test_no_lease_outlasts_a_promise_whatever_the_settings() -> None:
         for ticks in (5, 10, 100)
         for tick_ms in (5, 100, 1_000)
     ]
-    assert max(config.lease_ns for config in configs) * 1.1 < min(config.promise_ns for config in configs)
+    assert max(config.lease_ns for config in configs) * 1.1 < min(config.vote_embargo_ns for config in configs)
 
 
 def test_lease_needs_a_majority_of_the_voters() -> None:

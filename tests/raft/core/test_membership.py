@@ -19,10 +19,10 @@ from raftcache.raft.messages import (
     Append,
     AppendReply,
     Configuration,
-    Entry,
     EntryKind,
     Heartbeat,
     InstallSnapshot,
+    LogEntry,
     RequestVote,
     Role,
     VoteReply,
@@ -48,9 +48,9 @@ def removing(*members: int) -> ConfigurationChange:
     return ConfigurationChange(remove=ids(*members))
 
 
-def configuration_entry(term: int, index: int, configuration: Configuration) -> Entry:
+def configuration_entry(term: int, index: int, configuration: Configuration) -> LogEntry:
     """A configuration in the log."""
-    return Entry(Term(term), Index(index), EntryKind.CONFIGURATION, encode_configuration(configuration))
+    return LogEntry(Term(term), Index(index), EntryKind.CONFIGURATION, encode_configuration(configuration))
 
 
 def test_change_is_in_force_when_it_is_appended() -> None:

@@ -6,10 +6,10 @@ from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import (
     Append,
     AppendReply,
-    Entry,
     EntryKind,
     HardState,
     HeartbeatReply,
+    LogEntry,
     RequestVote,
     Role,
     VoteReply,
@@ -332,4 +332,4 @@ def test_empty_and_configuration_entries_are_handed_out_too() -> None:
     shell.propose(b"x")
     shell.run()
     assert [(i, k) for i, _, k, _ in shell.machine] == [(2, EntryKind.EMPTY), (3, EntryKind.COMMANDS)]
-    assert shell.written.entries[0] == Entry(Term(2), Index(2), EntryKind.EMPTY, b"")
+    assert shell.written.entries[0] == LogEntry(Term(2), Index(2), EntryKind.EMPTY, b"")

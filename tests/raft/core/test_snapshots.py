@@ -469,7 +469,7 @@ def test_request_that_crossed_its_snapshot_is_forgotten(asks_on: bool) -> None:
         if asks_on and tick % ELECTION_TICKS == 0:
             shell.deliver(request)
             shell.call("report_snapshot", TWO, False)
-    assert asks_on != shell.raft.may_take_over(TWO)
+    assert asks_on != shell.raft.is_transfer_candidate(TWO)
 
 
 def test_wish_for_a_checkpoint_ends_with_the_leadership() -> None:

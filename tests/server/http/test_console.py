@@ -12,39 +12,41 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.config import settings
 from raftcache.config.settings import Config
 from raftcache.server.http import server
-from raftcache.server.http.console import FRESH_NS, Console, SharedAnswer
-from raftcache.server.http.console_access import Access
-from raftcache.server.http.console_load import Recorder, percentile_ms, printable
-from raftcache.server.http.readiness import checks
+from raftcache.server.http.console import CACHE_NS, CachedResponse, WebConsole
+from raftcache.server.http.console_access import ConsoleAccess
+from raftcache.server.http.console_load import LoadRecorder, percentile_ms, printable
+from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.request import Request
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, PutMany
 from raftcache.telemetry.metrics import Metrics
-from tests.framework.nodes.cluster import Nodes, administer
+from tests.framework.nodes.cluster import InProcessCluster, administer
 
 HERE, ELSEWHERE = "127.0.0.1", "192.0.2.9"
 
 
-def request(path: str = "/", *, host: str = "localhost", caller: str = HERE) -> server.Request:
-    return server._parse(f"GET {path} HTTP/1.1\r\nHost: {host}".encode(), caller)
+def request(path: str = "/", *, host: str = "localhost", caller: str = HERE) -> server.HttpRequest:
+    return server._parse_request(f"GET {path} HTTP/1.1\r\nHost: {host}".encode(), caller)
 
 
-def fetch(nodes: Nodes, console: Console, name: str, caller: str = HERE) -> Any:
+def fetch(nodes: InProcessCluster, console: WebConsole, name: str, caller: str = HERE) -> Any:
     async def call() -> Any:
         return json.loads((await console(request(f"/api/v1/{name}", caller=caller))).body)
 
     return administer(nodes, call())
 
 
-def console_of(nodes: Nodes) -> Console:
-    return Console(nodes[1].host, Access(Config()))
+def console_of(nodes: InProcessCluster) -> WebConsole:
+    return WebConsole(nodes[1].host, ConsoleAccess(Config()))
 
 
 def test_only_addresses_and_known_names_are_answered() -> None:
     """A page that rebinds its own name to the node gets nothing."""
-    listen = settings.Listen(advertise_peer="n1.example:7401")
-    console = Console(Mock(), Access(Config(listen=listen, console=settings.Console(hosts="a.example, B.example"))))
+    listen = settings.ListenSection(advertise_peer="n1.example:7401")
+    console = WebConsole(
+        Mock(), ConsoleAccess(Config(listen=listen, console=settings.ConsoleSection(hosts="a.example, B.example")))
+    )
     good = ["localhost:9", "[::1]:7402", ELSEWHERE, "N1.example.:7402", "b.example"]
     bad = ["", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example", "localhost:1@evil", "x.a.example"]
     assert {200} == {console(request(host=host)).status for host in good}
@@ -64,7 +66,9 @@ def test_only_addresses_and_known_names_are_answered() -> None:
 )
 def test_who_sees_names_of_keys(key_names: str, certificate: str, local: bool, others: bool) -> None:
     """A proxy on the node's machine does not make its callers local."""
-    access = Access(Config(tls=settings.Tls(client_cert=certificate), console=settings.Console(key_names=key_names)))
+    access = ConsoleAccess(
+        Config(tls=settings.TlsSection(client_cert=certificate), console=settings.ConsoleSection(key_names=key_names))
+    )
     remote = [request(caller=ELSEWHERE), request(host=ELSEWHERE), request(host=f"localhost\r\nX-Forwarded-For: {HERE}")]
     assert local == access.shows_key_names(request())
     assert {others} == {access.shows_key_names(each) for each in remote}
@@ -72,28 +76,28 @@ def test_who_sees_names_of_keys(key_names: str, certificate: str, local: bool, o
 
 def test_keys_in_error_messages_stay_private() -> None:
     """A report of damage quotes the key; findings and readiness leave it out."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     nodes.lead()
     nodes[1].replica().stopped = "the record under " + repr(b"it's a \"secret") + " is damaged"
-    for said in (fetch(nodes, console_of(nodes), "cluster"), checks(nodes[1].host, draining=False)):
+    for said in (fetch(nodes, console_of(nodes), "cluster"), readiness_checks(nodes[1].host, draining=False)):
         assert "the record under" in str(said)
         assert "secret" not in str(said)
 
 
 def test_load_adds_up_over_the_nodes_that_answer() -> None:
     """A forwarded request counts once, latency is the slowest node's, and the next window starts from nothing."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     nodes.make_leader(nodes[1])
     recorders = []
     for node, took_ns in ((nodes[1], 700_000), (nodes[2], 3_000_000)):
         metrics, sampler = Metrics(), KeySampler(node.host, Random(1))
-        recorders.append(Recorder(node.host, metrics, sampler))
+        recorders.append(LoadRecorder(node.host, metrics, sampler))
         deadline_ns = node.host.clock.monotonic_ns() + NS_PER_SECOND
         sampler.submit([Request(None, Get(b"hot"), slot_of(b"hot"), deadline_ns) for _ in range(50)], Mock())
         metrics.rpc("Get", "OK", took_ns)
     nodes[3].kill()
 
-    def after(seconds: int) -> Console:
+    def after(seconds: int) -> WebConsole:
         nodes.tick(seconds * NS_PER_SECOND // nodes.settings.tick_ns)
         for recorder in recorders * 2:  # a late timer fires twice
             recorder.end_window()
@@ -113,7 +117,7 @@ def test_load_adds_up_over_the_nodes_that_answer() -> None:
 
 def test_a_node_says_why_it_has_no_document() -> None:
     """Before `init` each document names the command that is missing."""
-    nodes = Nodes(init=False)
+    nodes = InProcessCluster(init=False)
     for name in ("cluster", "load", "ops"):
         assert "raftcache init" in fetch(nodes, console_of(nodes), name)["error"]
     nodes.init(1)
@@ -123,8 +127,8 @@ def test_a_node_says_why_it_has_no_document() -> None:
 async def test_viewers_share_one_document() -> None:
     """A crowd costs the cluster as much as one viewer."""
     clock, make = Mock(), AsyncMock(return_value={})
-    shared = SharedAnswer(clock, make)
-    for now_ns, made in ((0, 1), (FRESH_NS - 1, 1), (FRESH_NS, 2)):
+    shared = CachedResponse(clock, make)
+    for now_ns, made in ((0, 1), (CACHE_NS - 1, 1), (CACHE_NS, 2)):
         clock.monotonic_ns.return_value = now_ns
         await asyncio.wait([shared.get() for _ in range(20)])
         assert made == make.await_count

@@ -12,7 +12,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.server.http import server as admin_http
-from raftcache.server.http.server import HEAD_BYTES_MAX, AdminServer, Check, Pages, _parse, _Refused
+from raftcache.server.http.server import (
+    HEAD_BYTES_MAX,
+    AdminHttpServer,
+    NodePages,
+    ReadinessCheck,
+    _BadHttpRequest,
+    _parse_request,
+)
 from tests.framework.fakes.clock import ManualClock
 
 
@@ -20,9 +27,9 @@ from tests.framework.fakes.clock import ManualClock
 class Port:
     """A running admin port, and what it shows."""
 
-    server: AdminServer
+    server: AdminHttpServer
     address: tuple[str, int]
-    checks: list[Check]
+    checks: list[ReadinessCheck]
     accepts: list[str] = field(default_factory=list)
 
     async def open(self) -> "Client":
@@ -73,15 +80,15 @@ class Client:
 @asynccontextmanager
 async def running(*, connections_max: int = 64, metrics: bytes = b"up 1\n") -> AsyncIterator[Port]:
     """A port on a free number."""
-    checks: list[Check] = []
+    checks: list[ReadinessCheck] = []
     accepts: list[str] = []
 
     def show_metrics(accept: str) -> tuple[str, bytes]:
         accepts.append(accept)
         return "text/plain; version=0.0.4", metrics
 
-    server = AdminServer(
-        Pages(metrics=show_metrics, ready=lambda: checks, version={"version": "1.2.3"}),
+    server = AdminHttpServer(
+        NodePages(metrics=show_metrics, ready=lambda: checks, version={"version": "1.2.3"}),
         connections_max=connections_max,
     )
     address = await server.start("127.0.0.1", 0)
@@ -106,7 +113,7 @@ async def test_pipelined_scrapes_get_one_answer_in_each_turn() -> None:
         turns_of_scrapes.append(turn)
         return "text/plain", b"up 1\n"
 
-    server = AdminServer(Pages(metrics=slow_metrics, ready=list, version={}), clock=clock)
+    server = AdminHttpServer(NodePages(metrics=slow_metrics, ready=list, version={}), clock=clock)
     port = Port(server, await server.start("127.0.0.1", 0), [], [])
     clients = [await port.open() for _ in range(3)]
     counting = loop.call_soon(count_turn)
@@ -152,7 +159,7 @@ async def test_readiness_fails_with_its_reasons_and_liveness_does_not() -> None:
     """A node without quorum must not be restarted by its liveness probe."""
     async with running() as port:
         client = await port.open()
-        port.checks[:] = [Check("recovered", True), Check("leaders", False, "shard 3 has no leader")]
+        port.checks[:] = [ReadinessCheck("recovered", True), ReadinessCheck("leaders", False, "shard 3 has no leader")]
         status, _, body = await client.get("/readyz")
         assert (503, b"[-] leaders: shard 3 has no leader\nnot ready\n") == (status, body)
         status, _, body = await client.get("/readyz?verbose")
@@ -361,8 +368,8 @@ def test_no_bytes_are_more_than_a_request_or_a_refusal(head: bytes) -> None:
     """The parser raises nothing but its own refusal."""
     statuses = []
     try:
-        assert _parse(head).path.startswith(b"/")
-    except _Refused as refused:
+        assert _parse_request(head).path.startswith(b"/")
+    except _BadHttpRequest as refused:
         statuses.append(refused.status)
     assert statuses in ([], [400], [505])
 
@@ -378,14 +385,14 @@ async def test_answers_keep_their_order_behind_a_late_one() -> None:
     late = asyncio.get_running_loop().create_future()
     asked = asyncio.Semaphore(0)
     async with running() as port:
-        port.server.pages = replace(port.server.pages, others=lambda _: asked.release() or late)
+        port.server.handler = replace(port.server.handler, fallback=lambda _: asked.release() or late)
         patient, hasty, probe = [await port.open() for _ in range(3)]
         for client in (patient, hasty):
             client.send(b"GET /late HTTP/1.1\r\nHost: x\r\n\r\nGET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
             await asked.acquire()
         await hasty.close()
         assert 200 == (await probe.get("/livez"))[0]
-        late.set_result(admin_http.Response(200, b"late"))
+        late.set_result(admin_http.HttpResponse(200, b"late"))
         assert [b"late", b"ok\n"] == [(await patient.response())[2] for _ in range(2)]
         assert 200 == (await patient.get("/livez"))[0]
         await patient.close()

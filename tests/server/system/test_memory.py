@@ -12,8 +12,8 @@ from raftcache.config.load import load
 from raftcache.config.quantities import GIB, MIB
 from raftcache.config.settings import Config
 from raftcache.config.validation import check
-from raftcache.server.settings import fitted
-from raftcache.server.system.memory import Memory
+from raftcache.server.settings import fit_to_memory
+from raftcache.server.system.memory import MemoryMonitor
 from tests.framework.fakes.clock import ManualClock
 
 V1, V2 = "cgroup cgroup rw,memory", "cgroup2 cgroup2 rw,nsdelegate"
@@ -52,7 +52,7 @@ LAYOUTS = {
 def test_limit_is_the_least_of_setting_and_cgroups(tmp_path: Path, layout: str) -> None:
     """Mapped files do not count."""
     files = process(tmp_path, *LAYOUTS[layout])
-    memories = [Memory(setting, ManualClock(), files) for setting in (0, GIB, 256 * MIB)]
+    memories = [MemoryMonitor(setting, ManualClock(), files) for setting in (0, GIB, 256 * MIB)]
     found = [(each.limit_bytes // MIB, each.free_bytes() // MIB) for each in memories]
     assert [(300, 200), (300, 200), (256, 156)] == found
 
@@ -61,7 +61,7 @@ def test_limit_is_the_least_of_setting_and_cgroups(tmp_path: Path, layout: str) 
 def test_neighbours_count_and_the_page_cache_does_not(tmp_path: Path, layout: str, taken: str) -> None:
     """Within a second."""
     clock = ManualClock()
-    memory = Memory(0, clock, process(tmp_path, *LAYOUTS[layout]))
+    memory = MemoryMonitor(0, clock, process(tmp_path, *LAYOUTS[layout]))
     (tmp_path / "mount/memory.stat").write_text(f"{taken} {250 * MIB}\nfile {50 * MIB}\ntotal_cache {50 * MIB}\n")
     clock.advance_ns(NS_PER_SECOND)
     assert 50 * MIB == memory.free_bytes()
@@ -69,13 +69,13 @@ def test_neighbours_count_and_the_page_cache_does_not(tmp_path: Path, layout: st
 
 def test_files_that_are_missing_set_no_limit(tmp_path: Path) -> None:
     """A sandbox may hide them."""
-    assert 256 * MIB == Memory(256 * MIB, ManualClock(), tmp_path).free_bytes()
+    assert 256 * MIB == MemoryMonitor(256 * MIB, ManualClock(), tmp_path).free_bytes()
 
 
 def test_shortage_of_descriptors_lifts_no_limit(tmp_path: Path) -> None:
     """A flood of connections takes both descriptors and memory."""
     clock = ManualClock()
-    memory = Memory(0, clock, process(tmp_path, *LAYOUTS["2, container"]))
+    memory = MemoryMonitor(0, clock, process(tmp_path, *LAYOUTS["2, container"]))
     clock.advance_ns(NS_PER_SECOND)
     with patch.object(Path, "read_bytes", side_effect=OSError(errno.EMFILE, "too many")):
         assert (200 * MIB, 300 * MIB) == (memory.free_bytes(), memory.limit_bytes)
@@ -84,7 +84,7 @@ def test_shortage_of_descriptors_lifts_no_limit(tmp_path: Path) -> None:
 
 def test_allocations_of_this_process_are_seen() -> None:
     """With the kernel's own files."""
-    memory = Memory(0, ManualClock())
+    memory = MemoryMonitor(0, ManualClock())
     before = memory.free_bytes()
     with mmap.mmap(-1, 64 * MIB, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE):
         assert memory.free_bytes() < before - 32 * MIB
@@ -92,9 +92,9 @@ def test_allocations_of_this_process_are_seen() -> None:
 
 def test_only_defaults_shrink_and_the_rules_still_hold() -> None:
     """From 4 GiB on nothing does."""
-    assert load(flags={"limits.memory_bytes_max": 4 * GIB}) == fitted(Config(), 4 * GIB)
-    small = fitted(load(flags={"storage.memtable_bytes": 40 * MIB}), 256 * MIB)
+    assert load(flags={"limits.memory_bytes_max": 4 * GIB}) == fit_to_memory(Config(), 4 * GIB)
+    small = fit_to_memory(load(flags={"storage.memtable_bytes": 40 * MIB}), 256 * MIB)
     assert (40 * MIB, 16 * MIB) == (small.storage.memtable_bytes, small.limits.in_flight_bytes_max)
     check(small)
-    assert 64 * MIB == fitted(load(flags={"storage.memtable_bytes": GIB}), 256 * MIB).storage.memtable_bytes
-    check(fitted(load(flags={"limits.batch_reply_bytes_max": 64 * MIB}), 256 * MIB))
+    assert 64 * MIB == fit_to_memory(load(flags={"storage.memtable_bytes": GIB}), 256 * MIB).storage.memtable_bytes
+    check(fit_to_memory(load(flags={"limits.batch_reply_bytes_max": 64 * MIB}), 256 * MIB))

@@ -43,4 +43,4 @@ def test_connections_of_others_are_counted() -> None:
     """What is kept for them is the sum of their own limits."""
     handshakes = listener.TLS_HANDSHAKES_MAX + inbound.TLS_HANDSHAKES_MAX
     tls_files = 2 * handshakes + 2 * tls_server.WAITING_MAX
-    assert PeerSettings().accepted_max + server.CONNECTIONS_MAX + tls_files == open_files.OTHERS_MAX
+    assert PeerSettings().accepted_max + server.CONNECTIONS_MAX + tls_files == open_files.PEER_AND_ADMIN_FILES_MAX

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from raftcache.clock import SystemClock
-from raftcache.config.settings import Tls
+from raftcache.config.settings import TlsSection
 from raftcache.server.system import tls_reload
 from raftcache.server.system.dev_ca import create_authority, issue_node
-from raftcache.server.system.tls_reload import Certificates
+from raftcache.server.system.tls_reload import CertificateReloader
 from tests.framework.fakes.clock import ManualClock
 
 PATIENCE_S = 60
@@ -25,17 +25,17 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def settings(directory: Path) -> Tls:
+def settings(directory: Path) -> TlsSection:
     """Both ports with the node's certificate."""
     pair, authority = (str(directory / "node-n.crt"), str(directory / "node-n.key")), str(directory / "ca.crt")
-    return Tls(*pair, authority, *pair, authority)
+    return TlsSection(*pair, authority, *pair, authority)
 
 
 class Watched:
     """Certificates that are watched, and what they report."""
 
     def __init__(self, directory: Path) -> None:
-        self.certificates = Certificates(settings(directory), SystemClock())
+        self.certificates = CertificateReloader(settings(directory), SystemClock())
         self.reports: asyncio.Queue[tuple[str, dict[str, object]]] = asyncio.Queue()
         self.renewed = 0
         self.certificates.watch(self._on_renewed, lambda name, **fields: self.reports.put_nowait((name, fields)))
@@ -55,7 +55,7 @@ class Watched:
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files are looked at all the time."""
-    monkeypatch.setattr(tls_reload, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(tls_reload, "POLL_SECONDS", 0.01)
 
 
 async def test_renewed_files_are_taken_up_and_useless_ones_are_not(directory: Path) -> None:
@@ -90,7 +90,7 @@ async def test_files_are_read_when_asked_though_they_are_the_same(directory: Pat
 
 async def test_an_end_that_comes_near_is_said_again(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node runs for months: it is not enough to look at its start."""
-    monkeypatch.setattr(tls_reload, "LOOKS_PER_REMINDER", 2)
+    monkeypatch.setattr(tls_reload, "POLLS_PER_REMINDER", 2)
     watched = Watched(directory)
     watched.certificates._clock = ManualClock(wall_ms=SystemClock().wall_ms() + 45 * DAY_MS)
     for _ in range(2):
@@ -104,7 +104,7 @@ async def test_an_end_that_comes_near_is_said_again(directory: Path, monkeypatch
 def test_operators_hear_of_an_end_weeks_before(directory: Path, days: float, words: str) -> None:
     """In the last fifth of a certificate's life, with its file, and once though both ports show it."""
     clock = ManualClock(wall_ms=SystemClock().wall_ms() + int(days * DAY_MS))
-    notices = Certificates(settings(directory), clock).notices()
+    notices = CertificateReloader(settings(directory), clock).notices()
     found = notices["problems" if words == "has expired" else "notices"]
     assert (1 if words else 0) == len(found) == sum(map(len, notices.values()))
     for notice in found:
@@ -116,8 +116,8 @@ def test_an_authority_that_ends_first_is_what_counts(directory: Path) -> None:
     """Certificates end with it at the latest: to renew them alone does not help."""
     create_authority(directory, days=20, force=True)
     issue_node(directory, "n", days=50, force=True)
-    expiries = Certificates(settings(directory), SystemClock()).expiries
+    expiries = CertificateReloader(settings(directory), SystemClock()).expiries
     assert {"client", "peer"} == set(expiries)
     for expiry in expiries.values():
         assert directory / "ca.crt" == expiry.path
-        assert timedelta(days=21) > expiry.ends - expiry.begins
+        assert timedelta(days=21) > expiry.not_after - expiry.not_before

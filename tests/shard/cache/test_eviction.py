@@ -19,7 +19,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from tests.framework.eviction.cache import CACHE, Cache, table_of
-from tests.framework.nodes.cluster import SHARD, Node, Nodes
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 
 by_use = pytest.mark.parametrize("policy", ["lru", "lfu"])
 
@@ -33,13 +33,13 @@ HOT, COLD, NEW = named("hot", 20), named("cold", 80), named("new", 50)
 
 def full_cache(policy: str) -> Cache:
     """By their writes alone, the hot keys are the first to go."""
-    cache = Cache(Nodes(3), policy, keys_max=100)
+    cache = Cache(InProcessCluster(3), policy, keys_max=100)
     cache.put(HOT + COLD)
     cache.nodes.tick(3)
     return cache
 
 
-def follower(cache: Cache) -> Node:
+def follower(cache: Cache) -> InProcessNode:
     return next(node for node in cache.nodes if node is not cache.nodes.lead())
 
 
@@ -112,7 +112,7 @@ def test_a_replica_copies_the_ranking_after_a_snapshot() -> None:
     nodes.away(late)
     cache.put(COLD)
     cache.read(HOT)
-    leader.engine.checkpointing.begin(leader.replica())
+    leader.engine.checkpointer.begin(leader.replica())
     nodes.tick(12)
     late.start()
     nodes.until(nodes.level, "the snapshot")
@@ -126,7 +126,7 @@ def test_a_replica_copies_the_ranking_after_a_snapshot() -> None:
 @pytest.mark.parametrize("answers", [True, False])
 def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, answers: bool) -> None:
     """Nobody has a ranking to copy, or nobody answers."""
-    cache, keys = Cache(Nodes(3), "none"), named("k", 600)
+    cache, keys = Cache(InProcessCluster(3), "none"), named("k", 600)
     cache.nodes.hold_calls = lambda call: call.kind == KIND_RANKING and not answers
     cache.put(keys[::-1])
     cache.set(policy, keys_max=600)
@@ -138,19 +138,19 @@ def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, answe
 
 def test_expired_keys_go_before_others() -> None:
     """They are counted as expired, too."""
-    cache = Cache(Nodes(1), "lru", keys_max=100)
+    cache = Cache(InProcessCluster(1), "lru", keys_max=100)
     cache.put(HOT)
     cache.put(COLD, ttl_ms=1)
     cache.nodes[1].clock.advance_ns(5_000_000)
     cache.put(NEW)
     cache.put([b"takes the eviction along"])
-    activity = cache.table.namespaces.activity[CACHE]
+    activity = cache.table.namespaces.stats[CACHE]
     assert (HOT, 0, 50) == (cache.held(HOT), activity.evictions, activity.expirations)
 
 
 def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
     """Keys without a TTL stay. The refusal ends by itself."""
-    cache = Cache(Nodes(3), "ttl", keys_max=2)
+    cache = Cache(InProcessCluster(3), "ttl", keys_max=2)
     nodes, keys = cache.nodes, [b"never", b"late", b"soon"]
     for key, ttl_ms in zip(keys, (0, 900_000, 600_000), strict=True):
         cache.put([key], ttl_ms=ttl_ms)
@@ -168,7 +168,7 @@ def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
 @pytest.mark.parametrize("policy", ["lru", "lfu", "ttl"])
 def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
     """They are the oldest and expire first. The same holds after a restart, and for a victim that an entry names."""
-    cache, leased = Cache(Nodes(1), policy, keys_max=10), named("{lock}", 6)
+    cache, leased = Cache(InProcessCluster(1), policy, keys_max=10), named("{lock}", 6)
     nodes, node = cache.nodes, cache.nodes[1]
     lease = nodes.ask(node, GrantLease(b"{lock}", 600_000)).result.lease
     for key in leased:
@@ -188,7 +188,7 @@ def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
 
 def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
     """And no more."""
-    cache = Cache(Nodes(1), "lru", bytes_max=100_000)
+    cache = Cache(InProcessCluster(1), "lru", bytes_max=100_000)
     cache.put(named("small", 1000), b"v" * 20)
     cache.put([b"large"], b"v" * 80_000)
     cache.nodes.tick()
@@ -202,7 +202,7 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
     """Each entry brings five times what one eviction removes. Writes wait; none is refused."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
     monkeypatch.setattr(eviction, "VICTIMS_MAX", 10)
-    cache = Cache(Nodes(3, entry_commands_max=1), "lru", keys_max=100)
+    cache = Cache(InProcessCluster(3, entry_commands_max=1), "lru", keys_max=100)
     machine, held = cache.nodes.lead().replica().machine, []
     machine.subscribe(lambda index, changes: held.append(machine.namespaces.usage(CACHE).keys))
     asked = [cache.put(named(f"{number}-", 50), run=False) for number in range(30)]
@@ -228,20 +228,20 @@ def test_writes_do_not_wait_for_the_copy_of_a_ranking(monkeypatch: pytest.Monkey
 
 def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
     """It would be the next victim for ever."""
-    cache = Cache(Nodes(1), "lru", bytes_max=1000)
+    cache = Cache(InProcessCluster(1), "lru", bytes_max=1000)
     transaction = Transaction((), (Put(b"k", bytes(2000), namespace=CACHE), Get(b"k", CACHE)), namespace=CACHE)
     asked = cache.nodes.ask(cache.nodes.lead(), transaction, shard=SHARD, run=False)
     asked.request.slot = transaction.check(CEILINGS)
     cache.nodes.run()
     assert isinstance(asked.result, QuotaExceeded)
-    assert [] == cache.table.rankings[CACHE].victims(1)
+    assert [] == cache.table.eviction_policies[CACHE].victims(1)
 
 
 @pytest.mark.interpreted
 def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """The excess goes in small entries, and a write passes in between."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
-    cache = Cache(Nodes(1), "lru", keys_max=2000)
+    cache = Cache(InProcessCluster(1), "lru", keys_max=2000)
     cache.put(named("k", 2000))
     cache.set("lru", keys_max=10)
     written = cache.put([b"new"]).reply
@@ -271,7 +271,7 @@ def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
     nodes.tick(4)
     cache.read(HOT)
     nodes.tick()
-    assert ([], [{}] * 3) == (nodes.held, [table_of(node).rankings for node in nodes])
+    assert ([], [{}] * 3) == (nodes.held, [table_of(node).eviction_policies for node in nodes])
 
 
 def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
@@ -305,7 +305,7 @@ def test_the_hit_ratio_is_that_of_the_reference_across_a_crash(policy: str) -> N
 def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are far fewer than the slack of keys."""
     monkeypatch.setattr(eviction, "SLACK_BYTES", 1000)
-    cache = Cache(Nodes(1), "lru", bytes_max=10_000)
+    cache = Cache(InProcessCluster(1), "lru", bytes_max=10_000)
     cache.put(HOT, bytes(1000))
     cache.nodes.tick()
     assert cache.nodes[1].engine.evictions.stalls
@@ -313,12 +313,12 @@ def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_a_copied_ranking_takes_no_key_with_a_lease() -> None:
     """A peer that lags may still name it. It would be the next victim for ever."""
-    cache = Cache(Nodes(3), "lru", keys_max=10)
+    cache = Cache(InProcessCluster(3), "lru", keys_max=10)
     nodes, late = cache.nodes, follower(cache)
     lease = nodes.ask(nodes.lead(), GrantLease(b"k", 600_000)).result.lease
     nodes.ask(nodes.lead(), Put(b"k", b"v", lease=lease, namespace=CACHE))
     nodes.tick(2)
-    cache.table.rankings[CACHE].written(b"k")
-    table_of(late).rankings.clear()
+    cache.table.eviction_policies[CACHE].on_write(b"k")
+    table_of(late).eviction_policies.clear()
     nodes.tick(2)
-    assert [] == table_of(late).rankings[CACHE].victims(1)
+    assert [] == table_of(late).eviction_policies[CACHE].victims(1)

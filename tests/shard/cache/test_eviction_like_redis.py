@@ -6,7 +6,7 @@ from raftcache.errors import QuotaExceeded
 from raftcache.statemachine.operations import Put
 from tests.client.test_expiry import redis_cli
 from tests.framework.eviction.cache import CACHE, Cache
-from tests.framework.nodes.cluster import Nodes
+from tests.framework.nodes.cluster import InProcessCluster
 
 __all__ = ["redis_cli"]
 
@@ -21,7 +21,7 @@ def test_the_same_keys_go_and_then_writes_are_refused(redis_cli: list[str]) -> N
     def redis(command: str) -> bytes:
         return subprocess.run([*redis_cli, *command.split()], check=False, capture_output=True).stdout
 
-    cache = Cache(Nodes(1), "ttl", keys_max=len(TTLS))
+    cache = Cache(InProcessCluster(1), "ttl", keys_max=len(TTLS))
     redis("CONFIG SET maxmemory-policy volatile-ttl")
     for key, seconds in TTLS.items():
         cache.put([key.encode()], ttl_ms=1000 * seconds)

@@ -7,7 +7,7 @@ from raftcache.shard.cache.expiry import REMOVALS_PER_TICK
 from raftcache.shard.request import Consistency
 from raftcache.shard.rpc.kinds import KIND_TIME
 from raftcache.statemachine.operations import Get, GetResult, Put, PutMany, TimeToLive, TtlKind
-from tests.framework.nodes.cluster import SHARD, Asked, Node, Nodes
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
 
 KEY = b"k"
 HOUR_MS = 3_600_000
@@ -16,9 +16,9 @@ WEEK_MS = 7 * DAY_MS
 
 
 @pytest.fixture
-def nodes() -> Nodes:
+def nodes() -> InProcessCluster:
     """Led by node 1."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     for node in nodes:
         node.clock.jump_wall_ms(1_800_000_000_000 - node.clock.wall_ms())
     nodes.make_leader(nodes[3])
@@ -26,7 +26,7 @@ def nodes() -> Nodes:
     return nodes
 
 
-def put(nodes: Nodes, ttl_ms: int, kind: TtlKind = TtlKind.FIXED) -> int:
+def put(nodes: InProcessCluster, ttl_ms: int, kind: TtlKind = TtlKind.FIXED) -> int:
     """Returns when."""
     asked = nodes.ask(nodes.lead(), Put(KEY, b"v", ttl_ms=ttl_ms, ttl_kind=kind))
     nodes.until(lambda: bool(asked.replies), "the put")
@@ -34,35 +34,35 @@ def put(nodes: Nodes, ttl_ms: int, kind: TtlKind = TtlKind.FIXED) -> int:
     return now_ms(nodes)
 
 
-def now_ms(nodes: Nodes) -> int:
+def now_ms(nodes: InProcessCluster) -> int:
     return nodes[1].clock.monotonic_ns() // 1_000_000
 
 
-def advance(nodes: Nodes, ms: int) -> None:
+def advance(nodes: InProcessCluster, ms: int) -> None:
     """Without a tick."""
     for node in nodes:
         node.clock.advance_ms(ms)
 
 
-def left_ms(nodes: Nodes, asked: Asked | None = None) -> int | None:
+def left_ms(nodes: InProcessCluster, asked: PendingRequest | None = None) -> int | None:
     asked = asked or nodes.ask(nodes.lead(), TimeToLive(KEY))
     nodes.until(lambda: bool(asked.replies), "the read")
     assert isinstance(asked.result, GetResult), asked.result
     return asked.result.entry and asked.result.entry.ttl_ms
 
 
-def late_ms(nodes: Nodes, ends_ms: int) -> int:
+def late_ms(nodes: InProcessCluster, ends_ms: int) -> int:
     """By how much the key will outlive `ends_ms`; negative: it expires early."""
     return (left_ms(nodes) or 0) + now_ms(nodes) - ends_ms
 
 
-def records(node: Node) -> int:
+def records(node: InProcessNode) -> int:
     machine = node.replica().machine
     assert machine is not None
     return machine.record_count
 
 
-def test_read_of_a_due_key_waits_for_the_log(nodes: Nodes) -> None:
+def test_read_of_a_due_key_waits_for_the_log(nodes: InProcessCluster) -> None:
     """Only the leader's clock has reached the time: without the entry, the next leader would bring the key back."""
     put(nodes, 50)
     nodes[1].clock.advance_ms(49)
@@ -74,7 +74,7 @@ def test_read_of_a_due_key_waits_for_the_log(nodes: Nodes) -> None:
     assert left_ms(nodes) is None
 
 
-def test_idle_shard_keeps_time_while_leaders_crash(nodes: Nodes) -> None:
+def test_idle_shard_keeps_time_while_leaders_crash(nodes: InProcessCluster) -> None:
     """Every node restarts, and every wall clock is wrong."""
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
     for _ in range(6):
@@ -86,7 +86,7 @@ def test_idle_shard_keeps_time_while_leaders_crash(nodes: Nodes) -> None:
         assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
-def test_restarted_leader_takes_the_time_from_who_stayed(nodes: Nodes) -> None:
+def test_restarted_leader_takes_the_time_from_who_stayed(nodes: InProcessCluster) -> None:
     """Its own estimate lacks the time since the last entry."""
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
     nodes.tick(50)
@@ -107,8 +107,10 @@ def test_restarted_leader_takes_the_time_from_who_stayed(nodes: Nodes) -> None:
     ],
     ids=["right", "one ahead", "one back", "majority ahead", "majority back"],
 )
-@pytest.mark.parametrize("end", [Node.crash, Node.stop])
-def test_outage_of_all_counts_by_the_median_wall_clock(nodes: Nodes, end, set_ms: tuple[int, ...], late: int) -> None:  # type: ignore[no-untyped-def]
+@pytest.mark.parametrize("end", [InProcessNode.crash, InProcessNode.stop])
+def test_outage_of_all_counts_by_the_median_wall_clock(
+    nodes: InProcessCluster, end, set_ms: tuple[int, ...], late: int
+) -> None:  # type: ignore[no-untyped-def]
     """The table in docs/using/expiry.md."""
     ends_ms = put(nodes, WEEK_MS) + WEEK_MS
     for node, difference_ms in zip(nodes, set_ms, strict=True):
@@ -122,7 +124,7 @@ def test_outage_of_all_counts_by_the_median_wall_clock(nodes: Nodes, end, set_ms
 
 @pytest.mark.parametrize("wrong_ms", [-DAY_MS, DAY_MS])
 @pytest.mark.parametrize("two_before", [False, True])
-def test_one_wrong_clock_of_two_expires_nothing_early(nodes: Nodes, wrong_ms: int, two_before: bool) -> None:
+def test_one_wrong_clock_of_two_expires_nothing_early(nodes: InProcessCluster, wrong_ms: int, two_before: bool) -> None:
     """With the third node away before or after the outage, nobody can tell which of the two is right."""
     nodes[2].clock.jump_wall_ms(wrong_ms)
     if two_before:
@@ -136,7 +138,7 @@ def test_one_wrong_clock_of_two_expires_nothing_early(nodes: Nodes, wrong_ms: in
     assert 0 <= late_ms(nodes, ends_ms) <= 3_000
 
 
-def test_time_of_day_is_the_majoritys(nodes: Nodes) -> None:
+def test_time_of_day_is_the_majoritys(nodes: InProcessCluster) -> None:
     """Not the leader's own."""
     nodes[2].clock.jump_wall_ms(DAY_MS)
     nodes.make_leader(nodes[2])
@@ -145,7 +147,7 @@ def test_time_of_day_is_the_majoritys(nodes: Nodes) -> None:
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
-def test_leader_asks_for_the_time_until_it_is_told(nodes: Nodes) -> None:
+def test_leader_asks_for_the_time_until_it_is_told(nodes: InProcessCluster) -> None:
     """Its writes wait meanwhile."""
     nodes.hold_calls = lambda call: call.kind == KIND_TIME
     asked = nodes.put(nodes.make_leader(nodes[2]), KEY)
@@ -157,7 +159,7 @@ def test_leader_asks_for_the_time_until_it_is_told(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("consistency", Consistency)
-def test_reads_renew_a_sliding_ttl_by_one_entry(nodes: Nodes, consistency: Consistency) -> None:
+def test_reads_renew_a_sliding_ttl_by_one_entry(nodes: InProcessCluster, consistency: Consistency) -> None:
     """None while 0.9 of it is left, one for all who ask at the same time; the next leader knows of it."""
     put(nodes, 5_000, TtlKind.SLIDING)
     raft = nodes[1].replica().raft
@@ -174,7 +176,7 @@ def test_reads_renew_a_sliding_ttl_by_one_entry(nodes: Nodes, consistency: Consi
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
-def test_stale_read_goes_by_shard_time(nodes: Nodes) -> None:
+def test_stale_read_goes_by_shard_time(nodes: InProcessCluster) -> None:
     """Carried on by a replica that is cut off, whatever its wall clock says."""
     put(nodes, 1_000)
     nodes.tick(3)
@@ -185,7 +187,7 @@ def test_stale_read_goes_by_shard_time(nodes: Nodes) -> None:
     assert left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE)) is None
 
 
-def test_replica_that_is_too_old_leaves_the_read_to_the_leader(nodes: Nodes) -> None:
+def test_replica_that_is_too_old_leaves_the_read_to_the_leader(nodes: InProcessCluster) -> None:
     """One that is young enough answers by itself."""
     nodes.tick(3)
     nodes.isolate(nodes[3])
@@ -198,7 +200,7 @@ def test_replica_that_is_too_old_leaves_the_read_to_the_leader(nodes: Nodes) -> 
 
 
 @pytest.mark.slow
-def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: Nodes) -> None:
+def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: InProcessCluster) -> None:
     """By a leader that has restarted since they were written, and has collected its index from the records."""
     keys = [b"%d" % number for number in range(4 * REMOVALS_PER_TICK)]
     nodes.ask(nodes[1], PutMany(keys, keys, 5_000), shard=SHARD)
@@ -212,7 +214,7 @@ def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: Nodes) -
 
 
 @pytest.mark.slow
-def test_removal_keeps_up_with_clients(nodes: Nodes) -> None:
+def test_removal_keeps_up_with_clients(nodes: InProcessCluster) -> None:
     """They create keys faster than the base rate removes them."""
     for round_ in range(6):
         keys = [b"%d.%d" % (round_, number) for number in range(2 * REMOVALS_PER_TICK)]
@@ -221,18 +223,18 @@ def test_removal_keeps_up_with_clients(nodes: Nodes) -> None:
     assert 0 == records(nodes[1])
 
 
-def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_room(nodes: Nodes) -> None:
+def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_room(nodes: InProcessCluster) -> None:
     """The last room is for elections."""
     put(nodes, 5)
-    room = nodes[1].engine.room
-    room.refusing, room.refusing_deletes = "full", True
+    room = nodes[1].engine.space_guard
+    room.write_refusal, room.refuses_deletes = "full", True
     advance(nodes, 5)
     assert isinstance(nodes.get(nodes[1], KEY).result, StorageFull)
 
 
 def test_first_leader_sets_the_shard_time_by_the_wall_clocks() -> None:
     """The time of a new shard begins at the time of day."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     assert 0 == late_ms(nodes, put(nodes, HOUR_MS) + HOUR_MS)
     machine = nodes.lead().replica().machine
@@ -242,7 +244,9 @@ def test_first_leader_sets_the_shard_time_by_the_wall_clocks() -> None:
 
 @pytest.mark.parametrize("survivor", [1, 3], ids=["a term behind", "an entry behind"])
 @pytest.mark.parametrize("set_ms", [0, DAY_MS])
-def test_outage_of_a_majority_counts_though_the_survivor_lags(nodes: Nodes, survivor: int, set_ms: int) -> None:
+def test_outage_of_a_majority_counts_though_the_survivor_lags(
+    nodes: InProcessCluster, survivor: int, set_ms: int
+) -> None:
     """The entries that it catches up on are an hour old. Its own count bounds what the wall clocks say."""
     put(nodes, WEEK_MS)
     nodes.isolate(nodes[survivor])
@@ -259,7 +263,7 @@ def test_outage_of_a_majority_counts_though_the_survivor_lags(nodes: Nodes, surv
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
-def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: Nodes) -> None:
+def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: InProcessCluster) -> None:
     """By that replica's estimate nearly all of the TTL is left."""
     nodes.isolate(nodes[3])
     put(nodes, 9_000, TtlKind.SLIDING)
@@ -272,7 +276,7 @@ def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: Nodes)
 
 def test_shards_without_due_keys_leave_the_removal_rate_to_the_others() -> None:
     """Keys with one tag lie in one shard."""
-    nodes = Nodes(1, shards=4)
+    nodes = InProcessCluster(1, shards=4)
     nodes.tick(30)
     for number in range(20):
         nodes.ask(nodes[1], Put(b"%d" % number, b"", ttl_ms=HOUR_MS))
@@ -287,7 +291,7 @@ def test_shards_without_due_keys_leave_the_removal_rate_to_the_others() -> None:
 
 def test_large_values_are_removed_a_few_at_a_time() -> None:
     """Each replica verifies the records of an entry in one turn of its event loop."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     raft = nodes.lead().replica().raft
     for number in range(4):
         nodes.ask(nodes[1], Put(b"%d" % number, bytes(600_000), ttl_ms=1))
@@ -296,7 +300,7 @@ def test_large_values_are_removed_a_few_at_a_time() -> None:
     assert (0, last + 4) == (records(nodes[1]), raft.last_index)
 
 
-def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: Nodes) -> None:
+def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: InProcessCluster) -> None:
     """The time that it gained before a put does not count against the key."""
     put(nodes, HOUR_MS)
     nodes[2].clock.advance_ms(500)
@@ -308,7 +312,7 @@ def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: Nodes)
 @pytest.mark.interpreted
 @pytest.mark.parametrize("set_ms", [0, DAY_MS])
 def test_estimate_of_a_voter_that_lacks_entries_does_not_count(
-    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, set_ms: int
+    nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch, set_ms: int
 ) -> None:
     """Its clock ran fast before the put that it has missed. Nor do wall clocks count, while another voter has kept the time."""
     put(nodes, HOUR_MS)
@@ -323,7 +327,7 @@ def test_estimate_of_a_voter_that_lacks_entries_does_not_count(
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
-def test_old_entries_do_not_tell_a_restarted_replica_the_time(nodes: Nodes) -> None:
+def test_old_entries_do_not_tell_a_restarted_replica_the_time(nodes: InProcessCluster) -> None:
     """It catches up after an outage of all, which still counts."""
     nodes[3].crash()
     ends_ms = put(nodes, WEEK_MS) + WEEK_MS
@@ -335,7 +339,7 @@ def test_old_entries_do_not_tell_a_restarted_replica_the_time(nodes: Nodes) -> N
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
-def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes: Nodes) -> None:
+def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes: InProcessCluster) -> None:
     """Its stale reads count the time since."""
     put(nodes, HOUR_MS)
     nodes[3].crash()
@@ -345,7 +349,7 @@ def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes:
     assert HOUR_MS - 500 == left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
 
 
-def test_clocks_that_were_set_long_before_an_outage_expire_nothing(nodes: Nodes) -> None:
+def test_clocks_that_were_set_long_before_an_outage_expire_nothing(nodes: InProcessCluster) -> None:
     """An idle shard has the new time of day in its log after 20 s."""
     nodes.tick(200)  # Until leaders are balanced: a new one would ask for the time anyway.
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
@@ -358,7 +362,7 @@ def test_clocks_that_were_set_long_before_an_outage_expire_nothing(nodes: Nodes)
     assert 0 <= late_ms(nodes, ends_ms) <= 100
 
 
-def test_read_waits_until_the_leader_knows_the_time(nodes: Nodes) -> None:
+def test_read_waits_until_the_leader_knows_the_time(nodes: InProcessCluster) -> None:
     """The key has expired during the outage."""
     put(nodes, HOUR_MS)
     for node in nodes:
@@ -371,7 +375,7 @@ def test_read_waits_until_the_leader_knows_the_time(nodes: Nodes) -> None:
     assert left_ms(nodes, asked) is None
 
 
-def test_puts_of_one_entry_keep_their_own_ttls(nodes: Nodes) -> None:
+def test_puts_of_one_entry_keep_their_own_ttls(nodes: InProcessCluster) -> None:
     """Only neighbours with the same TTL become one command."""
     ttls_ms = {b"a": 0, b"b": 50, b"c": 50, b"d": 0}
     for key, ttl_ms in ttls_ms.items():
@@ -380,18 +384,18 @@ def test_puts_of_one_entry_keep_their_own_ttls(nodes: Nodes) -> None:
     assert ttls_ms == {key: left_ms(nodes, nodes.get(nodes[1], key)) for key in ttls_ms}
 
 
-def test_nothing_is_removed_where_the_log_has_no_room(nodes: Nodes) -> None:
+def test_nothing_is_removed_where_the_log_has_no_room(nodes: InProcessCluster) -> None:
     """The last room is for elections."""
     put(nodes, 5)
-    room = nodes[1].engine.room
-    room.refusing, room.refusing_deletes = "full", True
+    room = nodes[1].engine.space_guard
+    room.write_refusal, room.refuses_deletes = "full", True
     advance(nodes, 5)
     nodes[1].engine.expiry.tick()
     nodes.run()
     assert 1 == records(nodes[1])
 
 
-def test_put_in_the_millisecond_of_expiry_makes_a_new_key(nodes: Nodes) -> None:
+def test_put_in_the_millisecond_of_expiry_makes_a_new_key(nodes: InProcessCluster) -> None:
     """A read at that time misses the old one."""
     put(nodes, 5)
     advance(nodes, 5)

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from raftcache.catalog.namespaces import NAMESPACES_MAX, NamespaceChange, first_namespaces
-from raftcache.controller.quota_allocator import Allotting
+from raftcache.catalog.namespaces import NAMESPACES_MAX, NamespaceChange, initial_namespaces
+from raftcache.controller.quota_allocator import QuotaAllocator
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed, RaftCacheError
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.service import KvService
-from raftcache.gateway.grpc.server.handlers import Refusal
-from raftcache.gateway.routes import DirectoryRoutes
+from raftcache.gateway.grpc.server.handlers import ErrorStatus
+from raftcache.gateway.routes import MetadataRoutes
 from raftcache.node.admin.model import NamespaceInfo
 from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.rpc.kinds import KIND_NAMESPACES
@@ -21,7 +21,7 @@ from raftcache.statemachine.operations import Put, PutMany
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.v1 import kv_pb2, lease_pb2
 from tests.framework.gateway.memory_node import CollectingSink, call_of
-from tests.framework.nodes.cluster import CATALOG, Nodes, administer
+from tests.framework.nodes.cluster import CATALOG, InProcessCluster, administer
 from tests.gateway.grpc.server.test_status import details_of
 
 FULL = "QUOTA_EXCEEDED"
@@ -30,13 +30,13 @@ FULL = "QUOTA_EXCEEDED"
 class Cluster:
     """Three shards with the namespace `ours`, and the gateway of the node that leads the tag `{t}`."""
 
-    def __init__(self, nodes: Nodes | None = None, **settings: Any) -> None:
-        self.nodes = nodes or Nodes(3, shards=3)
+    def __init__(self, nodes: InProcessCluster | None = None, **settings: Any) -> None:
+        self.nodes = nodes or InProcessCluster(3, shards=3)
         self.hot = self.nodes.lead().engine.owner(slot_of(b"{t}"))
         self.node = self.nodes.lead(self.hot)
         self.requests: list[Request] = []
-        places, self._sink = self.node.engine.places, CollectingSink()
-        routes = DirectoryRoutes(lambda: places.directory, places.slot_owners, places.known_leader, places.node)
+        places, self._sink = self.node.engine.registry, CollectingSink()
+        routes = MetadataRoutes(lambda: places.metadata, places.slot_owners, places.known_leader, places.node)
         self._submit = KvService(Gateway(self, routes, self.node.clock, KvLimits(), GatewaySettings())).attach(
             self._sink
         )
@@ -62,7 +62,7 @@ class Cluster:
         self.nodes.run()
         self.nodes.until(lambda: token in self._sink.answers, "the answer")
         answer = self._sink.answers[token]
-        if isinstance(answer, Refusal):
+        if isinstance(answer, ErrorStatus):
             return details_of(answer.details)[1]["ErrorInfo"].reason
         return getattr(messages, f"{method}Response").FromString(answer)
 
@@ -121,7 +121,7 @@ def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace
     cluster, large = Cluster(), bytes(600_000)
     puts = [{"key": b"{t}k", "value": large}, {"key": b"{t}other", "value": large}, {"key": b"{t}k", "value": b"last"}]
     with monkeypatch.context() as patch:
-        patch.setattr(Allotting, "tick", lambda self: None)
+        patch.setattr(QuotaAllocator, "tick", lambda self: None)
         administer(cluster.nodes, cluster.node.administration.namespaces.create("late", NamespaceChange()))
     for _ in range(2):
         if puts:
@@ -163,7 +163,7 @@ def test_a_write_larger_than_any_share_gets_room() -> None:
 @pytest.mark.parametrize("limit", [{"keys_max": 3}, {"bytes_max": 70_000}])
 def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Eviction, limit: dict[str, int]) -> None:
     """A share may be too small for one key. The second attempt finds room."""
-    cluster = Cluster(Nodes(1, shards=8), eviction=eviction, **limit)
+    cluster = Cluster(InProcessCluster(1, shards=8), eviction=eviction, **limit)
     by_shard = {cluster.node.engine.owner(slot_of(b"%d" % number)): b"%d" % number for number in range(99)}
     for count, place in enumerate((3, 4, 6), 1):
         for _ in range(2):
@@ -175,7 +175,7 @@ def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Evic
 @pytest.mark.slow
 def test_keys_that_cannot_be_evicted_keep_their_room() -> None:
     """One shard has borrowed it for keys without a TTL, so the others cannot have it back."""
-    cluster = Cluster(Nodes(1, shards=3), keys_max=60, eviction=Eviction.TTL)
+    cluster = Cluster(InProcessCluster(1, shards=3), keys_max=60, eviction=Eviction.TTL)
     for number in range(160):
         cluster.fill(1, b"{t}%d" % number if number < 80 else b"%d" % number)
         cluster.nodes.tick(2)
@@ -215,7 +215,7 @@ def test_a_namespace_is_dropped_while_it_is_used() -> None:
     for prefix in (b"{t}a", b"{t}b"):
         cluster.fill(1000, prefix)
     cluster.admin("drop")
-    assert cluster.node.replica(cluster.hot).machine.namespaces.leftovers()
+    assert cluster.node.replica(cluster.hot).machine.namespaces.dropped_with_keys()
     nodes.make_leader(next(node for node in nodes if node is not cluster.node), cluster.hot)
     assert ["NAMESPACE_NOT_FOUND"] == cluster.fill(1)
     cluster.admin("create", NamespaceChange())
@@ -226,14 +226,14 @@ def test_a_namespace_is_dropped_while_it_is_used() -> None:
 
 def test_large_values_are_purged_a_megabyte_at_a_time() -> None:
     """Each replica reads and verifies them on its loop."""
-    cluster = Cluster(Nodes(1))
+    cluster = Cluster(InProcessCluster(1))
     for key in (b"a", b"b", b"c"):
         cluster.call("Put", key=key, value=bytes(600_000), namespace="ours")
     table = cluster.node.replica(cluster.hot).machine.table
     revision = table.revision
     cluster.admin("drop")
     cluster.nodes.tick(2)
-    assert ([], revision + 3) == (table.namespaces.leftovers(), table.revision)
+    assert ([], revision + 3) == (table.namespaces.dropped_with_keys(), table.revision)
 
 
 @pytest.mark.slow
@@ -267,12 +267,12 @@ def test_what_cannot_be_a_namespace_is_refused(
 ) -> None:
     """Bad names, eviction without a limit, a TTL out of range, a name that is taken."""
     with pytest.raises(error):
-        first_namespaces().with_new(name, NamespaceChange(**settings))
+        initial_namespaces().with_new(name, NamespaceChange(**settings))
 
 
 def test_the_list_is_bounded_and_keeps_the_default_namespace() -> None:
     """A repeated creation succeeds even then."""
-    listed = first_namespaces()
+    listed = initial_namespaces()
     for number in range(1, NAMESPACES_MAX):
         listed = listed.with_new(f"n{number}", NamespaceChange())
     assert listed is listed.with_new("n1", NamespaceChange())
@@ -284,11 +284,11 @@ def test_the_list_is_bounded_and_keeps_the_default_namespace() -> None:
 
 def test_no_share_moves_while_an_allotment_may_still_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its room would be given out twice."""
-    cluster = Cluster(Nodes(1, shards=3), keys_max=60)
+    cluster = Cluster(InProcessCluster(1, shards=3), keys_max=60)
     cluster.nodes.tick(4)
-    allotting, cold = cluster.node.engine.allotting, cluster.hot % 3 + 1
+    allotting, cold = cluster.node.engine.quota_allocator, cluster.hot % 3 + 1
     monkeypatch.setattr(allotting, "_submit", lambda requests, sink: None)
-    allotment = cluster.node.replica(cold).machine.namespaces.allotment
+    allotment = cluster.node.replica(cold).machine.namespaces.allocation
     allotting._send(cold, replace(allotment, stamp=(allotment.stamp[0], allotment.stamp[1] + 1)))
     monkeypatch.undo()
     taken = cluster.fill(30)

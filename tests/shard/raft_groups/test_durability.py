@@ -11,7 +11,7 @@ from raftcache.ids import Index, NodeId, ShardId, Term
 from raftcache.node.status import cluster_info, local_status
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import AppendReply, Ready, VoteReply
-from raftcache.shard.raft_groups.lifecycle import PAUSE_TICKS_MIN
+from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
 from raftcache.shard.raft_groups.log_writer import READIES_HELD_MAX
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
@@ -27,16 +27,23 @@ from raftcache.statemachine.operations import (
 from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal.wal import ReplicaWrite, Wal
 from tests.framework.fakes.disk import SECTOR_BYTES, SimulatedCrash
-from tests.framework.nodes.cluster import SHARD, Asked, Node, Nodes, administer, at_end_nothing_in_flight
+from tests.framework.nodes.cluster import (
+    SHARD,
+    InProcessCluster,
+    InProcessNode,
+    PendingRequest,
+    administer,
+    at_end_nothing_in_flight,
+)
 
 
-def others(nodes: Nodes, node: Node) -> list[Node]:
+def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:
     return [other for other in nodes if other is not node]
 
 
-def slow(count: int = 1, **options: object) -> Nodes:
+def slow(count: int = 1, **options: object) -> InProcessCluster:
     """Nodes that sync in a thread."""
-    return Nodes(count, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
+    return InProcessCluster(count, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
 
 
 # --- The order of things ------------------------------------------------------------------------------------------
@@ -151,8 +158,8 @@ def test_housekeeping_comes_to_its_turn_between_two_syncs_under_load(monkeypatch
     nodes = slow()
     node = nodes.lead()
     collected = []
-    collect = Wal.collect
-    monkeypatch.setattr(Wal, "collect", lambda self: (collected.append(1), collect(self))[1])
+    collect = Wal.delete_unneeded_segments
+    monkeypatch.setattr(Wal, "delete_unneeded_segments", lambda self: (collected.append(1), collect(self))[1])
     node.scheduler.hold = True
     for _ in range(100):
         # Whenever a sync is done, the next group is there already.
@@ -163,7 +170,7 @@ def test_housekeeping_comes_to_its_turn_between_two_syncs_under_load(monkeypatch
         if node.scheduler.blocking:
             node.scheduler.step_blocking()
         nodes.run()
-        assert len(node.engine.log._between) <= 3
+        assert len(node.engine.log._between_syncs) <= 3
     assert 5 <= len(collected) <= 10
 
 
@@ -206,7 +213,7 @@ def test_readies_without_promises_are_not_kept_while_a_sync_is_in_flight() -> No
         node.scheduler.hold = True
     nodes.put(leader, b"k", timeout_ns=600_000 * MS)
     nodes.tick(200)
-    assert len(leader.engine.log._group) < 10
+    assert len(leader.engine.log._batch) < 10
 
 
 @pytest.mark.slow
@@ -216,9 +223,9 @@ def test_group_of_one_loses_nothing_to_a_power_cut(inline: bool) -> None:
     answered until then is there afterwards."""
     cuts = 0
     for step in range(200):
-        nodes = Nodes(1, seed=step) if inline else slow(seed=step)
+        nodes = InProcessCluster(1, seed=step) if inline else slow(seed=step)
         node = nodes.lead()
-        asked: list[tuple[bytes, Asked]] = []
+        asked: list[tuple[bytes, PendingRequest]] = []
         node.disk.crash_at = node.disk.operations + step
         with contextlib.suppress(SimulatedCrash):
             for number in range(20):
@@ -265,14 +272,14 @@ def test_power_cut_of_all_nodes_with_torn_sectors_needs_no_operator(count: int) 
 # --- A full disk --------------------------------------------------------------------------------------------------
 
 
-def fill(nodes: Nodes, node: Node) -> None:
+def fill(nodes: InProcessCluster, node: InProcessNode) -> None:
     """From here on `node`'s disk takes not one byte more than it has."""
     node.disk.capacity_bytes = node.disk.used_bytes()
 
 
 def test_full_disk_refuses_writes_hands_leadership_on_and_comes_back() -> None:
     """The node lives, its shards are led by others within a second, and it takes part again when there is room."""
-    nodes = Nodes(3, segment_bytes=64 << 10)
+    nodes = InProcessCluster(3, segment_bytes=64 << 10)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.tick(2)
@@ -284,15 +291,17 @@ def test_full_disk_refuses_writes_hands_leadership_on_and_comes_back() -> None:
         assert leader.host is not None, leader.fatal_reason
         # What was proposed here and committed by the others is unknown here until it is on this disk, too.
         assert {WriteResult, StorageFull, OutcomeUnknown} >= {type(each.result) for each in asked}
-        assert not leader.engine.leaderships.welcome
+        assert not leader.engine.leader_transfers.accepts_leadership
         leader.disk.capacity_bytes = None
-        nodes.until(lambda: leader.engine.leaderships.welcome and nodes.level(), "the node to take part again")
+        nodes.until(
+            lambda: leader.engine.leader_transfers.accepts_leadership and nodes.level(), "the node to take part again"
+        )
         assert "disk_recovered" in leader.observer.names()
 
 
 def test_node_with_a_full_log_still_votes() -> None:
     """What needs no room is not held back by what does: the vote of another shard's replica goes out."""
-    nodes = Nodes(3, shards=2, segment_bytes=64 << 10)
+    nodes = InProcessCluster(3, shards=2, segment_bytes=64 << 10)
     leader = nodes.lead()
     victim, third = others(nodes, leader)
     for shard in (ShardId(0), ShardId(2)):
@@ -302,14 +311,14 @@ def test_node_with_a_full_log_still_votes() -> None:
     for number in range(20):
         nodes.put(leader, b"k%d" % number, b"x" * 8000)
     nodes.tick(2)
-    assert victim.engine.log.full
-    held = {replica.shard for replica, _ in victim.engine.log._group}
+    assert victim.engine.log.full_reason
+    held = {replica.shard for replica, _ in victim.engine.log._batch}
     free = next(shard for shard in (ShardId(0), SHARD, ShardId(2)) if shard not in held)
     victim.network.sent.clear()
     nodes.isolate(leader)
     nodes.tick(nodes.settings.election_timeout_ticks)
     third.replica(free).raft.campaign(third.clock.monotonic_ns())
-    third.engine.agenda.touch(third.replica(free))
+    third.engine.ready_queue.add(third.replica(free))
     nodes.run()
     assert third.leads(free)
     assert any(isinstance(m, VoteReply) and m.granted for _, s, m in victim.network.sent if s == free)
@@ -318,45 +327,45 @@ def test_node_with_a_full_log_still_votes() -> None:
 @pytest.mark.interpreted
 def test_compaction_that_meets_a_full_log_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is what makes room: it is written before anything else once it fits."""
-    nodes = Nodes(1, segment_bytes=64 << 10)
+    nodes = InProcessCluster(1, segment_bytes=64 << 10)
     node = nodes.lead()
     for number in range(4):
         nodes.put(node, b"k%d" % number, b"x" * 8000)
     replica = node.replica()
     write, compacted = Wal.write, []
 
-    def full(self: Wal, batch: list[ReplicaWrite], *, last_room: bool = False) -> None:
+    def full(self: Wal, batch: list[ReplicaWrite], *, use_reserve: bool = False) -> None:
         if any(each.entries or each.compact_to for each in batch):
             raise StorageFull("no room")
-        write(self, batch, last_room=last_room)
+        write(self, batch, use_reserve=use_reserve)
 
-    def watched(self: Wal, batch: list[ReplicaWrite], *, last_room: bool = False) -> None:
+    def watched(self: Wal, batch: list[ReplicaWrite], *, use_reserve: bool = False) -> None:
         compacted.extend(each.compact_to for each in batch if each.compact_to is not None)
-        write(self, batch, last_room=last_room)
+        write(self, batch, use_reserve=use_reserve)
 
     monkeypatch.setattr(Wal, "write", full)
     node.engine.log.write_later(ReplicaWrite(replica.replica_id, compact_to=replica.raft.applied))
     nodes.put(node, b"more", timeout_ns=60_000 * MS)
     nodes.tick(5)
-    assert node.engine.log.full
+    assert node.engine.log.full_reason
     monkeypatch.setattr(Wal, "write", watched)
     nodes.tick(2)
     assert [replica.raft.applied - 1] == compacted or compacted, compacted
-    assert "" == node.engine.log.full
+    assert "" == node.engine.log.full_reason
 
 
 def test_promises_held_back_by_a_full_log_are_bounded() -> None:
     """A replica that can write nothing for hours still answers its leader; what it says is dropped past a limit."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     commit, replica = node.engine.log, node.replica()
-    commit.full = "no room"
+    commit.full_reason = "no room"
     promise = AppendReply(replica.replica_id, replica.replica_id, Term(1), Index(1))
     for number in range(READIES_HELD_MAX + 100):
         ready = Ready(number=number, hard_state=None, entries=[], snapshot=None, snapshot_keeps_log=False)
         ready.messages_after_persist = [promise]
         commit.add(replica, ready)
-    assert READIES_HELD_MAX == len(commit._group)
+    assert READIES_HELD_MAX == len(commit._batch)
 
 
 @pytest.mark.interpreted
@@ -364,9 +373,9 @@ def test_new_replica_waits_for_room() -> None:
     """A directory that gives the node a replica while the log takes nothing: it is created when there is room."""
     from dataclasses import replace
 
-    from raftcache.catalog.metadata import DirectoryReplica
+    from raftcache.catalog.metadata import ReplicaMetadata
 
-    nodes = Nodes(1, shards=1)
+    nodes = InProcessCluster(1, shards=1)
     node = nodes.lead()
     create, room = Wal.create, []
 
@@ -375,16 +384,16 @@ def test_new_replica_waits_for_room() -> None:
             raise StorageFull("no room")
         create(self, *args)  # type: ignore[arg-type]
 
-    directory = node.engine.directory
+    directory = node.engine.metadata
     shard = replace(
         directory.shards[SHARD],
         shard=ShardId(2),
         ranges=(),
-        replicas=(DirectoryReplica(directory.next_replica, NodeId(node.node), "joining"),),  # type: ignore[arg-type]
+        replicas=(ReplicaMetadata(directory.next_replica, NodeId(node.node), "joining"),),  # type: ignore[arg-type]
     )
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Wal, "create", maybe)
-        node.engine.directory_copy.adopt(
+        node.engine.metadata_cache.adopt(
             replace(
                 directory,
                 epoch=directory.epoch + 1,
@@ -395,13 +404,13 @@ def test_new_replica_waits_for_room() -> None:
         nodes.tick(3)
         assert node.engine.local(ShardId(2)) is None
         room.append(True)
-        nodes.tick(PAUSE_TICKS_MIN)
+        nodes.tick(BACKOFF_TICKS_MIN)
         assert node.engine.local(ShardId(2)) is not None
 
 
 def test_failed_sync_ends_the_process_and_the_others_go_on() -> None:
     """An error of fdatasync: no reply, no retry; after its restart the node has what it had promised."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"before")
     leader.disk.inject("fdatasync", 5)
@@ -418,7 +427,7 @@ def test_failed_sync_ends_the_process_and_the_others_go_on() -> None:
 def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """The shard keeps its leader, reads and deletes go on, the other shards take everything; it resumes with room."""
     taken = {SHARD: 0}
-    nodes = Nodes(3, shards=2)
+    nodes = InProcessCluster(3, shards=2)
     leader = nodes.lead()
     nodes.make_leader(leader, ShardId(2))
     mine, other = (next(k for k in keys() if leader.engine.owner(slot_of(k)) == s) for s in (SHARD, ShardId(2)))
@@ -440,7 +449,7 @@ def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.Monkey
     stamp = SessionStamp(session.session, 1, 1)
     assert isinstance(nodes.ask(leader, Delete(mine), stamp=stamp).result, WriteResult)
     assert leader.leads()
-    assert leader.engine.leaderships.welcome
+    assert leader.engine.leader_transfers.accepts_leadership
     (problem,) = [p for p in administer(nodes, leader.administration.cluster()).problems if "refuses" in p]
     assert "storage.map_bytes" in problem
     taken[SHARD] = 860
@@ -458,25 +467,25 @@ def keys() -> Iterator[bytes]:
 
 def test_disk_below_its_floor_lets_the_directory_through() -> None:
     """Writes of clients are refused; taking a replica away is a way out, and must pass."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     nodes.lead(ShardId(0))
     node.disk_free = 0
     nodes.tick(10)
     assert isinstance(nodes.put(node, b"k").result, StorageFull)
     answers = {node.node: local_status(node.engine, version="", build="")}
-    (problem,) = cluster_info(node.engine.directory, answers).problems
+    (problem,) = cluster_info(node.engine.metadata, answers).problems
     assert "the disk of this node is full" in problem
     del answers[node.node]["refusing"]
-    assert not cluster_info(node.engine.directory, answers).problems, "a node of an earlier release does not say"
+    assert not cluster_info(node.engine.metadata, answers).problems, "a node of an earlier release does not say"
     answers[node.node]["notices"] = ["a certificate expires"]
-    info = cluster_info(node.engine.directory, answers)
+    info = cluster_info(node.engine.metadata, answers)
     assert info.healthy
     assert ["a certificate expires"] == [notice.partition(": ")[2] for notice in info.notices]
     answers[node.node]["problems"] = ["a certificate has expired"]
-    assert not cluster_info(node.engine.directory, answers).healthy
+    assert not cluster_info(node.engine.metadata, answers).healthy
     outcomes: list[object] = []
-    node.engine.shared_directory.update(lambda directory: directory, outcomes.append)
+    node.engine.replicated_metadata.update(lambda directory: directory, outcomes.append)
     nodes.run()
     assert 1 == len(outcomes)
     assert not isinstance(outcomes[0], StorageFull)
@@ -487,13 +496,13 @@ def test_disk_below_its_floor_lets_the_directory_through() -> None:
 
 def test_leadership_stays_where_every_disk_is_low() -> None:
     """Nobody has room: writes are refused, reads go on, and no leadership is handed round and round."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         assert isinstance(nodes.put(leader, b"k", b"v").result, WriteResult)
         for node in nodes:
             node.disk_free = 0
-        nodes.until(lambda: all(node.engine.room.refusing for node in nodes), "every node to refuse writes")
+        nodes.until(lambda: all(node.engine.space_guard.write_refusal for node in nodes), "every node to refuse writes")
         nodes.tick(10)
         before = {node.node: node.replica().raft.term for node in nodes}
         nodes.tick(50)
@@ -508,7 +517,7 @@ def test_leadership_stays_where_every_disk_is_low() -> None:
 
 def test_replica_that_lost_what_it_acknowledged_is_reported() -> None:
     """Where no handshake could tell (release 0.1.0, a lying disk) the leader can: the log ends before what it was told."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
     nodes.until(nodes.level, "all to be level")

@@ -6,19 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.metadata import DirectoryReplica
+from raftcache.catalog.metadata import ReplicaMetadata
 from raftcache.errors import Corruption, OutcomeUnknown, UnsupportedVersion
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import Heartbeat, Message
-from raftcache.server.node_files import DiskHome
-from raftcache.shard.raft_groups.lifecycle import PAUSE_TICKS_MIN
-from raftcache.shard.raft_groups.replica_gc import ASK_EVERY_TICKS
+from raftcache.server.node_files import DiskNodeFiles
+from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
+from raftcache.shard.raft_groups.replica_gc import POLL_EVERY_TICKS
 from raftcache.shard.request import Consistency
 from raftcache.shard.rpc.kinds import KIND_FORWARD
 from raftcache.shard.settings import MS
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     GetResult,
@@ -30,28 +30,36 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.storage.data_directory import DataDirectory
-from raftcache.storage.fs.background import Job, Work
+from raftcache.storage.fs.background import BackgroundTask, TaskFunction
 from raftcache.storage.state.store import StateLost, StateStore
 from raftcache.storage.wal.wal import WalConfig
 from tests.framework.fakes.background import InlineBackground
 from tests.framework.fakes.disk import SimulatedCrash
-from tests.framework.nodes.cluster import CATALOG, SHARD, Ended, Node, Nodes, at_end_nothing_in_flight, replica_ids
+from tests.framework.nodes.cluster import (
+    CATALOG,
+    SHARD,
+    InProcessCluster,
+    InProcessNode,
+    ProcessEnded,
+    at_end_nothing_in_flight,
+    replica_ids,
+)
 
 SECOND = ShardId(2)
 
 
-def others(nodes: Nodes, node: Node) -> list[Node]:
+def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:
     return [other for other in nodes if other is not node]
 
 
-def key_of(node: Node, shard: ShardId) -> bytes:
+def key_of(node: InProcessNode, shard: ShardId) -> bytes:
     """A key in that shard."""
     return next(key for key in (b"k%d" % n for n in range(1000)) if node.engine.owner(slot_of(key)) == shard)
 
 
-def checkpoint(nodes: Nodes, node: Node, shard: ShardId = SHARD) -> Index:
+def checkpoint(nodes: InProcessCluster, node: InProcessNode, shard: ShardId = SHARD) -> Index:
     """Takes a checkpoint of the replica now; the index."""
-    node.engine.checkpointing.begin(node.replica(shard))
+    node.engine.checkpointer.begin(node.replica(shard))
     nodes.run()
     newest = node.replica(shard).log.snapshot()
     assert newest is not None
@@ -69,12 +77,12 @@ def test_bug_in_one_replica_stops_that_replica_and_nothing_else(
     where: str, error: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Pitfall 41: the node's other shards go on, and so does the shard, with its other replicas; every request is answered."""
-    nodes = Nodes(3, shards=2)
+    nodes = InProcessCluster(3, shards=2)
     with at_end_nothing_in_flight(nodes):
         victim = nodes.lead()
         nodes.make_leader(victim, SECOND)
         broken = victim.replica()
-        target = Machine if where == "apply" else Raft
+        target = StateMachine if where == "apply" else Raft
         original = getattr(target, where)
 
         def fail(self: object, *args: object, **options: object) -> object:
@@ -102,21 +110,21 @@ def test_bug_in_one_replica_stops_that_replica_and_nothing_else(
 @pytest.mark.interpreted
 def test_poison_in_the_log_does_not_make_a_replica_spin(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pitfall 41: an entry that cannot be applied is met again after each rebuild; the pauses grow, nothing is skipped."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         victim = others(nodes, leader)[0]
         ids = {victim.replica().replica_id}
-        apply, attempts = Machine.apply, []
+        apply, attempts = StateMachine.apply, []
 
-        def poisoned(self: Machine, index: Index, term: object, data: bytes, work_bytes_max: int) -> object:
+        def poisoned(self: StateMachine, index: Index, term: object, data: bytes, work_bytes_max: int) -> object:
             owner = next((r for r in victim.engine.replicas.values() if r.machine is self), None)
             if owner is not None and owner.replica_id in ids and b"poison" in data:
                 attempts.append(index)
                 raise Corruption("the entry cannot be decoded")
             return apply(self, index, term, data, work_bytes_max)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(Machine, "apply", poisoned)
+        monkeypatch.setattr(StateMachine, "apply", poisoned)
         assert isinstance(nodes.put(leader, b"k", b"poison").result, WriteResult)
         nodes.tick(300)
         assert 4 <= len(attempts) <= 7, attempts
@@ -125,7 +133,7 @@ def test_poison_in_the_log_does_not_make_a_replica_spin(monkeypatch: pytest.Monk
         assert machine is not None
         assert machine.applied_index < attempts[0], "nothing is skipped"
         # The release that can read it is installed, so to say:
-        monkeypatch.setattr(Machine, "apply", apply)
+        monkeypatch.setattr(StateMachine, "apply", apply)
         nodes.until(nodes.level, "the replica to come back by itself", ticks=700)
 
 
@@ -134,7 +142,7 @@ def test_poison_in_the_log_does_not_make_a_replica_spin(monkeypatch: pytest.Monk
 
 def test_lost_state_is_rebuilt_from_checkpoint_and_log() -> None:
     """The live state is given up; the replica comes back by itself, level, and everything acknowledged is there."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.put(leader, b"before")
@@ -158,7 +166,7 @@ def test_lost_state_is_rebuilt_from_checkpoint_and_log() -> None:
 
 def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     """Log and vote are intact: the replica starts, asks for a snapshot (though its log needs none) and is level again."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     for number in range(5):
         nodes.put(leader, b"k%d" % number)
@@ -180,21 +188,21 @@ def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypa
 @pytest.mark.interpreted
 def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bytes of the checkpoint are right and their sums are not: the replica starts without a state and fetches one."""
-    nodes = Nodes(3, shards=2)
+    nodes = InProcessCluster(3, shards=2)
     leader = nodes.lead()
     nodes.put(leader, b"k")
     victim = others(nodes, leader)[0]
     nodes.tick(2)
     victim.crash()
-    init, failures = Machine.__init__, []
+    init, failures = StateMachine.__init__, []
 
-    def once(self: Machine, records: object, limits: object) -> None:
+    def once(self: StateMachine, records: object, limits: object) -> None:
         init(self, records, limits)  # type: ignore[arg-type]
         if self.shard == SHARD and not failures:
             failures.append(1)
             raise Corruption("it does not add up")
 
-    monkeypatch.setattr(Machine, "__init__", once)
+    monkeypatch.setattr(StateMachine, "__init__", once)
     victim.start()
     nodes.until(nodes.level, "the state to be fetched")
     assert "snapshot_installed" in victim.observer.names()
@@ -202,7 +210,7 @@ def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPat
 
 def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """One state directory refuses at the start: the node serves its other shards, says so, and tries again."""
-    nodes = Nodes(3, shards=2)
+    nodes = InProcessCluster(3, shards=2)
     nodes.lead()
     nodes.lead(SECOND)
     victim = nodes[1]
@@ -228,17 +236,17 @@ def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monke
 
 def test_other_shards_go_on_while_a_state_is_rebuilt() -> None:
     """Its checkpoint is copied beside the loop, however large it is."""
-    nodes = Nodes(3, shards=2)
+    nodes = InProcessCluster(3, shards=2)
     node = nodes.make_leader(nodes.make_leader(nodes.lead()), SECOND)
     nodes.put(node, key_of(node, SHARD))
     checkpoint(nodes, node)
     damaged = node.replica()
-    jobs = damaged.state._jobs
+    jobs = damaged.state._tasks
     begun: list[Callable[[], object]] = []
 
     class Held:
-        def start(self, name: str, work: Work) -> Job:
-            job = Job()
+        def start(self, name: str, work: TaskFunction) -> BackgroundTask:
+            job = BackgroundTask()
             begun.append(lambda: job.run(work, node.scheduler.call_soon))
             return job
 
@@ -256,7 +264,7 @@ def test_other_shards_go_on_while_a_state_is_rebuilt() -> None:
 
 def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A disk without room for the rebuilt state: it comes back when there is room, and does not spin until then."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     nodes.tick(2)
@@ -270,7 +278,7 @@ def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pyte
 
     monkeypatch.setattr(StateStore, "open", maybe)
     victim.engine.lifecycle.rebuild(victim.replica(), "a full map")
-    nodes.tick(10 * PAUSE_TICKS_MIN)
+    nodes.tick(10 * BACKOFF_TICKS_MIN)
     assert 2 <= len(attempts) <= 5
     assert victim.replica().stopped
     room.append(True)
@@ -279,7 +287,7 @@ def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pyte
 
 def test_rebuild_while_its_readies_are_on_their_way_to_the_disk() -> None:
     """Some are being synced, others wait for that; the rebuilt replica goes on from what was written, and loses nothing."""
-    nodes = Nodes(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     nodes.run()
@@ -287,7 +295,7 @@ def test_rebuild_while_its_readies_are_on_their_way_to_the_disk() -> None:
     first = nodes.put(leader, b"first")
     nodes.put(leader, b"second")
     assert victim.engine.log.syncing
-    assert victim.engine.log._group
+    assert victim.engine.log._batch
     victim.engine.lifecycle.rebuild(victim.replica(), "an LMDB error")
     nodes.run()
     assert victim.replica().stopped, "nothing is opened beside a sync"
@@ -300,10 +308,10 @@ def test_rebuild_while_its_readies_are_on_their_way_to_the_disk() -> None:
 
 def test_rebuild_while_a_checkpoint_is_being_taken_does_not_end_all_checkpoints() -> None:
     """The one in progress is given up with the state it is of; the next one is taken."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     nodes.put(node, b"k")
-    node.engine.checkpointing.begin(node.replica())
+    node.engine.checkpointer.begin(node.replica())
     node.engine.lifecycle.rebuild(node.replica(), "an LMDB error")
     nodes.lead()
     nodes.put(node, b"k2")
@@ -313,7 +321,7 @@ def test_rebuild_while_a_checkpoint_is_being_taken_does_not_end_all_checkpoints(
 @pytest.mark.interpreted
 def test_sender_that_was_rebuilt_hears_of_the_end_of_its_earlier_snapshot() -> None:
     """A transfer outlives its replica object; the rebuilt one may wait for it, and must not for ever."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
     victim = follower.replica().replica_id
@@ -340,7 +348,7 @@ def test_sender_that_was_rebuilt_hears_of_the_end_of_its_earlier_snapshot() -> N
 
 def test_older_checkpoint_below_the_logs_beginning_is_not_gone_on_from() -> None:
     """The newest checkpoint is damaged and an older one is still there: what the log lost in between must not be forgotten."""
-    nodes = Nodes(3, trailing_log_bytes=0)
+    nodes = InProcessCluster(3, trailing_log_bytes=0)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     for number in range(5):
@@ -365,7 +373,7 @@ def test_older_checkpoint_below_the_logs_beginning_is_not_gone_on_from() -> None
 
 def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_removed() -> None:
     """Its replica is destroyed in the midst of the transfer: the sender is told, and nothing is left of it."""
-    nodes = Nodes(3, trailing_log_bytes=0)
+    nodes = InProcessCluster(3, trailing_log_bytes=0)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     replica_id = victim.replica().replica_id
@@ -391,21 +399,21 @@ def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_rem
 # --- As the directory wants it ------------------------------------------------------------------------------------
 
 
-def strike_off(node: Node) -> None:
+def strike_off(node: InProcessNode) -> None:
     """The node hears of a directory that does not list its replica."""
-    directory = node.engine.directory
+    directory = node.engine.metadata
     shard = directory.shards[SHARD]
     without = replace(shard, replicas=tuple(r for r in shard.replicas if r.node != node.node))
-    node.engine.directory_copy.adopt(
+    node.engine.metadata_cache.adopt(
         replace(directory, epoch=directory.epoch + 1, shards=directory.shards | {SHARD: without})
     )
 
 
-def leave(nodes: Nodes, node: Node) -> None:
+def leave(nodes: InProcessCluster, node: InProcessNode) -> None:
     """The group lets the node's replica go, and the directory lists it no more."""
     leader = nodes.make_leader(others(nodes, node)[0])
     leader.replica().raft.propose_configuration(ConfigurationChange(remove=(node.replica().replica_id,)))
-    leader.engine.agenda.touch(leader.replica())
+    leader.engine.ready_queue.add(leader.replica())
     nodes.run()
     strike_off(node)
     nodes.run()
@@ -413,37 +421,37 @@ def leave(nodes: Nodes, node: Node) -> None:
 
 def test_voter_is_not_destroyed_by_a_directory() -> None:
     """Whatever it lists: the group still has the replica. It is destroyed as soon as the group has let it go."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     node = others(nodes, leader)[0]
     replica_id = node.replica().replica_id
     strike_off(node)
-    for _ in range(3 * ASK_EVERY_TICKS):
+    for _ in range(3 * POLL_EVERY_TICKS):
         nodes.tick()
         assert node.replica().replica_id == replica_id
     assert isinstance(nodes.put(leader, b"k").result, WriteResult)
-    assert {replica_id: SHARD} == node.engine.lifecycle._departures.staying
+    assert {replica_id: SHARD} == node.engine.lifecycle._replica_gc.unconfirmed
     # Nor while nobody can say.
     for other in others(nodes, node):
         other.crash()
-    nodes.tick(3 * ASK_EVERY_TICKS)
+    nodes.tick(3 * POLL_EVERY_TICKS)
     assert node.replica().replica_id == replica_id
     assert [CATALOG] == node.engine.lifecycle.leaderless(), "a replica on its way out makes its node no less ready"
 
 
 def test_next_replica_comes_when_the_one_before_is_gone() -> None:
     """Two replicas of a shard on one node would be two votes that fail together."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     node = others(nodes, nodes.lead())[0]
     replica_id = node.replica().replica_id
     strike_off(node)
-    directory = node.engine.directory
+    directory = node.engine.metadata
     shard = directory.shards[SHARD]
     newcomer = replace(
         shard.replicas[0], replica=ReplicaId(directory.next_replica), node=node.node, membership="learner"
     )
     listed = replace(shard, replicas=(*shard.replicas, newcomer))
-    node.engine.directory_copy.adopt(
+    node.engine.metadata_cache.adopt(
         replace(
             directory,
             epoch=directory.epoch + 1,
@@ -457,33 +465,33 @@ def test_next_replica_comes_when_the_one_before_is_gone() -> None:
 
 def test_replica_that_the_directory_no_longer_lists_is_destroyed_for_good() -> None:
     """It leaves a tombstone: not even a directory that lists it again brings it back."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.lead()
     node = nodes[1]
     replica_id = node.replica().replica_id
-    directory = node.engine.directory
+    directory = node.engine.metadata
     leave(nodes, node)
     nodes.run()
     assert node.engine.local(SHARD) is None
     assert replica_id in node.engine.wal.removed()
     assert not [path for path in node.disk._visible if path.startswith(f"data/replicas/{replica_id}")]
-    node.engine.directory_copy.adopt(replace(directory, epoch=directory.epoch + 2))
+    node.engine.metadata_cache.adopt(replace(directory, epoch=directory.epoch + 2))
     nodes.run()
     assert node.engine.local(SHARD) is None
 
 
 def test_directory_that_is_older_than_a_replica_does_not_destroy_it() -> None:
     """An operator puts an old copy of the directory back: a voter that it does not know is not thrown away."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.lead()
     node = nodes[1]
     old = replace(
-        node.engine.directory,
-        epoch=node.engine.directory.epoch + 1,
-        shards={s: replace(d, replicas=()) for s, d in node.engine.directory.shards.items()},
+        node.engine.metadata,
+        epoch=node.engine.metadata.epoch + 1,
+        shards={s: replace(d, replicas=()) for s, d in node.engine.metadata.shards.items()},
         next_replica=1,
     )
-    node.engine.directory_copy.adopt(old)
+    node.engine.metadata_cache.adopt(old)
     nodes.run()
     assert node.engine.local(SHARD) is not None
     assert set() == node.engine.wal.removed()
@@ -491,29 +499,29 @@ def test_directory_that_is_older_than_a_replica_does_not_destroy_it() -> None:
 
 def test_directory_that_is_older_than_a_newcomer_does_not_destroy_it() -> None:
     """No group has it as a member yet, and a tombstone would keep it out for ever."""
-    nodes = Nodes(4)
+    nodes = InProcessCluster(4)
     nodes.lead()
     node = next(node for node in nodes if node.engine.local(SHARD) is None)
-    old, newcomer = node.engine.directory, ReplicaId(99)
+    old, newcomer = node.engine.metadata, ReplicaId(99)
     shard = old.shards[SHARD]
-    joining = DirectoryReplica(newcomer, node.node, "joining")
+    joining = ReplicaMetadata(newcomer, node.node, "joining")
     newer = replace(old, epoch=old.epoch + 1, next_replica=100)
-    node.engine.directory_copy.adopt(newer.with_shard(replace(shard, replicas=(*shard.replicas, joining))))
+    node.engine.metadata_cache.adopt(newer.with_shard(replace(shard, replicas=(*shard.replicas, joining))))
     nodes.run()
     assert newcomer == node.replica().replica_id
-    node.engine.directory_copy.adopt(replace(old, epoch=old.epoch + 2))
+    node.engine.metadata_cache.adopt(replace(old, epoch=old.epoch + 2))
     nodes.tick(30)
     assert set() == node.engine.wal.removed()
 
 
 def test_voter_that_is_not_here_any_more_is_not_begun_anew() -> None:
     """Pitfall 35: a blank replica in the place of a voter would vote a second time. The node goes on without it, and says so."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
-    directory = node.engine.directory
-    lost = DirectoryReplica(ReplicaId(directory.next_replica), NodeId(node.node), "voter")
+    directory = node.engine.metadata
+    lost = ReplicaMetadata(ReplicaId(directory.next_replica), NodeId(node.node), "voter")
     shard = replace(directory.shards[SHARD], shard=SECOND, ranges=(), replicas=(lost,))
-    node.engine.directory_copy.adopt(
+    node.engine.metadata_cache.adopt(
         replace(
             directory,
             epoch=directory.epoch + 1,
@@ -526,7 +534,7 @@ def test_voter_that_is_not_here_any_more_is_not_begun_anew() -> None:
     assert lost.replica not in node.engine.wal.replicas()
     assert "was a voter here" in node.engine.lifecycle.absent[lost.replica].reason
     # Once it is replaced nothing of it is left.
-    node.engine.directory_copy.adopt(
+    node.engine.metadata_cache.adopt(
         replace(directory, epoch=directory.epoch + 2, next_replica=directory.next_replica + 1)
     )
     nodes.run()
@@ -535,7 +543,7 @@ def test_voter_that_is_not_here_any_more_is_not_begun_anew() -> None:
 
 def test_node_whose_log_was_wiped_after_init_refuses_to_start() -> None:
     """Pitfall 35: even in its first life, before its first restart, a node that had a log does not begin another one."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.lead()
     node = nodes[1]
     node.crash()
@@ -547,7 +555,7 @@ def test_node_whose_log_was_wiped_after_init_refuses_to_start() -> None:
 
 def test_files_of_a_removed_replica_that_a_crash_left_are_deleted_at_the_start() -> None:
     """The tombstone is durable before the files go: what is left over goes with the next start."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.lead()
     node = nodes[1]
     replica_id = node.replica().replica_id
@@ -563,39 +571,39 @@ def test_files_of_a_removed_replica_that_a_crash_left_are_deleted_at_the_start()
 
 def test_lost_or_damaged_directory_file_is_replaced_by_the_others() -> None:
     """The log says which replicas are here; the directory comes from a catalog replica, or from another node."""
-    nodes = Nodes(4)
+    nodes = InProcessCluster(4)
     nodes.lead()
     with_catalog = nodes[1]
     without_catalog = next(node for node in nodes if node.engine.local(CATALOG) is None)
     for node in (with_catalog, without_catalog):
-        expected = node.engine.directory
+        expected = node.engine.metadata
         node.crash()
         node.disk.flip_bit("data/directory.json", 40, 2)
         node.start()
         assert "directory_lost" in node.observer.names()
         nodes.until(
-            lambda node=node, expected=expected: node.engine.directory == expected,  # type: ignore[misc]
+            lambda node=node, expected=expected: node.engine.metadata == expected,  # type: ignore[misc]
             "the directory to be there again",
         )
         node.crash()
         node.start()
         assert "directory_lost" not in node.observer.names()
-        assert expected == node.engine.directory
+        assert expected == node.engine.metadata
 
 
 def test_every_single_flipped_bit_of_the_directory_file_is_noticed() -> None:
     """One wrong digit would have a node look for replicas that are not its own, or throw its own away."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     node.crash()
     size = len(node.disk.open("data/directory.json").pread(1 << 20, 0))
     data = DataDirectory.open(node.disk, "data", process_id=1, new_node_id=lambda: node.node)
-    home = DiskHome(node.disk, data, WalConfig(), node.fatal)
-    assert home.load_directory() is not None
+    home = DiskNodeFiles(node.disk, data, WalConfig(), node.fatal)
+    assert home.load_metadata() is not None
     for offset in range(0, size, 7):
         node.disk.flip_bit("data/directory.json", offset, offset % 8)
         with pytest.raises((Corruption, UnsupportedVersion)):
-            home.load_directory()
+            home.load_metadata()
         node.disk.flip_bit("data/directory.json", offset, offset % 8)
 
 
@@ -604,7 +612,7 @@ def test_every_single_flipped_bit_of_the_directory_file_is_noticed() -> None:
 
 def test_message_of_a_replica_from_another_node_than_its_own_is_dropped() -> None:
     """Pitfall 43: a replica never moves; whoever speaks in its name from elsewhere is not heard."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower, third = others(nodes, leader)
     replica = follower.replica()
@@ -612,13 +620,13 @@ def test_message_of_a_replica_from_another_node_than_its_own_is_dropped() -> Non
     forged = Heartbeat(replica.replica_id, leader.replica().replica_id, type(term)(term + 5), Index(1))
     follower.engine.on_messages(third.node, [(SHARD, forged)])
     assert term == replica.raft.term
-    assert 1 == follower.engine.strangers
+    assert 1 == follower.engine.misaddressed_messages
 
 
 @pytest.mark.parametrize("shard", [CATALOG, SECOND, ShardId(77)])
 def test_message_under_another_shards_number_is_dropped(shard: ShardId) -> None:
     """Pitfall 43: the shard in the header and the replica that is named must belong together."""
-    nodes = Nodes(3, shards=2)
+    nodes = InProcessCluster(3, shards=2)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
     replica = follower.replica()
@@ -626,12 +634,12 @@ def test_message_under_another_shards_number_is_dropped(shard: ShardId) -> None:
     message: Message = Heartbeat(replica.replica_id, leader.replica().replica_id, type(term)(term + 5), Index(1))
     follower.engine.on_messages(leader.node, [(shard, message)])
     assert term == replica.raft.term
-    assert 1 == follower.engine.strangers
+    assert 1 == follower.engine.misaddressed_messages
 
 
 def test_stopped_replica_is_served_by_the_others() -> None:
     """A node whose replica is stopped sends linearizable and stale reads to those that work."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.put(leader, b"k")
@@ -646,7 +654,7 @@ def test_stopped_replica_is_served_by_the_others() -> None:
 
 def test_loop_that_stalled_for_two_election_timeouts_is_not_voted_out_for_ever() -> None:
     """Pitfall 44: a node that did not run for a while comes back to a leader, at most one term later."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     term = leader.replica().raft.term
     # It takes part in nothing, and nothing of it is lost.
@@ -665,7 +673,7 @@ def test_loop_that_stalled_for_two_election_timeouts_is_not_voted_out_for_ever()
 
 def test_shard_time_never_goes_back_whatever_the_wall_clocks_say() -> None:
     """Leaders with clocks an hour apart follow each other: the shard's time goes on from where it was."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     times = []
     for number, node in enumerate((nodes[1], nodes[2], nodes[3], nodes[1])):
         nodes.make_leader(node)
@@ -682,7 +690,7 @@ def test_shard_time_never_goes_back_whatever_the_wall_clocks_say() -> None:
 
 def test_wall_clock_before_1970_stops_nobody() -> None:
     """A machine without a battery: its first leader begins at 0, and goes on by its monotonic clock."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes[1]
     node.clock.jump_wall_ms(-(1 << 40))
     nodes.lead()
@@ -697,7 +705,7 @@ def test_crash_at_any_step_of_installing_a_snapshot_leaves_the_old_state_or_the_
     """Pitfall 25: the follower's disk stops at the n-th operation, for every n; it starts again, and is level in the end."""
     interrupted = 0
     for step in range(0, 200, 5):
-        nodes = Nodes(3, seed=step)
+        nodes = InProcessCluster(3, seed=step)
         leader = nodes.lead()
         victim = others(nodes, leader)[0]
         nodes.put(leader, b"before")
@@ -709,7 +717,7 @@ def test_crash_at_any_step_of_installing_a_snapshot_leaves_the_old_state_or_the_
         nodes.tick(3)
         victim.start()
         crash_at = victim.disk.crash_at = victim.disk.operations + step
-        with contextlib.suppress(SimulatedCrash, Ended):
+        with contextlib.suppress(SimulatedCrash, ProcessEnded):
             nodes.tick(15)
         if victim.host is not None and victim.disk.operations < crash_at:
             assert "snapshot_installed" in victim.observer.names()
@@ -724,7 +732,7 @@ def test_crash_at_any_step_of_installing_a_snapshot_leaves_the_old_state_or_the_
 def test_retry_through_another_node_after_a_lost_answer_does_not_count_twice() -> None:
     """Pitfall 31: the increment was carried out and its answer was lost; the same stamp through another node gets the same
     reply."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     first, second = others(nodes, leader)
     opened = nodes.ask(first, OpenSession(), shard=SHARD)
@@ -748,7 +756,7 @@ def test_retry_through_another_node_after_a_lost_answer_does_not_count_twice() -
 
 def test_session_arrives_with_the_snapshot() -> None:
     """Pitfall 24: a replica that knows the past from a snapshot alone repeats the first reply, and counts nothing twice."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     nodes.away(victim)
@@ -770,7 +778,7 @@ def test_session_arrives_with_the_snapshot() -> None:
 
 def test_one_dead_follower_costs_bounded_memory_and_no_latency() -> None:
     """Pitfall 28: thousands of writes while it is away: each is answered at once, and the leader keeps no copy of them."""
-    nodes = Nodes(3, log_bytes_per_checkpoint=50_000)
+    nodes = InProcessCluster(3, log_bytes_per_checkpoint=50_000)
     leader = nodes.lead()
     others(nodes, leader)[0].crash()
     for number in range(300):

@@ -4,27 +4,27 @@ import pytest
 
 from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import AppendReply, Entry, EntryKind, HardState, Ready, RequestVote, VoteReply
-from raftcache.shard.raft_groups.log_reserve import divided, entitled
+from raftcache.raft.messages import AppendReply, EntryKind, HardState, LogEntry, Ready, RequestVote, VoteReply
+from raftcache.shard.raft_groups.log_reserve import allot_reserve, split_ready
 from raftcache.shard.rpc.kinds import KIND_WILLING
 from raftcache.shard.settings import MS
 from raftcache.statemachine.codec import adds_data, encode_batch
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Command, Delete, GetResult, OpenSession, Operation, Put, WriteResult
-from tests.framework.nodes.cluster import Call, Node, Nodes
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, RecordedRpc
 
 ME, PEER = ReplicaId(1), ReplicaId(2)
 
 
-def cluster() -> tuple[Nodes, Node, Node, Node]:
+def cluster() -> tuple[InProcessCluster, InProcessNode, InProcessNode, InProcessNode]:
     """The leader, another node, and one whose disk takes not one byte more than it has, nor its log any data of clients."""
-    nodes = Nodes(3, segment_bytes=256 << 10)
+    nodes = InProcessCluster(3, segment_bytes=256 << 10)
     leader = nodes.lead()
     other, full = (node for node in nodes if node is not leader)
     nodes.tick(12)
     full.disk.capacity_bytes = full.disk.used_bytes()
     for number in range(1_000):
-        if full.engine.log.full:
+        if full.engine.log.full_reason:
             return nodes, leader, other, full
         assert isinstance(nodes.put(leader, b"k%d" % number, b"v" * 4000).result, WriteResult)
         if full.engine.wal.wants_spare:
@@ -62,9 +62,9 @@ def test_what_waits_for_room_does_not_grow() -> None:
     """It is looked through in each turn. And when there is room, the leader hears at once what it waited for."""
     nodes, leader, other, full = cluster()
     nodes.put(leader, b"k", b"v")
-    waiting = len(full.engine.log._group)
+    waiting = len(full.engine.log._batch)
     nodes.tick(300)
-    assert len(full.engine.log._group) <= waiting + 2
+    assert len(full.engine.log._batch) <= waiting + 2
     full.disk.capacity_bytes = None
     other.crash()
     late = nodes.put(leader, b"k")
@@ -105,14 +105,14 @@ def test_nothing_is_taken_that_no_majority_could_keep() -> None:
 @pytest.mark.slow
 def test_full_nodes_do_not_ask_each_other_about_every_shard() -> None:
     """All disks may be full for hours. Ten times a second and shard, that took a thousand shards most of their time."""
-    nodes = Nodes(3, shards=20)
+    nodes = InProcessCluster(3, shards=20)
     nodes.tick(12)
     for node in nodes:
         node.disk_free = 0
     nodes.tick(20)
-    questions: list[Call] = []
+    questions: list[RecordedRpc] = []
 
-    def noted(call: Call) -> bool:
+    def noted(call: RecordedRpc) -> bool:
         if call.kind == KIND_WILLING:
             questions.append(call)
         return False
@@ -142,7 +142,7 @@ def test_leader_that_comes_back_does_not_refuse_for_what_was_once() -> None:
 @pytest.mark.slow
 def test_deletes_go_on_until_the_last_room_is_for_leaders() -> None:
     """With every disk full: puts are refused, deletes are not, and in the end they are refused too, and not left to wait."""
-    nodes = Nodes(3, segment_bytes=64 << 10)
+    nodes = InProcessCluster(3, segment_bytes=64 << 10)
     leader = nodes.lead()
     nodes.tick(12)
     for node in nodes:
@@ -156,14 +156,14 @@ def test_deletes_go_on_until_the_last_room_is_for_leaders() -> None:
             nodes.tick(10)
     assert isinstance(results[-1], StorageFull)
     assert len(results) > 20
-    assert not leader.engine.log._group
+    assert not leader.engine.log._batch
     leader.crash()
     assert isinstance(nodes.get(nodes.lead(), b"k").result, GetResult)
 
 
 def test_state_is_not_stored_where_it_would_be_lost() -> None:
     """LMDB gives the state up when a commit finds no room, and a replica without a state that cannot be rebuilt is no voter."""
-    nodes = Nodes(1, memtable_bytes=1)
+    nodes = InProcessCluster(1, memtable_bytes=1)
     node = nodes.lead()
     nodes.put(node, b"before")
     nodes.tick(30)
@@ -177,8 +177,8 @@ def test_state_is_not_stored_where_it_would_be_lost() -> None:
     nodes.ask(node, Delete(b"before"))
     nodes.tick(30)
     assert replica.machine.unstored_bytes
-    node.engine.checkpointing.begin(replica)
-    assert not node.engine.checkpointing.running
+    node.engine.checkpointer.begin(replica)
+    assert not node.engine.checkpointer.running
     node.disk_free = 1 << 40
     nodes.tick(30)
     assert not replica.machine.unstored_bytes
@@ -197,20 +197,20 @@ def test_what_adds_to_the_state_is_told_by_its_first_command() -> None:
 
 def test_last_room_goes_to_what_has_no_data_of_clients() -> None:
     """... and to what was held back before it, if it fits."""
-    replica = Nodes(1)[1].replica()
+    replica = InProcessCluster(1)[1].replica()
     key = replica.replica_id
 
     def ready(number: int, data: bytes, kind: EntryKind = EntryKind.COMMANDS) -> Ready:
-        return Ready(number, entries=[Entry(Term(1), Index(number), kind, data)], must_sync=True)
+        return Ready(number, entries=[LogEntry(Term(1), Index(number), kind, data)], must_sync=True)
 
     put, delete = ready(1, batch(Put(b"k", b"v" * 1000))), ready(2, batch(Delete(b"k")))
     first, after = ready(3, b"", EntryKind.EMPTY), ready(4, batch(Delete(b"k")))
     asks = Ready(5, messages_after_persist=[RequestVote(PEER, ME, Term(2), Index(4), Term(1))])
-    assert {} == entitled([(replica, put), (replica, delete)], 10_000)
-    assert {key: 2} == entitled([(replica, delete), (replica, put)], 10_000)
-    assert {key: 3} == entitled([(replica, each) for each in (put, delete, first, after)], 10_000)
-    assert {key: 5} == entitled([(replica, each) for each in (put, delete, asks)], 10_000)
-    assert {} == entitled([(replica, put), (replica, first)], 1_000)
+    assert {} == allot_reserve([(replica, put), (replica, delete)], 10_000)
+    assert {key: 2} == allot_reserve([(replica, delete), (replica, put)], 10_000)
+    assert {key: 3} == allot_reserve([(replica, each) for each in (put, delete, first, after)], 10_000)
+    assert {key: 5} == allot_reserve([(replica, each) for each in (put, delete, asks)], 10_000)
+    assert {} == allot_reserve([(replica, put), (replica, first)], 1_000)
 
 
 def test_promises_about_the_log_wait_for_it_and_votes_do_not() -> None:
@@ -219,12 +219,12 @@ def test_promises_about_the_log_wait_for_it_and_votes_do_not() -> None:
     acknowledged = AppendReply(PEER, ME, Term(1), Index(7))
     refused = AppendReply(PEER, ME, Term(2), Index(0), rejected=True)
     vote = VoteReply(PEER, ME, Term(2), granted=True, pre=False)
-    entry = Entry(Term(1), Index(7), EntryKind.EMPTY, b"")
+    entry = LogEntry(Term(1), Index(7), EntryKind.EMPTY, b"")
     ready = Ready(9, state, [entry], messages_after_persist=[acknowledged, refused, vote], must_sync=True)
-    now, later = divided(ready)
+    now, later = split_ready(ready)
     assert Ready(0, state, messages_after_persist=[refused, vote]) == now
     assert Ready(9, None, [entry], messages_after_persist=[acknowledged], must_sync=True) == later
-    assert (None, later) == divided(later)
+    assert (None, later) == split_ready(later)
 
 
 def test_data_behind_a_removal_counts_as_data() -> None:

@@ -7,42 +7,42 @@ import pytest
 
 from raftcache.ids import ShardId
 from raftcache.raft.progress import ProgressState
-from raftcache.shard.raft_groups.coalesced_heartbeats import DIGEST_BYTES, SentRoll
+from raftcache.shard.raft_groups.coalesced_heartbeats import DIGEST_BYTES, QuiescedLeaders
 from raftcache.shard.request import Consistency
-from raftcache.shard.rpc.kinds import KIND_PULSE
+from raftcache.shard.rpc.kinds import KIND_HEARTBEAT
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import GetResult, Put, WriteResult
-from tests.framework.nodes.cluster import SETTINGS, SHARD, Node, Nodes
+from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode
 from tests.simulation.zoo import broken
 
 TIMEOUT_TICKS = SETTINGS.election_timeout_ticks
-Fault = Callable[[Nodes, Node], None]
+Fault = Callable[[InProcessCluster, InProcessNode], None]
 
 
-def all_sleep(nodes: Nodes) -> bool:
-    return all(node.replica().asleep for node in nodes if node.host is not None)
+def all_sleep(nodes: InProcessCluster) -> bool:
+    return all(node.replica().is_quiesced for node in nodes if node.host is not None)
 
 
-def fall_asleep(nodes: Nodes) -> None:
+def fall_asleep(nodes: InProcessCluster) -> None:
     nodes.until(lambda: all_sleep(nodes), "the group to sleep")
 
 
-def stay_asleep(nodes: Nodes, ticks: int) -> None:
+def stay_asleep(nodes: InProcessCluster, ticks: int) -> None:
     for _ in range(ticks):
         nodes.tick()
         assert all_sleep(nodes)
 
 
-def sleeping(ttl_ms: int = 0) -> tuple[Nodes, Node, list[Node]]:
+def sleeping(ttl_ms: int = 0) -> tuple[InProcessCluster, InProcessNode, list[InProcessNode]]:
     """A group that holds the key `k`, its preferred leader, and the followers."""
-    nodes = Nodes(3, sleep_after_ticks=3)
-    leader = nodes.make_leader(nodes[nodes[1].engine.directory.shards[SHARD].replicas[0].node])
+    nodes = InProcessCluster(3, quiesce_after_ticks=3)
+    leader = nodes.make_leader(nodes[nodes[1].engine.metadata.shards[SHARD].replicas[0].node])
     nodes.ask(leader, Put(b"k", b"v", ttl_ms=ttl_ms))
     fall_asleep(nodes)
     return nodes, leader, [node for node in nodes if node is not leader]
 
 
-def age_ms(nodes: Nodes, node: Node) -> int:
+def age_ms(nodes: InProcessCluster, node: InProcessNode) -> int:
     return nodes.get(node, b"k", consistency=Consistency.STALE).reply.age_ms
 
 
@@ -53,7 +53,7 @@ def test_no_timer_wakes_a_group() -> None:
     stay_asleep(nodes, 150)
     assert SHARD not in {shard for _, shard, _ in leader.network.sent}
     assert {"shard": SHARD, "index": leader.replica().raft.last_index} in leader.observer.of("replicas_agree")
-    nodes.hold_calls = lambda call: call.kind == KIND_PULSE
+    nodes.hold_calls = lambda call: call.kind == KIND_HEARTBEAT
     nodes.tick(SETTINGS.heartbeat_ticks)
     assert [DIGEST_BYTES] * 2 == [len(call.payload) for call in nodes.held]
 
@@ -70,20 +70,20 @@ def test_a_request_needs_no_tick_and_no_election() -> None:
     assert {term} == {node.replica().raft.term for node in nodes}
 
 
-def crashed(nodes: Nodes, leader: Node) -> None:
+def crashed(nodes: InProcessCluster, leader: InProcessNode) -> None:
     leader.crash()
 
 
-def restarted(nodes: Nodes, leader: Node) -> None:
+def restarted(nodes: InProcessCluster, leader: InProcessNode) -> None:
     leader.crash()
     leader.start()
 
 
-def stopped(nodes: Nodes, leader: Node) -> None:
+def stopped(nodes: InProcessCluster, leader: InProcessNode) -> None:
     leader.engine.lifecycle.stop(leader.replica(), AssertionError("a bug"))
 
 
-def mute(nodes: Nodes, leader: Node) -> None:
+def mute(nodes: InProcessCluster, leader: InProcessNode) -> None:
     nodes.cuts |= {(leader.node, node.node) for node in nodes}
 
 
@@ -141,7 +141,7 @@ def test_a_group_sleeps_beside_a_dead_node_and_refills_it() -> None:
     nodes, leader, (away, _) = sleeping(ttl_ms=3_600_000)
     peer = away.replica().replica_id
     nodes.away(away)
-    assert not leader.replica().raft.may_take_over(peer)
+    assert not leader.replica().raft.is_transfer_candidate(peer)
     nodes.put(leader, b"missed")
     fall_asleep(nodes)
     stay_asleep(nodes, 3 * TIMEOUT_TICKS)
@@ -149,7 +149,7 @@ def test_a_group_sleeps_beside_a_dead_node_and_refills_it() -> None:
     nodes.until(nodes.level, "the node to catch up", TIMEOUT_TICKS)
     restarted(nodes, away)
     fall_asleep(nodes)
-    assert away.replica().time.witnessed
+    assert away.replica().clock.has_leader_time
 
 
 def test_the_age_of_a_sleeper_is_that_of_the_last_pulse() -> None:
@@ -160,7 +160,7 @@ def test_the_age_of_a_sleeper_is_that_of_the_last_pulse() -> None:
     for _ in range(3 * TIMEOUT_TICKS):
         assert age_ms(nodes, reader) <= 200
         nodes.tick()
-        assert leader.replica().asleep
+        assert leader.replica().is_quiesced
     nodes.isolate(cut_off)
     nodes.tick(7)
     assert 700 <= age_ms(nodes, cut_off)
@@ -210,10 +210,10 @@ def test_a_followers_time_does_not_stay_wrong(strayed_ms: int) -> None:
     """Its clock drifts, or it got the last entry late. Should it lead, keys would expire that much early or late."""
     nodes, leader, (_, follower) = sleeping(ttl_ms=3_600_000)
 
-    def time_ms(node: Node) -> int:
-        return node.replica().time.now_ms(node.clock.monotonic_ns())
+    def time_ms(node: InProcessNode) -> int:
+        return node.replica().clock.now_ms(node.clock.monotonic_ns())
 
-    follower.replica().time.begin(time_ms(leader) + strayed_ms, follower.clock.monotonic_ns())
+    follower.replica().clock.reset(time_ms(leader) + strayed_ms, follower.clock.monotonic_ns())
     nodes.until(lambda: time_ms(leader) == time_ms(follower), "an entry with the time")
 
 
@@ -221,28 +221,28 @@ def test_a_sleeper_whose_disk_hangs_takes_no_leadership(monkeypatch: pytest.Monk
     """It could not store its vote (TiKV #16368)."""
     nodes, leader, (hung, _) = sleeping()
     term = leader.replica().raft.term
-    monkeypatch.setattr(hung.engine.log.delay, "_hang_ns", 0)
+    monkeypatch.setattr(hung.engine.log.latency, "_hang_ns", 0)
     nodes.tick()
-    leader.engine.leaderships.transfer(leader.replica(), hung.replica().replica_id)
+    leader.engine.leader_transfers.transfer(leader.replica(), hung.replica().replica_id)
     nodes.run()
     assert term == hung.replica().raft.term
 
 
 def test_nobody_sleeps_where_it_is_not_allowed() -> None:
     """The setting turns sleep off."""
-    nodes = Nodes(3, sleep_after_ticks=0)
+    nodes = InProcessCluster(3, quiesce_after_ticks=0)
     nodes.lead()
     nodes.tick(2 * TIMEOUT_TICKS)
-    assert not any(node.replica().asleep for node in nodes)
+    assert not any(node.replica().is_quiesced for node in nodes)
 
 
 def test_pulses_for_other_groups_do_not_vouch_for_one_that_woke(monkeypatch: pytest.MonkeyPatch) -> None:
     """The follower misses the Raft messages of a write, and its age says so."""
-    nodes = Nodes(3, shards=2, sleep_after_ticks=3)
+    nodes = InProcessCluster(3, shards=2, quiesce_after_ticks=3)
     leader, deaf = nodes[1], nodes[2]
     for shard in (SHARD, ShardId(2)):
         nodes.make_leader(leader, shard)
-    nodes.until(lambda: all_sleep(nodes) and deaf.replica(ShardId(2)).asleep, "both groups to sleep")
+    nodes.until(lambda: all_sleep(nodes) and deaf.replica(ShardId(2)).is_quiesced, "both groups to sleep")
     monkeypatch.setattr(deaf, "take", lambda *_: None)
     nodes.put(leader, b"k")
     nodes.tick(7)
@@ -252,7 +252,7 @@ def test_pulses_for_other_groups_do_not_vouch_for_one_that_woke(monkeypatch: pyt
 def test_a_pulse_that_waited_through_a_pause_vouches_for_nothing() -> None:
     """It is read before the first tick."""
     nodes, _, (paused, _) = sleeping()
-    nodes.hold_calls = lambda call: call.kind == KIND_PULSE and call.target == paused.node
+    nodes.hold_calls = lambda call: call.kind == KIND_HEARTBEAT and call.target == paused.node
     nodes.tick(SETTINGS.heartbeat_ticks)
     paused.clock.advance_ms(60_000)
     nodes.let_go(nodes.held[0])
@@ -266,7 +266,7 @@ def test_a_follower_that_missed_the_commit_refuses_the_pulse() -> None:
     nodes.put(leader, b"k")
     raft = follower.replica().raft
     assert raft.commit < raft.last_index
-    assert not raft.is_level_at(raft.term, raft.last_index)
+    assert not raft.is_caught_up_at(raft.term, raft.last_index)
 
 
 def test_a_broken_connection_leaves_no_follower_probed() -> None:
@@ -277,12 +277,12 @@ def test_a_broken_connection_leaves_no_follower_probed() -> None:
     assert ProgressState.REPLICATE is leader.replica().raft.progress[follower.replica().replica_id].state
 
 
-def refuses_pulse(follower: Node, leader: Node, *, sender: Node) -> bool:
+def refuses_pulse(follower: InProcessNode, leader: InProcessNode, *, sender: InProcessNode) -> bool:
     """The pulse names the group as its leader has it now."""
-    roll, answers = SentRoll(), []
+    roll, answers = QuiescedLeaders(), []
     roll.add(follower.replica().replica_id, leader.replica())
-    follower.engine.sleep.on_pulse(sender.node, roll.pulse(), answers.append)
-    return [leader.replica()] == roll.on_answer(answers[0])
+    follower.engine.quiescer.on_heartbeat(sender.node, roll.encode_heartbeat(), answers.append)
+    return [leader.replica()] == roll.on_response(answers[0])
 
 
 def test_only_the_leaders_node_vouches_for_a_group() -> None:
@@ -297,20 +297,20 @@ def test_a_sleeper_refuses_a_pulse_that_names_a_newer_index(monkeypatch: pytest.
     nodes, leader, (deaf, _) = sleeping()
     monkeypatch.setattr(deaf, "take", lambda *_: None)
     nodes.put(leader, b"k")
-    assert deaf.replica().asleep
+    assert deaf.replica().is_quiesced
     assert refuses_pulse(deaf, leader, sender=leader)
 
 
 def test_a_node_that_has_forgotten_the_roll_gets_it_again() -> None:
     """It has restarted, and cannot read a digest alone."""
     _, leader, (follower, _) = sleeping()
-    roll = SentRoll()
+    roll = QuiescedLeaders()
     roll.add(follower.replica().replica_id, leader.replica())
-    whole = roll.pulse()
-    roll.on_answer(whole[:DIGEST_BYTES])
-    assert whole[:DIGEST_BYTES] == roll.pulse()
-    roll.on_answer(b"")
-    assert whole == roll.pulse()
+    whole = roll.encode_heartbeat()
+    roll.on_response(whole[:DIGEST_BYTES])
+    assert whole[:DIGEST_BYTES] == roll.encode_heartbeat()
+    roll.on_response(b"")
+    assert whole == roll.encode_heartbeat()
 
 
 def test_a_leader_stays_awake_for_a_silent_replica_on_a_live_node() -> None:
@@ -318,17 +318,17 @@ def test_a_leader_stays_awake_for_a_silent_replica_on_a_live_node() -> None:
     nodes, leader, (follower, _) = sleeping()
     stopped(nodes, follower)
     nodes.tick(3 * TIMEOUT_TICKS)
-    nodes.hold_calls = lambda call: call.kind == KIND_PULSE
+    nodes.hold_calls = lambda call: call.kind == KIND_HEARTBEAT
     nodes.tick(TIMEOUT_TICKS)
-    assert (False, []) == (leader.replica().asleep, nodes.held)
+    assert (False, []) == (leader.replica().is_quiesced, nodes.held)
 
 
 def test_a_leader_wakes_when_the_directory_changes_its_shard() -> None:
     """In the next tick, here for another preferred leader."""
     nodes, leader, _ = sleeping()
-    shard = leader.engine.directory.shards[SHARD]
+    shard = leader.engine.metadata.shards[SHARD]
     changed = replace(shard, replicas=shard.replicas[::-1])
-    leader.engine.shared_directory.update(lambda directory: directory.with_shard(changed), lambda _: None)
+    leader.engine.replicated_metadata.update(lambda directory: directory.with_shard(changed), lambda _: None)
     nodes.run()
     nodes.tick()
-    assert not leader.replica().asleep
+    assert not leader.replica().is_quiesced

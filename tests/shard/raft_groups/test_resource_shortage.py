@@ -6,10 +6,10 @@ from unittest.mock import Mock
 import pytest
 
 from raftcache.errors import StorageFull
-from raftcache.server.metric_samples import sample
+from raftcache.server.metric_samples import sample_node
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Delete, GetResult, WriteResult
-from tests.framework.nodes.cluster import SETTINGS, Node, Nodes, administer
+from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode, administer
 from tests.shard.raft_groups.test_slow_disk import HOME_TICKS, cluster
 from tests.simulation.zoo import broken
 
@@ -17,24 +17,24 @@ RESERVE = SETTINGS.memory_reserve_bytes
 PLENTY = 1 << 40
 
 
-def three(**options: int) -> tuple[Nodes, Node, Node, Node]:
+def three(**options: int) -> tuple[InProcessCluster, InProcessNode, InProcessNode, InProcessNode]:
     """The leader comes first."""
-    nodes = Nodes(3, **options)  # type: ignore[arg-type]
+    nodes = InProcessCluster(3, **options)  # type: ignore[arg-type]
     leader = nodes.lead()
     nodes.tick(12)
     first, second = (node for node in nodes if node is not leader)
     return nodes, leader, first, second
 
 
-def fill(node: Node) -> None:
+def fill(node: InProcessNode) -> None:
     node.disk_free, node.disk.capacity_bytes = 0, node.disk.used_bytes()
 
 
-def free(node: Node) -> None:
+def free(node: InProcessNode) -> None:
     node.disk_free, node.disk.capacity_bytes = PLENTY, None
 
 
-def served(nodes: Nodes) -> list[type]:
+def served(nodes: InProcessCluster) -> list[type]:
     """What a put, a delete and a get yield, without waiting."""
     leader = nodes.lead()
     asked = nodes.put(leader, b"k"), nodes.ask(leader, Delete(b"k")), nodes.get(leader, b"k")
@@ -99,7 +99,7 @@ def test_deletes_are_refused_where_the_full_replica_is_too_far_behind() -> None:
 
 def test_deletes_do_not_wait_behind_a_put_that_found_no_room() -> None:
     """The disk of a single node fills after the put was accepted."""
-    nodes = Nodes(1, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(1, sync_inline_below_ns=-1)
     node = nodes.lead()
     nodes.tick(12)
     node.scheduler.hold = True
@@ -118,7 +118,7 @@ def test_deletes_do_not_wait_behind_a_put_that_found_no_room() -> None:
 # --- Slow disks ---------------------------------------------------------------------------------------------------------
 
 
-def write(nodes: Nodes, ticks: int, sync_ms: Callable[[Node], int]) -> None:
+def write(nodes: InProcessCluster, ticks: int, sync_ms: Callable[[InProcessNode], int]) -> None:
     """Two puts a tick. Whatever a node asks of its disk takes that long."""
     for step in range(2 * ticks):
         for node in nodes:
@@ -200,7 +200,7 @@ def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
     for _ in range(30):
         nodes.put(leader, b"k", bytes(10_000))
         nodes.tick()
-    assert sum(len(entry.data) for _, ready in stuck.engine.log._group for entry in ready.entries) < 70_000
+    assert sum(len(entry.data) for _, ready in stuck.engine.log._batch for entry in ready.entries) < 70_000
     stuck.scheduler.hold = False
     nodes.until(nodes.level, "it to catch up")
 
@@ -219,7 +219,7 @@ def test_full_memory_refuses_puts_until_there_is_room() -> None:
         nodes.tick(30)
         assert expected == served(nodes)
         assert (expected is NO_PUTS) == ("limits.memory_bytes_max" in str(nodes.put(leader, b"k").result))
-        scraped = sample(leader.host, Mock(status=list), 0)
+        scraped = sample_node(leader.host, Mock(status=list), 0)
         assert (expected is NO_PUTS, False) == (scraped.memory_full, scraped.disk_full)
     told = [name for name in leader.observer.names() if name.startswith(("memory", "disk"))]
     assert ["memory_low", "memory_recovered"] == told

@@ -2,30 +2,37 @@
 
 import pytest
 
-from raftcache.catalog.jobs import Drain
+from raftcache.catalog.jobs import DrainSpec
 from raftcache.errors import OutcomeUnknown
 from raftcache.ids import ShardId
 from raftcache.shard.raft_groups.leader_transfer import TENURE_NS, UNWILLING_TICKS
-from raftcache.shard.raft_groups.log_latency import REMEMBERED_NS, SLOW_NS, Delays, LogDelay, goes_home, leaves
+from raftcache.shard.raft_groups.log_latency import (
+    SLOW_NS,
+    WORST_WINDOW_NS,
+    LatencyReport,
+    LogLatency,
+    is_much_slower,
+    may_return_to_preferred,
+)
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import WriteResult
 from tests.framework.fakes.clock import ManualClock
-from tests.framework.nodes.cluster import CATALOG, SETTINGS, SHARD, Node, Nodes, administer
+from tests.framework.nodes.cluster import CATALOG, SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
 
 SHARDS = (CATALOG, SHARD, ShardId(2))
-HOME_TICKS = (REMEMBERED_NS + TENURE_NS) // SETTINGS.tick_ns + 2 * UNWILLING_TICKS
+HOME_TICKS = (WORST_WINDOW_NS + TENURE_NS) // SETTINGS.tick_ns + 2 * UNWILLING_TICKS
 
 
-def cluster(**options: object) -> tuple[Nodes, Node]:
+def cluster(**options: object) -> tuple[InProcessCluster, InProcessNode]:
     """Three nodes that sync in a thread, and the one that is preferred for shard 1: it leads all."""
-    nodes = Nodes(3, shards=2, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
-    home = nodes[nodes[1].engine.directory.shards[SHARD].replicas[0].node]
+    nodes = InProcessCluster(3, shards=2, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
+    home = nodes[nodes[1].engine.metadata.shards[SHARD].replicas[0].node]
     for shard in SHARDS:
         nodes.make_leader(home, shard)
     return nodes, home
 
 
-def crawl(nodes: Nodes, slow: list[Node], syncs: int, sync_ticks: int = 7) -> None:
+def crawl(nodes: InProcessCluster, slow: list[InProcessNode], syncs: int, sync_ticks: int = 7) -> None:
     """Clients write, and each sync of the slow disks takes so long."""
     for number in range(syncs):
         for node in slow:
@@ -60,7 +67,7 @@ def test_leaders_go_home_when_the_disk_has_been_sound_for_a_while() -> None:
     nodes.put(home, b"k")
     nodes.tick(30)
     home.scheduler.hold = False
-    nodes.tick(REMEMBERED_NS // SETTINGS.tick_ns - 1)
+    nodes.tick(WORST_WINDOW_NS // SETTINGS.tick_ns - 1)
     assert not home.leads()
     nodes.until(home.leads, "the leadership to go home", ticks=HOME_TICKS)
 
@@ -89,12 +96,12 @@ def test_hand_over_that_failed_goes_to_another_voter_next() -> None:
     """The only active voter has a disk that hangs. Each attempt on it holds the writes for an election timeout."""
     nodes, leader = cluster()
     hung, drained = (node for node in nodes if node is not leader)
-    administer(nodes, leader.administration.ops.file(Drain((drained.node,))))
+    administer(nodes, leader.administration.jobs.submit(DrainSpec((drained.node,))))
     hung.scheduler.hold = True
     nodes.put(leader, b"k")
 
     def handed_over() -> bool:
-        leader.engine.leaderships.drain()
+        leader.engine.leader_transfers.drain()
         return drained.leads()
 
     nodes.until(handed_over, "the drained voter to lead", ticks=2 * SETTINGS.election_timeout_ticks)
@@ -134,30 +141,35 @@ def test_status_names_the_slow_disk() -> None:
 def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
     """Then a mean that forgets soon, and a worst that is remembered for half a minute."""
     clock = ManualClock()
-    delay = LogDelay(clock, hang_ns=500 * MS, cpu_ns=lambda: 0)
-    delay.began(clock.monotonic_ns())
+    delay = LogLatency(clock, hang_ns=500 * MS, cpu_ns=lambda: 0)
+    delay.on_started(clock.monotonic_ns())
     clock.advance_ns(400 * MS)
-    assert (400 * MS, 0, False) == (delay.out_ns(), delay.now_ns(), delay.slow())
+    assert (400 * MS, 0, False) == (delay.pending_ns(), delay.current_ns(), delay.is_slow())
     clock.advance_ns(200 * MS)
-    assert (600 * MS, True, True) == (delay.now_ns(), delay.hangs(), delay.slow())
-    delay.ended(synced=True)
-    assert (150 * MS, 600 * MS, False, True) == (delay.now_ns(), delay.worst_ns(), delay.hangs(), delay.hung_lately())
+    assert (600 * MS, True, True) == (delay.current_ns(), delay.is_hanging(), delay.is_slow())
+    delay.on_finished(synced=True)
+    assert (150 * MS, 600 * MS, False, True) == (
+        delay.current_ns(),
+        delay.worst_ns(),
+        delay.is_hanging(),
+        delay.hung_recently(),
+    )
     for _ in range(4):
-        delay.began(clock.monotonic_ns())
-        delay.ended(synced=True)
-    assert (False, 600 * MS) == (delay.slow(), delay.worst_ns())
-    clock.advance_ns(REMEMBERED_NS + 1)
-    assert (False, True) == (delay.hung_lately(), delay.worst_ns() < SLOW_NS)
+        delay.on_started(clock.monotonic_ns())
+        delay.on_finished(synced=True)
+    assert (False, 600 * MS) == (delay.is_slow(), delay.worst_ns())
+    clock.advance_ns(WORST_WINDOW_NS + 1)
+    assert (False, True) == (delay.hung_recently(), delay.worst_ns() < SLOW_NS)
 
 
 def test_a_log_that_is_left_is_not_gone_back_to() -> None:
     """Whatever two nodes measure: who would hand a leadership over at once does not get it."""
     measured = [0, *(SLOW_NS * factor // 4 for factor in (1, 3, 4, 5, 9, 16, 17, 40, 400))]
-    delays = [Delays(now_ns, worst_ns) for now_ns in measured for worst_ns in measured if now_ns <= worst_ns]
+    delays = [LatencyReport(now_ns, worst_ns) for now_ns in measured for worst_ns in measured if now_ns <= worst_ns]
     for here in delays:
         for home in delays:
-            if goes_home(here=here, home=home):
-                assert not leaves(here_ns=home.now_ns, there_ns=here.now_ns)
+            if may_return_to_preferred(here=here, preferred=home):
+                assert not is_much_slower(here_ns=home.current_ns, there_ns=here.current_ns)
 
 
 def test_leader_leaves_a_disk_that_hangs_for_one_that_hung_before() -> None:
@@ -181,6 +193,6 @@ def test_disk_that_was_slow_is_written_to_until_it_is_fast() -> None:
     _, saves = node.engine.wal.durable()
     nodes.tick(10)
     assert saves == node.engine.wal.durable()[1], "it rests"
-    node.engine.log.delay._mean_ns = 100 * SLOW_NS
+    node.engine.log.latency._mean_ns = 100 * SLOW_NS
     nodes.tick(10)
     assert saves + 1 == node.engine.wal.durable()[1]

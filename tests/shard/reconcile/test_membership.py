@@ -6,11 +6,11 @@ from functools import partial
 
 import pytest
 
-from raftcache.catalog.changes.job_submit import with_op
-from raftcache.catalog.changes.membership import repair, with_members, with_replica_change
-from raftcache.catalog.changes.steps import Record
-from raftcache.catalog.jobs import OPERATOR, Replicas
-from raftcache.catalog.metadata import DIRECTORY_KEY, Directory, DirectoryReplica, DirectoryShard
+from raftcache.catalog.changes.job_submit import submit_job
+from raftcache.catalog.changes.membership import next_repair_step, with_change_finished, with_replica_change
+from raftcache.catalog.changes.steps import UpdateMetadataStep
+from raftcache.catalog.jobs import OPERATOR, ReplicaChangeSpec
+from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata, ReplicaMetadata, ShardMetadata
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.feature_level import NEWEST
@@ -19,15 +19,15 @@ from raftcache.node.status import cluster_info, local_status
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.shard.raft_groups.leader_transfer import DRAINS_MAX, TENURE_NS
-from raftcache.shard.reconcile.replicated_document import ASK_EVERY_TICKS, SharedDocument
+from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, ReplicatedDocument
 from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH, KIND_FORWARD
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, GetResult, Put, WriteResult
 from tests.framework.nodes.cluster import (
     CATALOG,
     SHARD,
-    Node,
-    Nodes,
+    InProcessCluster,
+    InProcessNode,
     administer,
     change,
     join,
@@ -37,13 +37,13 @@ from tests.framework.nodes.cluster import (
 )
 
 
-def others(nodes: Nodes, node: Node) -> list[Node]:
+def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:
     return [other for other in nodes if other is not node]
 
 
-def four(**options: object) -> Nodes:
+def four(**options: object) -> InProcessCluster:
     """Three members and a fourth node that has joined and holds nothing."""
-    nodes = Nodes(3, **options)  # type: ignore[arg-type]
+    nodes = InProcessCluster(3, **options)  # type: ignore[arg-type]
     nodes.lead(CATALOG)
     nodes.lead()
     newcomer = nodes.add()
@@ -51,14 +51,14 @@ def four(**options: object) -> Nodes:
     return nodes
 
 
-def done(nodes: Nodes, shard: ShardId = SHARD) -> bool:
+def done(nodes: InProcessCluster, shard: ShardId = SHARD) -> bool:
     """Whether all running nodes know that no change is in progress."""
     running = [node for node in nodes if node.host is not None and node.host.engine is not None]
-    newest = max(node.engine.directory.epoch for node in running)
-    return all(node.engine.directory.epoch == newest and settled(nodes, node, shard) for node in running)
+    newest = max(node.engine.metadata.epoch for node in running)
+    return all(node.engine.metadata.epoch == newest and settled(nodes, node, shard) for node in running)
 
 
-def reads_back(nodes: Nodes, node: Node, key: bytes) -> None:
+def reads_back(nodes: InProcessCluster, node: InProcessNode, key: bytes) -> None:
     asked = nodes.get(node, key)
     nodes.until(lambda: bool(asked.replies), "the read")
     assert isinstance(asked.result, GetResult)
@@ -123,18 +123,18 @@ def test_many_changes_that_end_together_are_recorded_together() -> None:
     for shard in shards:
         nodes.lead(shard)
 
-    def begin(directory: Directory) -> Directory:
+    def begin(directory: ClusterMetadata) -> ClusterMetadata:
         for shard in shards:
             directory = with_replica_change(directory, shard, action="add", node=nodes[4].node)
         return directory
 
-    begun: list[Directory | RaftCacheError] = []
-    nodes[1].engine.shared_directory.update(begin, begun.append)
+    begun: list[ClusterMetadata | RaftCacheError] = []
+    nodes[1].engine.replicated_metadata.update(begin, begun.append)
     nodes.until(lambda: bool(begun), "the changes to begin")
-    assert isinstance(begun[0], Directory), begun
+    assert isinstance(begun[0], ClusterMetadata), begun
     nodes.until(lambda: all(done(nodes, shard) for shard in shards), "all changes to end")
-    assert all(4 == len(nodes[1].engine.directory.shards[shard].voters()) for shard in shards)
-    assert nodes[1].engine.directory.epoch - begun[0].epoch < count // 2
+    assert all(4 == len(nodes[1].engine.metadata.shards[shard].voters()) for shard in shards)
+    assert nodes[1].engine.metadata.epoch - begun[0].epoch < count // 2
 
 
 def test_blank_learner_is_not_promoted() -> None:
@@ -205,10 +205,10 @@ def test_dead_node_is_replaced() -> None:
     # The dead node comes back with what it had: its replicas are gone for good, and nobody is disturbed.
     term = nodes.lead().replica().raft.term
     nodes[3].start()
-    nodes.tick(3 * ASK_EVERY_TICKS)
+    nodes.tick(3 * PULL_EVERY_TICKS)
     assert nodes[3].engine.local(SHARD) is None
     assert term == nodes.lead().replica().raft.term
-    assert NodeId(3) not in nodes[1].engine.directory.nodes, "a removed node does not list itself again"
+    assert NodeId(3) not in nodes[1].engine.metadata.nodes, "a removed node does not list itself again"
 
 
 def test_removed_node_takes_nothing_until_it_is_taken_in_again() -> None:
@@ -216,12 +216,12 @@ def test_removed_node_takes_nothing_until_it_is_taken_in_again() -> None:
     nodes = four()
     leaver = nodes[4]
     assert leaver.host is not None
-    assert "" == leaver.host.outside()
+    assert "" == leaver.host.not_member_reason()
     assert nodes[1].host is not None
     administer(nodes, nodes[1].administration.node_remove(leaver.node))
     nodes.until(lambda: "left_cluster" in leaver.observer.names(), "the node to hear of it")
     for _ in range(2):
-        assert "was removed from cluster" in leaver.host.outside()
+        assert "was removed from cluster" in leaver.host.not_member_reason()
         refused = nodes.put(leaver, b"k").result
         assert isinstance(refused, Unavailable)
         assert refused.definite
@@ -230,13 +230,13 @@ def test_removed_node_takes_nothing_until_it_is_taken_in_again() -> None:
         leaver.crash()
         leaver.start()
     join(nodes, leaver, nodes[1])
-    assert "" == leaver.host.outside()
+    assert "" == leaver.host.not_member_reason()
     assert isinstance(nodes.put(leaver, b"k").result, WriteResult)
 
 
 def test_removed_replica_in_a_partition_comes_back_to_nothing() -> None:
     """It was cut off while its group removed it; when it returns it disturbs nobody and is taken away."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1], CATALOG)
     leader = nodes.make_leader(nodes[1])
     removed = nodes[3]
@@ -246,7 +246,7 @@ def test_removed_replica_in_a_partition_comes_back_to_nothing() -> None:
     nodes.tick(30)
     term = leader.replica().raft.term
     nodes.heal()
-    nodes.until(lambda: removed.engine.local(SHARD) is None, "the replica to be taken away", ticks=3 * ASK_EVERY_TICKS)
+    nodes.until(lambda: removed.engine.local(SHARD) is None, "the replica to be taken away", ticks=3 * PULL_EVERY_TICKS)
     assert leader.leads()
     assert term == leader.replica().raft.term
     reads_back(nodes, removed, b"k") if nodes.put(leader, b"k").replies else None
@@ -320,7 +320,7 @@ def test_change_whose_node_never_comes_is_cancelled_by_removing_it() -> None:
     leader = nodes.lead()
     assert {1, 2, 3} == voters(leader)
     assert () == leader.replica().raft.configuration.learners
-    assert {1, 2, 3} == {placed.node for placed in leader.engine.directory.shards[SHARD].replicas}
+    assert {1, 2, 3} == {placed.node for placed in leader.engine.metadata.shards[SHARD].replicas}
     # Asked again it is so already; and another change may begin.
     assert "already" in change(nodes, nodes[1], "remove", nodes[4])
     nodes.hold_snapshots = False
@@ -340,12 +340,12 @@ def test_cancelling_before_anything_was_done_leaves_no_trace() -> None:
     # The leader does not look at changes for now.
     step, leader.engine.reconciler.tick = leader.engine.reconciler.tick, lambda: None  # type: ignore[method-assign]
     change(nodes, leader, "add", nodes[4])
-    incoming = leader.engine.directory.shards[SHARD].change
+    incoming = leader.engine.metadata.shards[SHARD].change
     assert incoming is not None
     change(nodes, leader, "remove", nodes[4])
     leader.engine.reconciler.tick = step  # type: ignore[method-assign]
     nodes.until(lambda: done(nodes), "the change to be given up")
-    directory = leader.engine.directory
+    directory = leader.engine.metadata
     assert {1, 2, 3} == {placed.node for placed in directory.shards[SHARD].replicas}
     assert directory.next_replica > incoming.incoming
     nodes.until(lambda: nodes[4].engine.local(SHARD) is None, "its replica to be gone")
@@ -358,19 +358,22 @@ def test_cancelling_too_late_finishes_the_change() -> None:
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
     change(nodes, leader, "move", nodes[3], nodes[4])
-    record, leader.engine.reconciler._record = leader.engine.reconciler._record, lambda *_: None  # type: ignore[method-assign]
+    record, leader.engine.reconciler._write_metadata_updates = (
+        leader.engine.reconciler._write_metadata_updates,
+        lambda *_: None,
+    )  # type: ignore[method-assign]
     nodes.until(lambda: {1, 2, 4} == voters(leader), "the newcomer to vote")
     change(nodes, leader, "remove", nodes[4])
-    leader.engine.reconciler._record = record  # type: ignore[method-assign]
+    leader.engine.reconciler._write_metadata_updates = record  # type: ignore[method-assign]
     nodes.until(lambda: done(nodes), "the end of the change")
     assert {1, 2, 4} == voters(nodes.lead())
-    assert {1, 2, 4} == {placed.node for placed in leader.engine.directory.shards[SHARD].replicas}
+    assert {1, 2, 4} == {placed.node for placed in leader.engine.metadata.shards[SHARD].replicas}
 
 
 @pytest.mark.slow
 def test_leader_with_an_old_directory_begins_nothing() -> None:
     """It missed that a change was cancelled: before it goes on with it, it asks the catalog."""
-    nodes = Nodes(5, shards=2)
+    nodes = InProcessCluster(5, shards=2)
     shard = ShardId(2)
     join(nodes, nodes.add(), nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
@@ -379,32 +382,32 @@ def test_leader_with_an_old_directory_begins_nothing() -> None:
     for node in (old, successor):
         node.engine.reconciler.tick = lambda: None  # type: ignore[method-assign]
     change(nodes, nodes[1], "move", nodes[3], nodes[6], shard)
-    nodes.until(lambda: old.engine.directory.shards[shard].change is not None, "the order")
+    nodes.until(lambda: old.engine.metadata.shards[shard].change is not None, "the order")
     nodes.hold_calls = lambda call: call.target == old.node or (call.origin is old and call.kind == KIND_DIRECTORY)
     change(nodes, nodes[1], "remove", nodes[6], shard=shard)
     del successor.engine.reconciler.tick
     nodes.make_leader(successor, shard)
     nodes.until(lambda: settled(nodes, nodes[1], shard), "the cancel")
     nodes.make_leader(old, shard)
-    assert old.engine.directory.shards[shard].change is not None, "it knows nothing of that"
+    assert old.engine.metadata.shards[shard].change is not None, "it knows nothing of that"
     index = old.replica(shard).raft.configuration_index
     del old.engine.reconciler.tick
     nodes.tick(10)
     assert old.leads(shard)
     assert index == old.replica(shard).raft.configuration_index
-    assert old.engine.directory.shards[shard].change is None
+    assert old.engine.metadata.shards[shard].change is None
     assert {3, 4, 5} == voters(old, shard)
 
 
 @pytest.mark.slow
 def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     """The directory lists three and two vote, after a change by an old directory: a new replica comes on the same node."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
     lost = nodes[3].replica().replica_id
     leader.replica().raft.propose_configuration(ConfigurationChange(remove=(lost,)))
-    leader.engine.agenda.touch(leader.replica())
+    leader.engine.ready_queue.add(leader.replica())
     nodes.run()
     assert {1, 2} == voters(leader)
     nodes.until(lambda: bool(leader.engine.reconciler.disagreements), "the leader to notice")
@@ -424,8 +427,10 @@ def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_l
     nodes = four()
     paused = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[2], CATALOG)
-    raft, goal = paused.replica().raft, Replicas(SHARD, "move", nodes[3].node, nodes[4].node)
-    nodes[2].engine.shared_directory.update(partial(with_op, goal=goal, origin=OPERATOR, now_ms=0), lambda _: None)
+    raft, goal = paused.replica().raft, ReplicaChangeSpec(SHARD, "move", nodes[3].node, nodes[4].node)
+    nodes[2].engine.replicated_metadata.update(
+        partial(submit_job, spec=goal, origin=OPERATOR, now_ms=0), lambda _: None
+    )
     if knows_learner:
         nodes.until(lambda: bool(raft.configuration.learners), "the learner")
     members = raft.configuration
@@ -434,21 +439,21 @@ def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_l
         pause.setattr(paused.engine, "tick", lambda: None)
         nodes.until(lambda: nodes[2].leads() or nodes[3].leads(), "a successor")
         nodes.until(lambda: {1, 2, 4} == set(replica_ids(nodes)), "the move")
-    listed = nodes[2].engine.directory.shards[SHARD]
+    listed = nodes[2].engine.metadata.shards[SHARD]
     assert paused.leads()
     nodes.tick(10)
-    assert (listed, members) == (nodes[2].engine.directory.shards[SHARD], raft.configuration)
+    assert (listed, members) == (nodes[2].engine.metadata.shards[SHARD], raft.configuration)
 
 
 def test_repair_that_reaches_the_catalog_late_changes_nothing() -> None:
     """Another leader has taken the missing replica in meanwhile, and it votes."""
     nodes = four()
     leader = nodes.lead()
-    directory, replica = nodes[1].engine.directory, leader.replica()
-    shard, missing = directory.shards[SHARD], DirectoryReplica(ReplicaId(99), nodes[4].node, "joining")
+    directory, replica = nodes[1].engine.metadata, leader.replica()
+    shard, missing = directory.shards[SHARD], ReplicaMetadata(ReplicaId(99), nodes[4].node, "joining")
     seen = replace(shard, replicas=(*shard.replicas, missing))
-    step = repair(seen, replica.raft, own=replica.replica_id, next_replica=ReplicaId(100))
-    assert isinstance(step, Record)
+    step = next_repair_step(seen, replica.raft, own=replica.replica_id, next_replica=ReplicaId(100))
+    assert isinstance(step, UpdateMetadataStep)
     assert step.transform(directory.with_shard(seen)).shards[SHARD].change is not None
     later = directory.with_shard(replace(shard, replicas=(*shard.replicas, replace(missing, membership="voter"))))
     assert later is step.transform(later)
@@ -466,7 +471,7 @@ def test_answer_that_all_is_done_is_not_given_from_an_old_directory() -> None:
     change(nodes, nodes[1], "move", nodes[3], nodes[4])
     nodes.until(lambda: {1, 2, 4} == voters(nodes.lead()), "the move")
     nodes.until(lambda: settled(nodes, nodes[1]), "the end of the move")
-    assert asked.engine.directory.shards[SHARD].on_node(NodeId(3)) is not None
+    assert asked.engine.metadata.shards[SHARD].on_node(NodeId(3)) is not None
     assert "comes" in change(nodes, asked, "add", nodes[3])
 
 
@@ -474,25 +479,25 @@ def test_member_that_the_directory_no_longer_lists_is_removed_from_the_group() -
     """A leader with an old directory added a learner after the change was given up: the next look takes it out again."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
-    directory = leader.engine.directory
+    directory = leader.engine.metadata
     stray = ReplicaId(directory.next_replica)
     nodes.make_leader(nodes[1], CATALOG)
     outcomes: list[object] = []
-    leader.engine.shared_directory.update(lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append)
+    leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append)
     leader.replica().raft.propose_configuration(ConfigurationChange(add_learners=(stray,)))
-    leader.engine.agenda.touch(leader.replica())
+    leader.engine.ready_queue.add(leader.replica())
     nodes.tick(10)
     assert () == leader.replica().raft.configuration.learners
-    assert leader.engine.directory.next_replica == stray + 1
+    assert leader.engine.metadata.next_replica == stray + 1
 
 
 def test_member_that_is_newer_than_the_directory_is_left_alone() -> None:
     """This node has not heard yet of the change that brings it."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
-    stray = ReplicaId(leader.engine.directory.next_replica)
+    stray = ReplicaId(leader.engine.metadata.next_replica)
     leader.replica().raft.propose_configuration(ConfigurationChange(add_learners=(stray,)))
-    leader.engine.agenda.touch(leader.replica())
+    leader.engine.ready_queue.add(leader.replica())
     nodes.tick(10)
     assert (stray,) == leader.replica().raft.configuration.learners
 
@@ -500,8 +505,8 @@ def test_member_that_is_newer_than_the_directory_is_left_alone() -> None:
 @pytest.mark.interpreted
 def test_new_leader_repairs_nothing_before_it_knows_the_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until its first entry is committed, a change that it never heard of may still be the one that counts."""
-    leader = Nodes(3).lead()
-    shard = DirectoryShard(SHARD, (), ())
+    leader = InProcessCluster(3).lead()
+    shard = ShardMetadata(SHARD, (), ())
     found = [leader.engine.reconciler._next_step(leader.replica(), shard)]
     monkeypatch.setattr(Raft, "committed_in_own_term", lambda raft: False)
     found.append(leader.engine.reconciler._next_step(leader.replica(), shard))
@@ -513,7 +518,7 @@ def test_new_leader_repairs_nothing_before_it_knows_the_group(monkeypatch: pytes
 
 def test_change_that_risks_the_quorum_is_refused_with_the_numbers() -> None:
     """From three healthy voters to two, and from two live of three to one: the tolerance before and after is in the message."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     with pytest.raises(PreconditionFailed, match="failure tolerance 1 now, 0 after"):
         change(nodes, nodes[1], "remove", nodes[2])
@@ -561,7 +566,7 @@ def test_dead_node_gets_no_replica(action: str) -> None:
 
 def test_refusal_names_nodes_as_operators_do() -> None:
     """They typed names. The id stands beside it, because names may repeat after a replacement."""
-    directory = Nodes(3).nodes[NodeId(1)].engine.directory
+    directory = InProcessCluster(3).nodes[NodeId(1)].engine.metadata
     with pytest.raises(PreconditionFailed, match=r"node n2 \(2\) already has a replica .* the one on node n1 \(1\)"):
         with_replica_change(directory, SHARD, action="move", node=NodeId(1), target=NodeId(2))
 
@@ -588,15 +593,15 @@ def test_node_that_missed_many_epochs_gets_the_newest_directory() -> None:
     nodes.isolate(nodes[4])
     for number in range(12):
         outcomes: list[object] = []
-        nodes[1].engine.shared_directory.update(
+        nodes[1].engine.replicated_metadata.update(
             lambda d, n=number: replace(d, session_limits=d.session_limits | {"sessions_max": n + 1}),  # type: ignore[misc]
             outcomes.append,
         )
         nodes.tick(2)
-        assert isinstance(outcomes[0], Directory)
+        assert isinstance(outcomes[0], ClusterMetadata)
     nodes.heal()
-    nodes.tick(3 * ASK_EVERY_TICKS)
-    assert nodes[1].engine.directory == nodes[4].engine.directory
+    nodes.tick(3 * PULL_EVERY_TICKS)
+    assert nodes[1].engine.metadata == nodes[4].engine.metadata
 
 
 def test_lost_push_is_made_up_for_by_asking() -> None:
@@ -605,29 +610,29 @@ def test_lost_push_is_made_up_for_by_asking() -> None:
     nodes.hold_calls = lambda call: call.kind == KIND_DIRECTORY_PUSH
     leader = nodes.make_leader(nodes[1], CATALOG)
     outcomes: list[object] = []
-    leader.engine.shared_directory.update(lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append)
+    leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append)
     nodes.until(
-        lambda: len({node.engine.directory.epoch for node in nodes}) == 1, "all to know", ticks=5 * ASK_EVERY_TICKS
+        lambda: len({node.engine.metadata.epoch for node in nodes}) == 1, "all to know", ticks=5 * PULL_EVERY_TICKS
     )
 
 
 def test_directory_of_another_cluster_or_nonsense_is_not_adopted() -> None:
     """Whatever another node sends as a directory: it is refused, reported, and ends nothing."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     node = nodes.lead()
     assert node.host is not None
-    directory = node.engine.directory
+    directory = node.engine.metadata
     foreign = replace(directory, cluster=type(directory.cluster)(5), epoch=99)
     newer = replace(foreign, feature_level=9).encode()
     answers: list[bytes] = []
     epoch = (99).to_bytes(8, "little")
     for payload in (epoch + foreign.encode(), epoch + newer, epoch + b"{}", epoch + b"\xff", epoch + b"[]", b"\1" * 9):
         node.host.on_request(NodeId(2), KIND_DIRECTORY_PUSH, payload, answers.append)
-        node.engine.shared_directory._on_told(payload)
+        node.engine.replicated_metadata._on_pulled(payload)
     for payload in (b"", b"\1", b"\1" * 9):
         node.host.on_request(NodeId(2), KIND_DIRECTORY, payload, answers.append)
     assert 9 == len(answers)
-    assert directory == node.engine.directory
+    assert directory == node.engine.metadata
     assert "bad_request_from_node" in node.observer.names()
 
 
@@ -646,33 +651,33 @@ def test_change_of_the_directory_with_a_lost_answer_is_made_once() -> None:
         return False
 
     nodes.lose_answers = lose  # type: ignore[assignment]
-    before = nodes[1].engine.directory.next_replica
-    outcomes: list[Directory | RaftCacheError] = []
+    before = nodes[1].engine.metadata.next_replica
+    outcomes: list[ClusterMetadata | RaftCacheError] = []
     made: list[int] = []
 
-    def once(directory: Directory) -> Directory:
+    def once(directory: ClusterMetadata) -> ClusterMetadata:
         if directory.next_replica > before:
             return directory
         made.append(directory.epoch)
         return replace(directory, next_replica=before + 1)
 
-    asking.engine.shared_directory.update(once, outcomes.append)
+    asking.engine.replicated_metadata.update(once, outcomes.append)
     nodes.until(lambda: bool(outcomes), "the outcome", ticks=300)
-    assert isinstance(outcomes[0], Directory), outcomes
+    assert isinstance(outcomes[0], ClusterMetadata), outcomes
     assert before + 1 == outcomes[0].next_replica
     nodes.tick(5)
-    assert before + 1 == nodes[1].engine.directory.next_replica
+    assert before + 1 == nodes[1].engine.metadata.next_replica
 
 
 def test_change_of_the_directory_in_a_newer_format_is_an_error_and_no_crash() -> None:
     """A newer release wrote the directory: this one says so, to whoever wants to change it."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead(CATALOG)
     nodes.lead()
-    newer = replace(node.engine.directory, feature_level=NEWEST + 1)
-    nodes.ask(node, Put(DIRECTORY_KEY, newer.encode(), namespace=SYSTEM_NAMESPACE), shard=CATALOG)
+    newer = replace(node.engine.metadata, feature_level=NEWEST + 1)
+    nodes.ask(node, Put(METADATA_KEY, newer.encode(), namespace=SYSTEM_NAMESPACE), shard=CATALOG)
     outcomes: list[object] = []
-    node.engine.shared_directory.update(lambda d: d, outcomes.append)
+    node.engine.replicated_metadata.update(lambda d: d, outcomes.append)
     nodes.tick(2)
     assert isinstance(outcomes[0], UnsupportedVersion)
     assert isinstance(nodes.put(node, b"k").result, WriteResult)
@@ -685,33 +690,33 @@ def test_change_that_is_cleared_twice_is_cleared_once() -> None:
     nodes.make_leader(nodes[1], CATALOG)
     change(nodes, leader, "add", nodes[4])
     nodes.until(lambda: done(nodes), "the change")
-    epoch = leader.engine.directory.epoch
-    directory = leader.engine.directory
+    epoch = leader.engine.metadata.epoch
+    directory = leader.engine.metadata
     old = ReplicaChange("add", directory.shards[SHARD].replicas[-1].replica, id=1)
-    clear = partial(with_members, shard_id=SHARD, change=old, members=leader.replica().raft.configuration)
+    clear = partial(with_change_finished, shard_id=SHARD, change=old, members=leader.replica().raft.configuration)
     for node in (nodes[1], nodes[2]):
         for _ in range(2):
-            node.engine.reconciler._take(node.replica(), Record(clear, ""))
+            node.engine.reconciler._execute(node.replica(), UpdateMetadataStep(clear, ""))
     nodes.tick(5)
-    assert epoch == leader.engine.directory.epoch
+    assert epoch == leader.engine.metadata.epoch
 
 
 @pytest.mark.slow
 def test_node_that_was_restarted_on_other_ports_corrects_its_entry() -> None:
     """Its addresses in the directory follow by themselves, and all others learn them."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.lead(CATALOG)
     moved = nodes[2]
     moved.crash()
     moved.port = 7777
     moved.start()
     nodes.until(
-        lambda: all(node.engine.directory.nodes[moved.node].peer_address == moved.address for node in nodes),
+        lambda: all(node.engine.metadata.nodes[moved.node].peer_address == moved.address for node in nodes),
         "everybody to know the new address",
     )
-    epoch = nodes[1].engine.directory.epoch
+    epoch = nodes[1].engine.metadata.epoch
     nodes.tick(200)
-    assert epoch == nodes[1].engine.directory.epoch, "once is enough"
+    assert epoch == nodes[1].engine.metadata.epoch, "once is enough"
 
 
 @pytest.mark.slow
@@ -721,7 +726,7 @@ def test_what_the_catalog_did_not_take_is_written_again(monkeypatch: pytest.Monk
     leader = nodes.lead()
     change(nodes, leader, "add", nodes[4])
     refused = 0
-    write = SharedDocument._write
+    write = ReplicatedDocument._write
 
     def refuse_twice(self: object, current: object, changed: object, done: Callable[[RaftCacheError], None]) -> None:
         nonlocal refused
@@ -731,7 +736,7 @@ def test_what_the_catalog_did_not_take_is_written_again(monkeypatch: pytest.Monk
         else:
             done(Unavailable("the catalog is electing"))
 
-    monkeypatch.setattr(SharedDocument, "_write", refuse_twice)
+    monkeypatch.setattr(ReplicatedDocument, "_write", refuse_twice)
     nodes.until(lambda: done(nodes), "the change")
     assert refused > 2
     refused = 0
@@ -740,21 +745,21 @@ def test_what_the_catalog_did_not_take_is_written_again(monkeypatch: pytest.Monk
     moved.port = 7777
     moved.start()
     nodes.until(
-        lambda: leader.engine.directory.nodes[moved.node].peer_address == moved.address, "the new address", ticks=300
+        lambda: leader.engine.metadata.nodes[moved.node].peer_address == moved.address, "the new address", ticks=300
     )
 
 
 # --- Leaders go home ----------------------------------------------------------------------------------------------
 
 
-def preferred(nodes: Nodes) -> Node:
-    placed = nodes[1].engine.directory.shards[SHARD].replicas[0]
+def preferred(nodes: InProcessCluster) -> InProcessNode:
+    placed = nodes[1].engine.metadata.shards[SHARD].replicas[0]
     return nodes.nodes[placed.node]
 
 
 def test_leadership_goes_home_after_a_while() -> None:
     """A leader that is not the preferred one hands over when it has led for long enough, and everything is level."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     home = preferred(nodes)
     away = others(nodes, home)[0]
     nodes.make_leader(away)
@@ -764,11 +769,11 @@ def test_leadership_goes_home_after_a_while() -> None:
 
 def test_leadership_that_cannot_go_home_is_left_alone_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each attempt holds writes up: where one was in vain, the next has time."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     away = others(nodes, preferred(nodes))[0]
     nodes.make_leader(away)
     attempts: list[object] = []
-    monkeypatch.setattr(away.engine.leaderships, "transfer", lambda replica, to, reason: attempts.append(to))
+    monkeypatch.setattr(away.engine.leader_transfers, "transfer", lambda replica, to, reason: attempts.append(to))
     nodes.tick(3 * TENURE_NS // nodes.settings.tick_ns)
     assert 2 <= len(attempts) <= 3
 
@@ -777,12 +782,12 @@ def test_leadership_that_cannot_go_home_is_left_alone_for_a_while(monkeypatch: p
 @pytest.mark.parametrize("reason", ["draining", "disk"])
 def test_leadership_does_not_go_home_to_a_node_that_hands_it_off(reason: str) -> None:
     """A node that is leaving or has no room is left in peace: no shard goes back and forth between two nodes."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     home = preferred(nodes)
     away = others(nodes, home)[0]
     nodes.make_leader(away)
     if reason == "draining":
-        home.engine.leaderships.draining = True
+        home.engine.leader_transfers.draining = True
     else:
         home.disk_free = 0
         nodes.tick(10)
@@ -791,32 +796,32 @@ def test_leadership_does_not_go_home_to_a_node_that_hands_it_off(reason: str) ->
     assert away.leads()
     assert changes == away.replica().leader_changes
     # When it is well again, the shard comes home.
-    home.engine.leaderships.draining = False
+    home.engine.leader_transfers.draining = False
     home.disk_free = 1 << 40
     nodes.until(home.leads, "the leadership to go home", ticks=4 * TENURE_NS // nodes.settings.tick_ns)
 
 
 def test_drained_node_leads_nothing_within_a_few_ticks_and_nobody_is_refused() -> None:
     """Planned hand-over: all shards move, writes that come meanwhile wait and succeed."""
-    nodes = Nodes(3, shards=2)
+    nodes = InProcessCluster(3, shards=2)
     node = nodes[1]
     for shard in (CATALOG, SHARD, ShardId(2)):
         nodes.make_leader(node, shard)
-    assert 3 == node.engine.leaderships.drain()
+    assert 3 == node.engine.leader_transfers.drain()
     asked = [nodes.put(node, b"k%d" % number, run=False) for number in range(20)]
     nodes.run()
     nodes.tick(3)
-    assert 0 == node.engine.leaderships.drain()
+    assert 0 == node.engine.leader_transfers.drain()
     assert all(isinstance(each.result, WriteResult) for each in asked), [each.result for each in asked]
 
 
 def test_nodes_that_leave_together_do_not_pass_leaderships_round() -> None:
     """SIGTERM for all of them: each would hand over to the next, dozens of times a second."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     term = nodes[1].replica().raft.term
     for _ in range(60):
-        left = [nodes[number].engine.leaderships.drain() for number in (1, 2, 3)]
+        left = [nodes[number].engine.leader_transfers.drain() for number in (1, 2, 3)]
         nodes.run()
     assert [0, 0, 0] == left
     assert max(nodes[number].replica().raft.term for number in (1, 2, 3)) - term <= 3 * DRAINS_MAX
@@ -824,7 +829,7 @@ def test_nodes_that_leave_together_do_not_pass_leaderships_round() -> None:
 
 def test_transfer_of_leadership_is_waited_for() -> None:
     """The operator's call ends when the other node leads, and says so when asked again."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     assert nodes[3].host is not None
     said = administer(nodes, nodes[3].administration.transfer_leader(SHARD, NodeId(2)))
@@ -834,7 +839,7 @@ def test_transfer_of_leadership_is_waited_for() -> None:
 
 def test_transfer_to_a_dead_node_ends_as_unknown_in_time() -> None:
     """Its successor is not there: the call does not wait longer than it says, however slow the others answer."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
     nodes[3].crash()
@@ -849,13 +854,13 @@ def test_transfer_to_a_dead_node_ends_as_unknown_in_time() -> None:
 
 def test_status_counts_on_nobody_who_cannot_lead() -> None:
     """Two of three lack their states: the next failure could leave the group without a leader, and `status` says so."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"k")
     nodes.hold_snapshots = True
     for node in others(nodes, leader):
         node.replica().raft.request_snapshot()
-        node.engine.agenda.touch(node.replica())
+        node.engine.ready_queue.add(node.replica())
     nodes.run()
     assert leader.host is not None
 
@@ -876,7 +881,7 @@ def test_status_counts_on_nobody_who_cannot_lead() -> None:
 
 def test_status_of_a_stopped_leader_is_not_that_of_a_leader() -> None:
     """A replica that a bug stopped while it led is shown as stopped, and does not count for the quorum."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     leader.engine.lifecycle.stop(leader.replica(), AssertionError("a bug"))
     assert leader.host is not None
@@ -893,13 +898,13 @@ def test_status_of_a_stopped_leader_is_not_that_of_a_leader() -> None:
 
 def test_status_names_a_replica_that_is_not_running() -> None:
     """A voter whose log is gone is a problem that an operator sees."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
-    directory = node.engine.directory
-    lost = DirectoryReplica(ReplicaId(directory.next_replica), NodeId(node.node), "voter")
+    directory = node.engine.metadata
+    lost = ReplicaMetadata(ReplicaId(directory.next_replica), NodeId(node.node), "voter")
     shard = replace(directory.shards[SHARD], shard=ShardId(2), ranges=(), replicas=(lost,))
     shards = directory.shards | {ShardId(2): shard}
-    node.engine.directory_copy.adopt(
+    node.engine.metadata_cache.adopt(
         replace(directory, epoch=directory.epoch + 1, shards=shards, next_replica=directory.next_replica + 1)
     )
     nodes.run()
@@ -910,20 +915,20 @@ def test_status_names_a_replica_that_is_not_running() -> None:
 
 def test_status_names_a_member_that_is_not_let_in() -> None:
     """Once, whoever refuses it; strangers that knock are not the cluster's problem."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     leader = nodes.lead()
     answers = {node.node: local_status(node.engine, version="test", build="interpreted") for node in nodes}
     for answer in answers.values():
         answer["refused"] = {"2": "an old copy", "99": "of another cluster"}
     assert ["node n2 (2) is refused by the other nodes: an old copy"] == [
-        problem for problem in cluster_info(leader.engine.directory, answers).problems if "refused" in problem
+        problem for problem in cluster_info(leader.engine.metadata, answers).problems if "refused" in problem
     ]
 
 
 def test_status_says_how_to_forget_a_dead_node_without_replicas() -> None:
     """After healing, only its removal makes the cluster healthy."""
-    nodes = Nodes()
-    directory = nodes.lead().engine.directory
+    nodes = InProcessCluster()
+    directory = nodes.lead().engine.metadata
     empty = replace(directory.nodes[NodeId(1)], node=NodeId(4), name="n4")
     directory = replace(directory, nodes={**directory.nodes, empty.node: empty})
     assert [

@@ -7,10 +7,10 @@ import pytest
 
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.ids import NodeId
-from raftcache.shard.reconcile.replicated_document import ASK_EVERY_TICKS, DocumentKind, SharedDocument
+from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, DocumentKind, ReplicatedDocument
 from raftcache.shard.rpc.answers import at_once
 from raftcache.shard.rpc.kinds import KIND_DIRECTORY
-from tests.framework.nodes.cluster import CATALOG, Node, Nodes
+from tests.framework.nodes.cluster import CATALOG, InProcessCluster, InProcessNode
 
 KIND = DocumentKind(b"count", asked=14, pushed=15)
 
@@ -44,18 +44,18 @@ class CountCopy:
         return Count(epoch, old.number + int(patch))
 
 
-def share(node: Node) -> tuple[SharedDocument[Count], CountCopy]:
+def share(node: InProcessNode) -> tuple[ReplicatedDocument[Count], CountCopy]:
     """As `Engine` does it for the directory."""
     engine, copy = node.engine, CountCopy()
     assert node.host is not None
-    document = SharedDocument(KIND, copy, node.host.surroundings, engine.places, engine.submit)
+    document = ReplicatedDocument(KIND, copy, node.host.env, engine.registry, engine.submit)
     engine.answers |= {KIND.asked: at_once(document.on_asked), KIND.pushed: at_once(document.on_pushed)}
     return document, copy
 
 
 def test_second_document_is_made_changed_and_spread() -> None:
     """Two nodes count at the same time: both count, and all hear of it, also one that misses every push."""
-    nodes = Nodes(4)
+    nodes = InProcessCluster(4)
     nodes.make_leader(nodes[1], CATALOG)
     shared = {node.node: share(node) for node in nodes}
     nodes.hold_calls = lambda call: call.kind == KIND.pushed and call.target == 3
@@ -67,7 +67,7 @@ def test_second_document_is_made_changed_and_spread() -> None:
     assert {Count(1, 1), Count(2, 2)} == set(outcomes)
     catalog = nodes[1].replica(CATALOG)
     shared[NodeId(1)][0].on_applied(catalog)
-    for _ in range(3 * ASK_EVERY_TICKS):
+    for _ in range(3 * PULL_EVERY_TICKS):
         for document, _ in shared.values():
             document.tick()
         nodes.tick()
@@ -76,20 +76,20 @@ def test_second_document_is_made_changed_and_spread() -> None:
 
 def test_each_change_is_pushed() -> None:
     """Nobody has to ask for the second one either."""
-    nodes = Nodes(4)  # of which the last has no replica of the catalog
+    nodes = InProcessCluster(4)  # of which the last has no replica of the catalog
     leader = nodes.make_leader(nodes[1], CATALOG)
     nodes.hold_calls = lambda call: call.kind == KIND_DIRECTORY
     for number in (1, 2):
-        leader.engine.shared_directory.update(lambda d: replace(d, next_replica=d.next_replica + 1), lambda _: None)
+        leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), lambda _: None)
         nodes.tick(3)
-        assert {1 + number} == {node.engine.directory.epoch for node in nodes}
+        assert {1 + number} == {node.engine.metadata.epoch for node in nodes}
 
 
 def test_write_whose_outcome_is_unknown_is_looked_after(monkeypatch: pytest.MonkeyPatch) -> None:
     """It took effect, and only its answer is lost: whoever asked gets the document as it then stands."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead(CATALOG)
-    write, lost = SharedDocument._write, []
+    write, lost = ReplicatedDocument._write, []
 
     def lose(self: object, current: object, changed: object, done: Callable[[object], None]) -> None:
         def on_written(outcome: object) -> None:
@@ -98,11 +98,11 @@ def test_write_whose_outcome_is_unknown_is_looked_after(monkeypatch: pytest.Monk
 
         write(self, current, changed, on_written)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(SharedDocument, "_write", lose)
+    monkeypatch.setattr(ReplicatedDocument, "_write", lose)
     outcomes: list[object] = []
-    node.engine.shared_directory.update(
+    node.engine.replicated_metadata.update(
         lambda d: d if d.next_replica == 99 else replace(d, next_replica=99), outcomes.append
     )
     nodes.tick(3)
     assert 1 == len(lost)
-    assert [node.engine.directory] == outcomes
+    assert [node.engine.metadata] == outcomes

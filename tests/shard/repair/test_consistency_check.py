@@ -17,19 +17,19 @@ from raftcache.shard.repair.consistency_check import (
 from raftcache.shard.rpc.answers import wrap_error
 from raftcache.shard.rpc.kinds import KIND_COMPARE
 from raftcache.shard.settings import MS
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_HEAD, seal
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import GetResult, OpenSession, Result, SessionResult, SessionStamp
-from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, Call, Node, Nodes, administer
+from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, InProcessCluster, InProcessNode, RecordedRpc, administer
 
 KEY = b"k"
 ROUND = COMPARE_EVERY_TICKS + COMPARE_TIMEOUT_NS // (100 * MS) + 1
 """Ticks within which a round has begun and ended."""
 
 
-def alter(machine: Machine) -> None:
+def alter(machine: StateMachine) -> None:
     """Another value than was written, with checksum, counts and sums that say so: the replica adds up."""
     record_key, keys = DEFAULT_PREFIX + KEY, machine._keys
     record = keys.records.get(record_key)
@@ -42,38 +42,38 @@ def alter(machine: Machine) -> None:
     tally.add(wrong)
 
 
-def machine_of(node: Node) -> Machine:
+def machine_of(node: InProcessNode) -> StateMachine:
     machine = node.replica().machine
     assert machine is not None
     return machine
 
 
-def written(count: int = 3) -> tuple[Nodes, Node, list[Node]]:
+def written(count: int = 3) -> tuple[InProcessCluster, InProcessNode, list[InProcessNode]]:
     """Nodes that have a value, their leader, and its followers."""
-    nodes = Nodes(count)
+    nodes = InProcessCluster(count)
     leader = nodes.lead()
     nodes.put(leader, KEY)
     nodes.until(nodes.level, "all to have it")
     return nodes, leader, [node for node in nodes if node is not leader]
 
 
-def agree(nodes: Nodes) -> Callable[[], bool]:
+def agree(nodes: InProcessCluster) -> Callable[[], bool]:
     """Whether the leader has found all replicas equal since now."""
     before = {node.node: count_of(node, "replicas_agree") for node in nodes}
     return lambda: any(count_of(node, "replicas_agree") > before[node.node] for node in nodes)
 
 
-def count_of(node: Node, event: str) -> int:
+def count_of(node: InProcessNode, event: str) -> int:
     return sum(fields.get("shard") == SHARD for fields in node.observer.of(event))
 
 
-def checkpoint(nodes: Nodes, node: Node) -> None:
-    taken = node.engine.checkpointing.checkpoints
-    node.engine.checkpointing.begin(node.replica())
-    nodes.until(lambda: node.engine.checkpointing.checkpoints > taken, "a checkpoint")
+def checkpoint(nodes: InProcessCluster, node: InProcessNode) -> None:
+    taken = node.engine.checkpointer.checkpoints
+    node.engine.checkpointer.begin(node.replica())
+    nodes.until(lambda: node.engine.checkpointer.checkpoints > taken, "a checkpoint")
 
 
-def value(nodes: Nodes, node: Node) -> bytes:
+def value(nodes: InProcessCluster, node: InProcessNode) -> bytes:
     asked = nodes.get(node, KEY, timeout_ns=4 * TIMEOUT_NS)
     nodes.until(lambda: bool(asked.replies), "the read")
     assert isinstance(asked.result, GetResult), asked.result
@@ -128,15 +128,15 @@ def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyP
     """A defect, and no damage: a new state does not help. Damage long after the first is mended like the first."""
     nodes, leader, followers = written()
     wrong = followers[1]
-    apply, broken = Machine.apply, True
+    apply, broken = StateMachine.apply, True
 
-    def apply_differently(machine: Machine, index: Index, term: Term, data: bytes, work_max: int) -> list[Result]:
+    def apply_differently(machine: StateMachine, index: Index, term: Term, data: bytes, work_max: int) -> list[Result]:
         results = apply(machine, index, term, data, work_max)
         if broken and wrong.replica().machine is machine:
             alter(machine)
         return results
 
-    monkeypatch.setattr(Machine, "apply", apply_differently)
+    monkeypatch.setattr(StateMachine, "apply", apply_differently)
     for healed in (True, False):
         nodes.put(leader, b"another")
         nodes.until(lambda: "snapshot_installed" in wrong.observer.names(), "the first new state", 2 * ROUND)
@@ -175,7 +175,7 @@ def test_recount_waits_for_room_on_the_disk() -> None:
     followers[0].crash()
     machine_of(followers[1])._keys.hashes.touch(slot_of(KEY)).low += 1
     followers[1].disk_free = 0
-    nodes.until(lambda: bool(leader.engine.comparison.undecided), "the difference to be noticed", 2 * ROUND)
+    nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
     nodes.tick(ROUND)
     followers[1].disk_free = 1 << 40
     nodes.until(lambda: "state_lost" in followers[1].observer.names(), "the damage to be found", 3 * ROUND)
@@ -187,16 +187,18 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
     nodes, leader, followers = written()
     followers[0].crash()
     alter(machine_of(followers[1]))
-    nodes.until(lambda: bool(leader.engine.comparison.undecided), "the difference to be noticed", 2 * ROUND)
+    nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
     assert leader.host is not None
     info = administer(nodes, leader.administration.cluster())
     assert 1 == sum("have different states" in problem for problem in info.problems)
-    taken = [node.engine.checkpointing.checkpoints for node in (leader, followers[1])]
+    taken = [node.engine.checkpointer.checkpoints for node in (leader, followers[1])]
     nodes.tick(3 * ROUND)
-    assert taken == [node.engine.checkpointing.checkpoints for node in (leader, followers[1])]
+    assert taken == [node.engine.checkpointer.checkpoints for node in (leader, followers[1])]
     assert [] == [node.node for node in (leader, followers[1]) if "state_lost" in node.observer.names()]
     followers[0].start()
-    nodes.until(lambda: nodes.level() and not leader.engine.comparison.undecided, "the third to decide", 4 * ROUND)
+    nodes.until(
+        lambda: nodes.level() and not leader.engine.consistency_check.undecided, "the third to decide", 4 * ROUND
+    )
     assert b"v" == value(nodes, followers[1])
     assert "snapshot_installed" in followers[1].observer.names()
 
@@ -206,9 +208,9 @@ def test_verdict_of_who_does_not_lead_any_more_is_ignored() -> None:
     nodes, leader, (replaced, other) = written()
     replica = replaced.replica()
     verdict = _VERDICT.pack(SHARD, replica.replica_id, replica.raft.applied, True)
-    replaced.engine.comparison.on_differs(other.node, verdict, lambda _: None)
+    replaced.engine.consistency_check.on_differs(other.node, verdict, lambda _: None)
     assert not replica.stopped
-    replaced.engine.comparison.on_differs(leader.node, verdict, lambda _: None)
+    replaced.engine.consistency_check.on_differs(leader.node, verdict, lambda _: None)
     assert replica.rebuilding
     nodes.until(nodes.level, "the new state")
 
@@ -220,7 +222,7 @@ def test_no_answer_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyP
     nodes, leader, followers = written()
     silent = followers[0].node
 
-    def hold(call: Call) -> bool:
+    def hold(call: RecordedRpc) -> bool:
         if call.kind != KIND_COMPARE or call.target != silent:
             return False
         if with_error:
@@ -234,7 +236,7 @@ def test_no_answer_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyP
     assert not agreed()
     alter(machine_of(followers[1]))
     nodes.put(leader, b"another")
-    nodes.until(lambda: bool(leader.engine.comparison.undecided), "the difference to be noticed", 2 * ROUND)
+    nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
 
 
 def test_states_are_compared_while_clients_write() -> None:
@@ -281,8 +283,8 @@ def test_majority_is_of_all_voters(states: str, expected: bytes | None) -> None:
 def test_leader_that_comes_back_does_not_tell_of_an_old_difference() -> None:
     """It was settled while another one led."""
     nodes, leader, followers = written()
-    leader.engine.comparison.undecided[SHARD] = [leader.replica().replica_id]
+    leader.engine.consistency_check.undecided[SHARD] = [leader.replica().replica_id]
     nodes.make_leader(followers[0])
     nodes.tick(ROUND)
     nodes.make_leader(leader)
-    assert not leader.engine.comparison.undecided
+    assert not leader.engine.consistency_check.undecided

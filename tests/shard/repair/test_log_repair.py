@@ -8,8 +8,8 @@ import pytest
 
 from raftcache.node.status import cluster_info, local_status
 from raftcache.statemachine.operations import GetResult, WriteResult
-from raftcache.storage.wal.inspection import survey
-from tests.framework.nodes.cluster import DATA, SHARD, Ended, Node, Nodes
+from raftcache.storage.wal.inspection import inspect_wal
+from tests.framework.nodes.cluster import DATA, SHARD, InProcessCluster, InProcessNode, ProcessEnded
 
 LOG = f"{DATA}/log"
 
@@ -18,12 +18,12 @@ def value(number: int) -> bytes:
     return b"<value %d>" % number + b"." * 100
 
 
-def put(nodes: Nodes, numbers: Iterable[int]) -> None:
+def put(nodes: InProcessCluster, numbers: Iterable[int]) -> None:
     for number in numbers:
         assert isinstance(nodes.put(nodes.lead(), b"%d" % number, value(number)).result, WriteResult)
 
 
-def damage(node: Node, number: int, *, cut: bool = False) -> None:
+def damage(node: InProcessNode, number: int, *, cut: bool = False) -> None:
     """Flips a bit in the entry with this value, or cuts the file there."""
     for name in node.disk.listdir(LOG):
         file = node.disk.open(f"{LOG}/{name}")
@@ -36,25 +36,25 @@ def damage(node: Node, number: int, *, cut: bool = False) -> None:
         file.close()
 
 
-def checkpoint(nodes: Nodes, node: Node) -> None:
+def checkpoint(nodes: InProcessCluster, node: InProcessNode) -> None:
     nodes.until(nodes.level, "all to apply")
-    node.engine.checkpointing.begin(node.replica())
-    nodes.until(lambda: not node.engine.checkpointing.running, "the checkpoint")
+    node.engine.checkpointer.begin(node.replica())
+    nodes.until(lambda: not node.engine.checkpointer.running, "the checkpoint")
 
 
-def scrub(node: Node) -> None:
-    for check in node.engine.wal.checks():
+def scrub(node: InProcessNode) -> None:
+    for check in node.engine.wal.segment_checks():
         while not check.done:
             check.step(1 << 20)
-        node.engine.log_repair.found(check)
+        node.engine.log_repair.on_segment_checked(check)
 
 
-def problems(nodes: Nodes) -> list[str]:
+def problems(nodes: InProcessCluster) -> list[str]:
     answers = {node.node: local_status(node.engine, version="", build="") for node in nodes if node.host is not None}
-    return cluster_info(nodes[min(answers)].engine.directory, answers).problems
+    return cluster_info(nodes[min(answers)].engine.metadata, answers).problems
 
 
-def assert_heals(nodes: Nodes, count: int) -> None:
+def assert_heals(nodes: InProcessCluster, count: int) -> None:
     """The cluster becomes healthy, has all values, and no damage on its disks."""
     nodes.tick()
     nodes.until(lambda: not problems(nodes) and nodes.level(), "the repair")
@@ -65,11 +65,11 @@ def assert_heals(nodes: Nodes, count: int) -> None:
         assert value(number) == found.entry.value
     nodes.tick(15)
     for node in nodes:
-        left = survey(node.disk, LOG, cluster=node.engine.directory.cluster, node=node.node)
+        left = inspect_wal(node.disk, LOG, cluster=node.engine.metadata.cluster, node=node.node)
         assert ([], {}) == (left.damage, left.floors)
 
 
-def restart_damaged(nodes: Nodes, places: dict[int, list[int]]) -> None:
+def restart_damaged(nodes: InProcessCluster, places: dict[int, list[int]]) -> None:
     """A power cut of all nodes; each comes back with these values damaged."""
     for node in nodes:
         node.crash()
@@ -82,14 +82,14 @@ def restart_damaged(nodes: Nodes, places: dict[int, list[int]]) -> None:
 @pytest.mark.parametrize("cut", [False, True])
 def test_the_leader_of_an_idle_shard_refills_a_damaged_follower_without_an_election(cut: bool) -> None:
     """Also if the follower cannot tell how long its log was."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     leader = nodes.make_leader(nodes[1]).replica().raft
     put(nodes, range(9))
     term = leader.term
     nodes[2].crash()
     damage(nodes[2], 4, cut=cut)
     nodes[2].start()
-    assert nodes[2].replica().raft.in_limbo
+    assert nodes[2].replica().raft.log_incomplete
     nodes.until(lambda: nodes[2].replica().raft.vote_floor is None, "the refill")
     assert term == leader.term
     assert_heals(nodes, 9)
@@ -98,29 +98,29 @@ def test_the_leader_of_an_idle_shard_refills_a_damaged_follower_without_an_elect
 
 def test_damage_below_the_checkpoint_needs_no_other_replica() -> None:
     """The entries behind the gap continue the checkpoint."""
-    nodes = Nodes(1, trailing_log_bytes=1 << 20)
+    nodes = InProcessCluster(1, trailing_log_bytes=1 << 20)
     put(nodes, range(5))
     checkpoint(nodes, nodes[1])
     put(nodes, range(5, 9))
     restart_damaged(nodes, {1: [2]})
-    assert not nodes[1].replica().raft.in_limbo
+    assert not nodes[1].replica().raft.log_incomplete
     assert_heals(nodes, 9)
 
 
 def test_all_voters_damaged_at_different_places_lose_nothing() -> None:
     """Some entries are left on one node only, and some are the first of their terms."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     for first, node in zip((0, 3, 6), nodes, strict=True):
         nodes.make_leader(node)
         put(nodes, range(first, first + 3))
     restart_damaged(nodes, {1: [1, 3, 5], 2: [2, 3, 6], 3: [1, 2, 4]})
-    assert all(node.replica().raft.in_limbo for node in nodes)
+    assert all(node.replica().raft.log_incomplete for node in nodes)
     assert_heals(nodes, 9)
 
 
 def test_a_sound_replica_that_is_behind_does_not_win_over_a_damaged_one() -> None:
     """The shard waits for the third, which is damaged too, through a restart and the end of the damaged file."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     nodes.make_leader(nodes[1])
     nodes[3].crash()
     put(nodes, range(9))
@@ -138,7 +138,7 @@ def test_a_sound_replica_that_is_behind_does_not_win_over_a_damaged_one() -> Non
 
 def test_a_replica_that_is_behind_leads_if_only_its_checkpoint_covers_the_gap() -> None:
     """It fetches the remnants of the others, and sends them its checkpoint."""
-    nodes = Nodes(trailing_log_bytes=0)
+    nodes = InProcessCluster(trailing_log_bytes=0)
     nodes.make_leader(nodes[1])
     put(nodes, range(4))
     checkpoint(nodes, nodes[3])
@@ -152,7 +152,7 @@ def test_a_replica_that_is_behind_leads_if_only_its_checkpoint_covers_the_gap() 
 
 def test_a_shard_whose_entry_is_damaged_everywhere_stops_and_says_what_would_be_lost() -> None:
     """The catalog goes on."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     put(nodes, range(4))
     sound = nodes.lead().replica().raft.last_index
     put(nodes, range(4, 9))
@@ -166,7 +166,7 @@ def test_a_shard_whose_entry_is_damaged_everywhere_stops_and_says_what_would_be_
 @pytest.mark.parametrize("clean", [True, False])
 def test_lost_tails_on_a_majority_are_repaired_only_after_a_clean_stop(clean: bool) -> None:
     """After a crash the two may have committed entries that the third never got."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     nodes.make_leader(nodes[1])
     put(nodes, range(9))
     for node in (nodes[1], nodes[2]):
@@ -183,7 +183,7 @@ def test_lost_tails_on_a_majority_are_repaired_only_after_a_clean_stop(clean: bo
 
 def test_a_leader_that_reads_damage_for_a_follower_serves_on() -> None:
     """A checkpoint takes the place of the entry."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     leader = nodes.make_leader(nodes[1]).replica()
     nodes[3].crash()
     put(nodes, range(9))
@@ -200,7 +200,7 @@ def test_a_leader_that_reads_damage_for_a_follower_serves_on() -> None:
 
 def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_goes_through_limbo() -> None:
     """The process goes on."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     put(nodes, range(9))
     replica = nodes[2].replica()
     replica.log.forget_through(replica.raft.last_index)
@@ -212,12 +212,12 @@ def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_goes_through_li
 
 def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
     """They write the entries again, and a power cut afterwards loses nothing."""
-    nodes = Nodes()
+    nodes = InProcessCluster()
     put(nodes, range(9))
     for node in nodes:
         for name in node.disk.listdir(LOG):
             node.disk.unlink(f"{LOG}/{name}")
-        node.engine.wal.mend_hard_state()
+        node.engine.wal.repair_hard_state()
     # The second pass finds the spare, in which the log has gone on.
     for _ in range(2):
         for node in nodes:
@@ -230,7 +230,7 @@ def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
 @pytest.mark.parametrize(("count", "disk_full"), [(1, False), (1, True), (3, False)])
 def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_full: bool) -> None:
     """It is their last copy, and `verify` says that nothing is lost."""
-    nodes = Nodes(count)
+    nodes = InProcessCluster(count)
     put(nodes, range(10))
     nodes.until(nodes.level, "all to apply")
     for node in nodes:
@@ -250,7 +250,7 @@ def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_ful
 @pytest.mark.slow
 def test_clean_state_survives_a_power_cut_during_the_start() -> None:
     """It is the last copy of the damaged entries until its checkpoint is durable."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes[1]
     put(nodes, range(6))
     node.stop()
@@ -258,21 +258,21 @@ def test_clean_state_survives_a_power_cut_during_the_start() -> None:
     for steps in itertools.count(0, 2):
         node.disk = stopped.survivor()
         damage(node, 2)
-        node.disk.crash_at, node.disk.crash_error = node.disk.operations + steps, Ended
+        node.disk.crash_at, node.disk.crash_error = node.disk.operations + steps, ProcessEnded
         try:
             node.start()
             break
-        except Ended:
+        except ProcessEnded:
             node.crash()
         node.start()
-        assert not node.replica().raft.in_limbo, steps
+        assert not node.replica().raft.log_incomplete, steps
     assert steps > 20
 
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_restart_ends_the_limbo_of_a_passing_read_error(count: int) -> None:
     """All nodes have it at once, and finish their repairs meanwhile."""
-    nodes = Nodes(count)
+    nodes = InProcessCluster(count)
     put(nodes, range(6))
     restart_damaged(nodes, {})
     for node in nodes:
@@ -281,7 +281,7 @@ def test_restart_ends_the_limbo_of_a_passing_read_error(count: int) -> None:
         node.start()
     nodes.tick(40)
     for node in nodes:
-        assert node.replica().raft.in_limbo
+        assert node.replica().raft.log_incomplete
         node.disk.clear_faults()
     restart_damaged(nodes, {})
     assert_heals(nodes, 6)

@@ -10,7 +10,7 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.scrub import STEP_BYTES
 from raftcache.storage.fs.disk import read_file, write_file_atomically
-from tests.framework.nodes.cluster import Node, Nodes, administer
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer
 from tests.framework.statemachine.shard import Shard
 from tests.shard.repair.test_consistency_check import KEY, checkpoint, machine_of, value
 from tests.simulation.zoo import broken
@@ -27,9 +27,9 @@ FILES = [
 ]
 
 
-def scrubbing(rate: int = 5 * PASS_BYTES_MIN) -> tuple[Nodes, Node]:
+def scrubbing(rate: int = 5 * PASS_BYTES_MIN) -> tuple[InProcessCluster, InProcessNode]:
     """Nodes with a checkpoint and several segments after it, and their leader."""
-    nodes = Nodes(3, segment_bytes=32 << 10, scrub_bytes_per_second=rate)
+    nodes = InProcessCluster(3, segment_bytes=32 << 10, scrub_bytes_per_second=rate)
     leader = nodes.lead()
     nodes.put(leader, KEY)
     checkpoint(nodes, leader)
@@ -38,18 +38,18 @@ def scrubbing(rate: int = 5 * PASS_BYTES_MIN) -> tuple[Nodes, Node]:
     return nodes, leader
 
 
-def path_of(node: Node, file: str) -> str:
+def path_of(node: InProcessNode, file: str) -> str:
     if file.endswith("segment"):
-        return node.engine.wal.checks()[-1 if file == "open segment" else -2]._path
+        return node.engine.wal.segment_checks()[-1 if file == "open segment" else -2]._path
     header, state = [path for path in node.disk.paths() if path.startswith(f"{node.replica().state.directory}/check")]
     return {"checkpoint": state, "header": header}.get(file, f"data/{file}")
 
 
-def findings(node: Node) -> list[str]:
+def findings(node: InProcessNode) -> list[str]:
     return [str(fields["file"]) for name, fields in node.observer.events if name in ("damage_found", "log_damaged")]
 
 
-def passes(nodes: Nodes, node: Node, count: int) -> None:
+def passes(nodes: InProcessCluster, node: InProcessNode, count: int) -> None:
     wanted = len(node.observer.of("scrub_finished")) + count
     nodes.until(lambda: len(node.observer.of("scrub_finished")) >= wanted, "the scrub")
 
@@ -140,7 +140,7 @@ def test_files_that_go_while_they_are_read_are_no_damage() -> None:
 
 def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each is a page fault of a millisecond, as in a state that is larger than the memory."""
-    nodes = Nodes(1, scrub_bytes_per_second=2 << 20)
+    nodes = InProcessCluster(1, scrub_bytes_per_second=2 << 20)
     node = nodes.lead()
     for number in range(60):
         nodes.put(node, b"%d" % number)
@@ -164,16 +164,16 @@ def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.M
 
 def test_file_that_was_saved_while_it_was_read_is_no_damage() -> None:
     """The thread only names suspects, and the loop looks again."""
-    assert not Nodes(1).lead().engine.scrub._files.mend("data/directory.json")
+    assert not InProcessCluster(1).lead().engine.scrub._files.repair("data/directory.json")
 
 
 def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
     """Its records are closed then."""
-    nodes = Nodes(1, scrub_bytes_per_second=0)
+    nodes = InProcessCluster(1, scrub_bytes_per_second=0)
     node = nodes.lead()
     for key in (b"a", b"b", b"c"):
         nodes.put(node, key, bytes(STEP_BYTES // 2))
-    steps = node.engine.scrub._live_records(node.replica())
+    steps = node.engine.scrub._check_live_records(node.replica())
     next(steps)
     node.replica().machine = Shard().machine
     assert [] == list(steps)
@@ -201,7 +201,7 @@ def test_checkpoint_that_is_damaged_when_it_is_sent_is_replaced() -> None:
 
 def test_opening_an_empty_shard_counts() -> None:
     """Else a thousand of them would be scrubbed in one burst, twice a minute."""
-    nodes = Nodes(1, shards=4, scrub_bytes_per_second=8 * FILE_BYTES)
+    nodes = InProcessCluster(1, shards=4, scrub_bytes_per_second=8 * FILE_BYTES)
     node = nodes.lead()
     nodes.until(lambda: "scrub_finished" in node.observer.names(), "the scrub", ticks=400)
     assert node.observer.of("scrub_finished")[0]["seconds"] >= 1

@@ -10,23 +10,23 @@ from raftcache.ids import ShardId
 from raftcache.node import engine
 from raftcache.raft.messages import InstallSnapshot
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Append, IncrementResult, Operation, Scan, TimeToLive
-from tests.framework.nodes.cluster import SHARD, Node, Nodes
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 
 VALUE = bytes(64 << 10)
 TURN_BYTES = 1 << 20
 HISTORY_BYTES = 512 << 10
 
 
-def machine_of(node: Node) -> Machine:
+def machine_of(node: InProcessNode) -> StateMachine:
     machine = node.replica().machine
     assert machine is not None
     return machine
 
 
-def turns(node: Node) -> Iterator[int]:
+def turns(node: InProcessNode) -> Iterator[int]:
     """Runs the node's event loop until it is idle, and yields the work of each callback."""
     while True:
         before = machine_of(node).table.work_bytes
@@ -35,25 +35,25 @@ def turns(node: Node) -> Iterator[int]:
         yield machine_of(node).table.work_bytes - before
 
 
-def one_node(**settings: int) -> tuple[Nodes, Node]:
+def one_node(**settings: int) -> tuple[InProcessCluster, InProcessNode]:
     """A cluster of one node whose key `trail` has a large value."""
-    nodes = Nodes(1, segment_bytes=8 << 20, apply_bytes_per_turn=TURN_BYTES, **settings)  # type: ignore[arg-type]
+    nodes = InProcessCluster(1, segment_bytes=8 << 20, apply_bytes_per_turn=TURN_BYTES, **settings)  # type: ignore[arg-type]
     node = nodes.lead()
     nodes.put(node, b"trail", VALUE)
     return nodes, node
 
 
 @contextmanager
-def paused(node: Node, condition: Callable[[], bool]) -> Iterator[None]:
+def paused(node: InProcessNode, condition: Callable[[], bool]) -> Iterator[None]:
     """Inside the block, the node's event loop runs no callback while `condition` holds."""
     step = node.scheduler.step
     with patch.object(node.scheduler, "step", lambda: not condition() and step()):
         yield
 
 
-def follower_in_mid_entry() -> tuple[Nodes, Node]:
+def follower_in_mid_entry() -> tuple[InProcessCluster, InProcessNode]:
     """A cluster with a follower that has applied a part of a costly entry, and has more of them waiting."""
-    nodes = Nodes(3, apply_bytes_per_turn=TURN_BYTES)
+    nodes = InProcessCluster(3, apply_bytes_per_turn=TURN_BYTES)
     leader = nodes.lead()
     follower = next(node for node in nodes if node is not leader)
     nodes.put(leader, b"trail", VALUE)
@@ -99,7 +99,7 @@ def test_replay_keeps_the_bounds_that_serving_kept() -> None:
 
 def test_follower_that_catches_up_applies_in_steps() -> None:
     """A follower that has missed costly entries reaches the leader's state with the same bound on each turn."""
-    nodes = Nodes(3, apply_bytes_per_turn=TURN_BYTES)
+    nodes = InProcessCluster(3, apply_bytes_per_turn=TURN_BYTES)
     leader = nodes.lead()
     follower = next(node for node in nodes if node is not leader)
     nodes.put(leader, b"trail", VALUE)
@@ -116,7 +116,7 @@ def test_follower_that_catches_up_applies_in_steps() -> None:
 
 def test_costly_shard_does_not_hold_up_another() -> None:
     """A put to another shard is answered while the appends are still being applied."""
-    nodes = Nodes(1, shards=2, apply_bytes_per_turn=TURN_BYTES)
+    nodes = InProcessCluster(1, shards=2, apply_bytes_per_turn=TURN_BYTES)
     node = nodes.lead()
     nodes.lead(ShardId(2))
     keys = {node.engine.owner(slot_of(b"%d" % n)): b"%d" % n for n in range(20)}
@@ -131,7 +131,7 @@ def test_costly_shard_does_not_hold_up_another() -> None:
 def test_replicas_take_entries_from_the_log_only_while_few_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a start, the replicas of many shards do not all read their backlog at once."""
     monkeypatch.setattr(engine, "UNAPPLIED_BYTES_MAX", 2 * len(VALUE))
-    nodes = Nodes(1, shards=8, segment_bytes=8 << 20, apply_bytes_per_turn=1)
+    nodes = InProcessCluster(1, shards=8, segment_bytes=8 << 20, apply_bytes_per_turn=1)
     node = nodes.lead()
     nodes.tick(30)
     for number in range(8):
@@ -139,7 +139,7 @@ def test_replicas_take_entries_from_the_log_only_while_few_wait(monkeypatch: pyt
             nodes.ask(node, Append(b"%d" % number, VALUE[: len(VALUE) // 2]), run=False)
     waiting = [sum(replica.unapplied_bytes for replica in node.engine.replicas.values()) for _ in turns(node)]
     assert 0 < max(waiting) < 4 * len(VALUE)
-    assert 0 == len(node.engine.requests)
+    assert 0 == len(node.engine.pending)
 
 
 def test_flush_waits_for_the_end_of_an_entry() -> None:
@@ -148,7 +148,7 @@ def test_flush_waits_for_the_end_of_an_entry() -> None:
     asked = [nodes.ask(node, Append(b"trail", b"x"), run=False) for _ in range(200)]
     next(_ for _ in turns(node) if machine_of(node).mid_entry)
     flushed = []
-    node.engine.upkeep.flush(node.replica(), lambda: flushed.append(machine_of(node).flushed))
+    node.engine.flusher.flush(node.replica(), lambda: flushed.append(machine_of(node).flushed))
     nodes.run()
     assert [asked[0].reply.index] == [each and each.index for each in flushed]
 
@@ -158,7 +158,7 @@ def test_flush_does_not_wait_for_the_entries_behind_the_current_one() -> None:
     nodes, follower = follower_in_mid_entry()
     machine, flushed = machine_of(follower), []
     current = machine.applied_index + 1
-    follower.engine.upkeep.flush(follower.replica(), lambda: flushed.append(machine.flushed))
+    follower.engine.flusher.flush(follower.replica(), lambda: flushed.append(machine.flushed))
     nodes.run()
     assert [current] == [each and each.index for each in flushed]
 
@@ -183,7 +183,7 @@ def test_snapshot_in_the_middle_of_an_entry_replaces_the_rest_of_it() -> None:
     with paused(follower, lambda: True):
         nodes.isolate(follower)
         nodes.put(leader, b"missed")
-        leader.engine.checkpointing.begin(source)
+        leader.engine.checkpointer.begin(source)
         nodes.run()
         nodes.heal()
         meta = source.log.snapshot()

@@ -4,25 +4,25 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.metadata import ClusterSettings, Directory, with_setting
+from raftcache.catalog.metadata import ClusterMetadata, ClusterSettings, with_setting
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.raft.messages import Heartbeat
 from raftcache.statemachine.operations import GetResult, WriteResult
-from tests.framework.nodes.cluster import SHARD, Node, Nodes, administer
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.simulation.zoo import broken
 
 
-def switch(nodes: Nodes, value: str, *, asked: int = 1) -> str:
+def switch(nodes: InProcessCluster, value: str, *, asked: int = 1) -> str:
     return administer(nodes, nodes[asked].administration.change_setting("read-leases", value))
 
 
 @pytest.fixture
-def nodes() -> Nodes:
+def nodes() -> InProcessCluster:
     """A cluster that reads by lease, and has a key."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     assert "read-leases is on in the whole cluster" == switch(nodes, "on")
-    nodes.until(lambda: all(node.engine.directory.settings.read_leases for node in nodes), "all to know the setting")
+    nodes.until(lambda: all(node.engine.metadata.settings.read_leases for node in nodes), "all to know the setting")
     nodes.put(leader, b"k", b"old")
     nodes.tick(nodes.settings.heartbeat_ticks)
     return nodes
@@ -33,11 +33,11 @@ def value(result: object) -> bytes | None:
     return result.entry.value if result.entry is not None else None
 
 
-def heartbeats(node: Node) -> int:
+def heartbeats(node: InProcessNode) -> int:
     return sum(isinstance(message, Heartbeat) for _, _, message in node.network.sent)
 
 
-def test_read_by_lease_asks_nobody(nodes: Nodes) -> None:
+def test_read_by_lease_asks_nobody(nodes: InProcessCluster) -> None:
     """Also not beside writes. Switched off, the setting has no effect left."""
     leader = nodes.lead()
     before = heartbeats(leader)
@@ -48,13 +48,13 @@ def test_read_by_lease_asks_nobody(nodes: Nodes) -> None:
     assert written.reply.result is not None
     assert before == heartbeats(leader)
     switch(nodes, "off")
-    nodes.until(lambda: not leader.engine.directory.settings.read_leases, "the leader to know")
+    nodes.until(lambda: not leader.engine.metadata.settings.read_leases, "the leader to know")
     before = heartbeats(leader)
     assert b"new" == value(nodes.get(leader, b"k").result)
     assert before + 2 == heartbeats(leader)
 
 
-def test_leader_that_is_cut_off_reads_only_while_its_lease_holds(nodes: Nodes) -> None:
+def test_leader_that_is_cut_off_reads_only_while_its_lease_holds(nodes: InProcessCluster) -> None:
     """Nobody can be elected before it ends; afterwards it answers nothing."""
     leader = nodes.lead()
     nodes.isolate(leader)
@@ -63,7 +63,7 @@ def test_leader_that_is_cut_off_reads_only_while_its_lease_holds(nodes: Nodes) -
     assert not nodes.get(leader, b"k").replies
 
 
-def test_read_is_answered_by_a_round_where_the_lease_has_ended(nodes: Nodes) -> None:
+def test_read_is_answered_by_a_round_where_the_lease_has_ended(nodes: InProcessCluster) -> None:
     """The clients of a leader that has handed over in vain, or was paused, notice nothing."""
     leader = nodes.lead()
     leader.clock.advance_ns(nodes.settings.tick_ns * nodes.settings.election_timeout_ticks)
@@ -72,15 +72,15 @@ def test_read_is_answered_by_a_round_where_the_lease_has_ended(nodes: Nodes) -> 
     assert before + 2 == heartbeats(leader)
 
 
-def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: Nodes) -> None:
+def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: InProcessCluster) -> None:
     """The time at which the turn began may be older than the read, and than the end of the lease."""
     leader = nodes.lead()
     nodes.isolate(leader)
     began_ns = leader.clock.monotonic_ns()
     leader.clock.advance_ns(nodes.settings.tick_ns * nodes.settings.election_timeout_ticks)
     read, reads = nodes.get(leader, b"k", run=False), leader.replica().reads
-    assert reads.queued
-    reads.ask(began_ns, by_lease=True)
+    assert reads.has_queued
+    reads.start_round(began_ns, by_lease=True)
     nodes.run()
     assert not read.replies
 
@@ -88,15 +88,15 @@ def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: Nodes) -> 
 # --- The setting --------------------------------------------------------------------------------------------------------
 
 
-def test_setting_survives_the_directory_s_encoding(nodes: Nodes) -> None:
+def test_setting_survives_the_directory_s_encoding(nodes: InProcessCluster) -> None:
     """Setting it a second time changes nothing."""
-    changed = with_setting(nodes[1].engine.directory, "read-leases", "on")
-    assert ClusterSettings(read_leases=True) == Directory.decode(changed.encode(), 2).settings
+    changed = with_setting(nodes[1].engine.metadata, "read-leases", "on")
+    assert ClusterSettings(read_leases=True) == ClusterMetadata.decode(changed.encode(), 2).settings
     assert changed is with_setting(changed, "read-leases", "on")
 
 
 @pytest.mark.parametrize(("name", "value"), [("read_leases", "on"), ("read-leases", "yes"), ("", "on")])
-def test_unknown_settings_and_values_are_refused(nodes: Nodes, name: str, value: str) -> None:
+def test_unknown_settings_and_values_are_refused(nodes: InProcessCluster, name: str, value: str) -> None:
     """With those that there are."""
     with pytest.raises(InvalidRequest, match=r"read-leases|on or off"):
         administer(nodes, nodes[1].administration.change_setting(name, value))
@@ -104,7 +104,7 @@ def test_unknown_settings_and_values_are_refused(nodes: Nodes, name: str, value:
 
 def test_leases_need_the_same_election_timeout_everywhere() -> None:
     """A leader would rely on more than what voters with a shorter one promise."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes[3].stop()
     nodes[3].settings = replace(nodes.settings, election_timeout_ticks=7)
     nodes[3].start()
@@ -116,8 +116,8 @@ def test_leases_need_the_same_election_timeout_everywhere() -> None:
 
 def reads_stale_beside_a_voter_with(election_timeout_ticks: int) -> bool:
     """The leader's lease rests on that voter alone, and another one campaigns at every tick."""
-    nodes = Nodes(3, sleep_after_ticks=0)
-    leader = nodes.make_leader(nodes[nodes[1].engine.directory.shards[SHARD].replicas[0].node])
+    nodes = InProcessCluster(3, quiesce_after_ticks=0)
+    leader = nodes.make_leader(nodes[nodes[1].engine.metadata.shards[SHARD].replicas[0].node])
     rival, voter = [node for node in nodes if node is not leader]
     switch(nodes, "on")
     nodes.put(leader, b"k", b"old")
@@ -131,7 +131,7 @@ def reads_stale_beside_a_voter_with(election_timeout_ticks: int) -> bool:
 
     def elected() -> bool:
         rival.replica().raft.campaign(rival.clock.monotonic_ns())
-        rival.engine.agenda.touch(rival.replica())
+        rival.engine.ready_queue.add(rival.replica())
         nodes.run()
         return rival.leads() or voter.leads()
 

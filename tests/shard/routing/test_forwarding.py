@@ -14,13 +14,13 @@ from raftcache.errors import (
 from raftcache.ids import Index, Revision, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import (
-    AGAIN,
     REPLY_BYTES_MAX,
+    RETRY_READ,
     decode_replies,
     decode_requests,
+    encode_refusals,
     encode_replies,
     encode_requests,
-    refuse_requests,
 )
 from raftcache.statemachine.operations import (
     CompareAndSwap,
@@ -85,7 +85,7 @@ def test_requests_come_out_as_they_went_in(sent: list[Request], now_ns: int) -> 
     assert SHARD == shard
     assert len(sent) == len(got)
     for position, (before, after) in enumerate(zip(sent, got, strict=True)):
-        assert after.here_only
+        assert after.local_only
         assert position == after.token
         assert (before.operation, before.slot, before.shard, before.stamp, before.consistency) == (
             after.operation,
@@ -130,7 +130,7 @@ def test_damaged_payloads_raise_what_their_readers_expect(data: st.DataObject) -
     for payload, read in (
         (asked, lambda p: decode_requests(p, 0)),
         (told, lambda p: decode_replies(p, sent)),
-        (asked, lambda p: refuse_requests(p, Unavailable("starting"))),
+        (asked, lambda p: encode_refusals(p, Unavailable("starting"))),
     ):
         damaged = bytearray(payload)
         for _ in range(data.draw(st.integers(1, 3))):
@@ -169,11 +169,11 @@ def test_what_a_write_returned_is_never_left_out() -> None:
     assert outcomes[0] == got[0], "one read is always let through, or asking again would never end"
     left_out = [outcome for outcome in got if isinstance(outcome, Unavailable)]
     assert 2 == len(left_out)
-    assert all(AGAIN == outcome.metadata for outcome in left_out)
+    assert all(RETRY_READ == outcome.metadata for outcome in left_out)
 
 
 def test_refusal_of_a_whole_payload_reaches_each_of_its_requests() -> None:
     """A node that is starting says so once for each."""
     sent = [Request(n, Get(b"k"), Slot(0), 10**9) for n in range(3)]
-    got = decode_replies(refuse_requests(encode_requests(SHARD, sent, 0), Unavailable("starting")), sent)
+    got = decode_replies(encode_refusals(encode_requests(SHARD, sent, 0), Unavailable("starting")), sent)
     assert all(isinstance(reply.result, Unavailable) for reply in got)

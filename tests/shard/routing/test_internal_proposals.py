@@ -8,7 +8,7 @@ from raftcache.shard.routing.internal_proposals import IN_FLIGHT_MAX
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Result, SetOwnership, WriteResult
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
-from tests.framework.nodes.cluster import SHARD, Node, Nodes, at_end_nothing_in_flight
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, at_end_nothing_in_flight
 
 ALL_SLOTS = ((Slot(0), Slot(16384)),)
 
@@ -16,7 +16,7 @@ ALL_SLOTS = ((Slot(0), Slot(16384)),)
 class Proposals:
     """Changes of ownership that one node proposes, numbered by their epoch, and what came of each."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: InProcessNode) -> None:
         self._node = node
         self.results: dict[int, Result | RaftCacheError] = {}
 
@@ -25,10 +25,10 @@ class Proposals:
             assert epoch not in self.results, f"two results: {self.results[epoch]} and {result}"
             self.results[epoch] = result
 
-        self._node.engine.own_proposals.propose(SHARD, SetOwnership(ALL_SLOTS, epoch), done)
+        self._node.engine.internal_proposals.propose(SHARD, SetOwnership(ALL_SLOTS, epoch), done)
 
 
-def epoch_of(node: Node) -> int:
+def epoch_of(node: InProcessNode) -> int:
     machine = node.replica().machine
     assert machine is not None
     return machine.epoch
@@ -36,7 +36,7 @@ def epoch_of(node: Node) -> int:
 
 def test_a_leader_proposes_while_it_refuses_the_writes_of_clients() -> None:
     """What makes room must not wait for room."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         leader.replica().full = "the state is full"
@@ -50,7 +50,7 @@ def test_a_leader_proposes_while_it_refuses_the_writes_of_clients() -> None:
 
 def test_only_the_leader_proposes() -> None:
     """Elsewhere it is refused with a hint, and goes nowhere."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = next(node for node in nodes if node is not leader)
@@ -65,7 +65,7 @@ def test_only_the_leader_proposes() -> None:
 
 def test_a_proposal_ends_with_its_term() -> None:
     """What was not appended when leadership was lost never is, even where the same node leads again."""
-    nodes = Nodes(3, batches_in_flight_max=1, patience_ns=60_000 * MS)
+    nodes = InProcessCluster(3, batches_in_flight_max=1, leader_timeout_ns=60_000 * MS)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         before, proposals = epoch_of(leader), Proposals(leader)
@@ -81,11 +81,11 @@ def test_a_proposal_ends_with_its_term() -> None:
 
 def test_a_proposal_does_not_follow_a_leadership_that_is_handed_over() -> None:
     """It is the old leader's, and the new one may see things otherwise."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         before, proposals = epoch_of(leader), Proposals(leader)
-        leader.engine.leaderships.transfer(leader.replica())
+        leader.engine.leader_transfers.transfer(leader.replica())
         proposals.propose(7)
         nodes.until(lambda: bool(proposals.results), "the answer")
         assert isinstance(proposals.results[7], NotLeader)
@@ -96,13 +96,13 @@ def test_a_proposal_does_not_follow_a_leadership_that_is_handed_over() -> None:
 @pytest.mark.slow
 def test_own_proposals_are_bounded() -> None:
     """Whoever proposes without waiting for results is refused, and clients are served all the same."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         proposals = Proposals(leader)
         for epoch in range(1, IN_FLIGHT_MAX + 3):
             proposals.propose(epoch)
-        assert leader.engine.requests.bytes >= IN_FLIGHT_MAX * REQUEST_OVERHEAD_BYTES, "log entries are filled by it"
+        assert leader.engine.pending.bytes >= IN_FLIGHT_MAX * REQUEST_OVERHEAD_BYTES, "log entries are filled by it"
         put = nodes.put(leader, b"k")
         refused = [epoch for epoch, result in proposals.results.items() if isinstance(result, Overloaded)]
         assert [IN_FLIGHT_MAX + 1, IN_FLIGHT_MAX + 2] == refused
@@ -111,13 +111,13 @@ def test_own_proposals_are_bounded() -> None:
 
 def test_who_proposes_again_at_once_stops_no_node() -> None:
     """Each try has its turn, in which others are served; and the node can be closed all the same."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = next(node for node in nodes if node is not leader)
     refused = 0
 
     def propose() -> None:
-        follower.engine.own_proposals.propose(SHARD, SetOwnership(ALL_SLOTS, 7), again)
+        follower.engine.internal_proposals.propose(SHARD, SetOwnership(ALL_SLOTS, 7), again)
 
     def again(result: Result | RaftCacheError) -> None:
         nonlocal refused
@@ -129,5 +129,5 @@ def test_who_proposes_again_at_once_stops_no_node() -> None:
     follower.engine.turn()
     follower.engine.turn()
     assert 2 == refused
-    follower.engine.requests.close()
+    follower.engine.pending.close()
     assert 3 == refused

@@ -17,31 +17,31 @@ from raftcache.statemachine.operations import (
     RevokeLease,
 )
 from raftcache.statemachine.tables.leases import LEASES, token_of
-from tests.framework.nodes.cluster import SHARD, Node, Nodes
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.statemachine.tables.test_leases import guard
 
 HOUR_MS = 3_600_000
 
 
 @pytest.fixture
-def nodes() -> Nodes:
+def nodes() -> InProcessCluster:
     """Node 1 leads."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     return nodes
 
 
-def answer(nodes: Nodes, node: Node, operation: Operation) -> Any:
+def answer(nodes: InProcessCluster, node: InProcessNode, operation: Operation) -> Any:
     asked = nodes.ask(node, operation)
     nodes.until(lambda: bool(asked.replies), "an answer")
     return asked.result
 
 
-def pass_ms(nodes: Nodes, ms: int) -> None:
+def pass_ms(nodes: InProcessCluster, ms: int) -> None:
     nodes.tick(ms * MS // nodes.settings.tick_ns)
 
 
-def test_remaining_time_survives_the_leader(nodes: Nodes) -> None:
+def test_remaining_time_survives_the_leader(nodes: InProcessCluster) -> None:
     """A keep-alive through a follower counts, and the next leader adds nothing."""
     lease = answer(nodes, nodes[2], Lock(b"l", 20_000)).claim
     pass_ms(nodes, 3_000)
@@ -54,7 +54,7 @@ def test_remaining_time_survives_the_leader(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_a_release_wakes_the_next_waiter_and_observers(nodes: Nodes, number: int) -> None:
+def test_a_release_wakes_the_next_waiter_and_observers(nodes: InProcessCluster, number: int) -> None:
     """Without a tick. The others wait on for a second, and no waiter writes to the log."""
     node = nodes[number]
     first, second, third = (answer(nodes, node, Lock(b"l", HOUR_MS)).claim for _ in range(3))
@@ -74,7 +74,7 @@ def test_a_release_wakes_the_next_waiter_and_observers(nodes: Nodes, number: int
     assert (0, index + 1) == (len(node.engine.router.lock_waits), nodes[1].replica().raft.last_index)
 
 
-def test_a_holder_that_pauses_for_a_minute_is_fenced(nodes: Nodes) -> None:
+def test_a_holder_that_pauses_for_a_minute_is_fenced(nodes: InProcessCluster) -> None:
     """Its lease cannot be renewed, either."""
     old, new = (answer(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (15_000, HOUR_MS))
     pass_ms(nodes, 60_000)
@@ -84,7 +84,7 @@ def test_a_holder_that_pauses_for_a_minute_is_fenced(nodes: Nodes) -> None:
     assert isinstance(answer(nodes, nodes[3], KeepAlive(old)), LeaseExpired)
 
 
-def test_expired_leases_are_removed_before_expired_keys(nodes: Nodes) -> None:
+def test_expired_leases_are_removed_before_expired_keys(nodes: InProcessCluster) -> None:
     """All of them, though the keys were due no later."""
     nodes.ask(nodes[1], PutMany([b"%d" % number for number in range(200)], [b""] * 200, 500), shard=SHARD)
     for number in range(200):
@@ -97,7 +97,9 @@ def test_expired_leases_are_removed_before_expired_keys(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("full", ["disk", "shard"])
-def test_locks_are_renewed_and_pass_on_without_room(nodes: Nodes, full: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_locks_are_renewed_and_pass_on_without_room(
+    nodes: InProcessCluster, full: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """By release and by expiry. Only new claims are refused."""
     first, _, third = (answer(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (3_000, 3_000, HOUR_MS))
     if full == "shard":
@@ -113,14 +115,14 @@ def test_locks_are_renewed_and_pass_on_without_room(nodes: Nodes, full: str, mon
     assert third == answer(nodes, nodes[2], ObserveLock(b"l")).holder
 
 
-def test_a_wait_ends_before_its_deadline(nodes: Nodes) -> None:
+def test_a_wait_ends_before_its_deadline(nodes: InProcessCluster) -> None:
     """With time left for the read."""
     waiting = nodes.ask(nodes[2], ObserveLock(b"l", 0, HOUR_MS), timeout_ns=600 * MS)
     pass_ms(nodes, 500)
     assert 0 == waiting.result.holder
 
 
-def test_keep_alives_take_no_room_in_the_history(nodes: Nodes) -> None:
+def test_keep_alives_take_no_room_in_the_history(nodes: InProcessCluster) -> None:
     """They would push out what watchers resume from, and all lie in one page."""
     lease = answer(nodes, nodes[1], Lock(b"l", HOUR_MS)).claim
     histories = nodes[1].engine.watches.histories

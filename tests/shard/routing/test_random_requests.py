@@ -13,7 +13,7 @@ from raftcache.shard.request import Consistency
 from raftcache.shard.rpc.kinds import KIND_FORWARD
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Increment, IncrementResult, Scan, WriteResult
-from tests.framework.nodes.cluster import SHARD, Asked, Call, Node, Nodes
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, RecordedRpc
 
 STEPS = 250
 SEEDS = range(12)
@@ -26,10 +26,10 @@ class Run:
 
     seed: int
     random: Random = field(init=False)
-    nodes: Nodes = field(init=False)
-    asked: list[tuple[Node, int, Asked]] = field(default_factory=list)
+    nodes: InProcessCluster = field(init=False)
+    asked: list[tuple[InProcessNode, int, PendingRequest]] = field(default_factory=list)
     """Through which node, in which life of it."""
-    streams: dict[tuple[int, int, bytes], list[Asked]] = field(default_factory=dict)
+    streams: dict[tuple[int, int, bytes], list[PendingRequest]] = field(default_factory=dict)
     """The ordered writes of one key through one life of a node."""
     forgets: bool = False
     """Queues lose what they hold now and then, as if by a bug."""
@@ -37,7 +37,7 @@ class Run:
     def __post_init__(self) -> None:
         self.random = Random(self.seed)
         draw = self.random
-        self.nodes = Nodes(
+        self.nodes = InProcessCluster(
             4,
             shards=2,
             seed=self.seed,
@@ -45,12 +45,12 @@ class Run:
             entry_commands_max=draw.choice([1, 3, 100]),
             read_rounds_in_flight_max=draw.choice([1, 4]),
             in_flight_requests_max=draw.choice([8, 20_000]),
-            patience_ns=draw.choice([200, 2_000]) * MS,
+            leader_timeout_ns=draw.choice([200, 2_000]) * MS,
             sync_inline_below_ns=draw.choice([-1, 1_000_000]),
             log_bytes_per_checkpoint=draw.choice([500, 1 << 30]),
         )
 
-    def up(self) -> list[Node]:
+    def up(self) -> list[InProcessNode]:
         return [node for node in self.nodes if node.host is not None]
 
     def submit(self, count: int) -> None:
@@ -99,8 +99,8 @@ class Run:
             case 6:
                 for node in self.up():
                     for replica in node.engine.replicas.values():
-                        if replica.leads and not replica.raft.lead_transferee:
-                            node.engine.leaderships.transfer(replica)
+                        if replica.is_leader and not replica.raft.lead_transferee:
+                            node.engine.leader_transfers.transfer(replica)
                             return
             case 7:
                 share = draw.random()
@@ -146,7 +146,7 @@ class Run:
         )
         self.random.choice(queues).clear()  # type: ignore[attr-defined]
 
-    def holds(self, call: Call, share: float) -> bool:
+    def holds(self, call: RecordedRpc, share: float) -> bool:
         """Requests wait at random, but none overtakes another on the same connection: the transport sees to that."""
         if call.kind != KIND_FORWARD:
             return False
@@ -176,7 +176,7 @@ class Run:
         done, unknown = Counter[bytes](), Counter[bytes]()
         for *_, asked in self.asked:
             request, result = asked.request, asked.replies[0].result if asked.replies else None
-            in_flight = request.begun and request.operation.writes()
+            in_flight = request.started and request.operation.writes()
             if isinstance(result, (OutcomeUnknown, DeadlineExpired)):
                 assert in_flight == isinstance(result, OutcomeUnknown), f"seed {self.seed}: {result!r} to {request}"
             if isinstance(request.operation, Increment):
@@ -200,7 +200,7 @@ def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> 
     run.finish()
     run.check_errors()
     for node in run.nodes:
-        requests = node.engine.requests
+        requests = node.engine.pending
         assert (0, 0) == (len(requests), requests.bytes), f"seed {seed}: node {node.node} leaks"
         assert not any(node.engine.router._parked.values())
         for replica in node.engine.replicas.values():
@@ -219,7 +219,7 @@ def test_the_books_are_closed_by_a_shutdown_too() -> None:
         for _ in range(60):
             run.step()
         for node in run.up():
-            requests = node.engine.requests
+            requests = node.engine.pending
             node.engine.close()
             assert (0, 0) == (len(requests), requests.bytes), f"seed {seed}: node {node.node} leaks"
             for owner, life, asked in run.asked:
@@ -232,6 +232,6 @@ def test_the_books_can_be_wrong() -> None:
     run = Run(1)
     run.submit(5)
     for node in run.nodes:
-        node.engine.requests._sinks.clear()
+        node.engine.pending._sinks.clear()
     with pytest.raises(AssertionError, match="no reply in time"):
         run.tick(60)

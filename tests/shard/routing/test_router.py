@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.errors import (
-    ANSWER_DROPPED,
+    RESPONSE_DROPPED,
     Corruption,
     DeadlineExpired,
     NotLeader,
@@ -21,11 +21,11 @@ from raftcache.raft.messages import Append, Heartbeat, Message, VoteReply
 from raftcache.shard.replica import writes
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
 from raftcache.shard.request import AGE_UNKNOWN_MS, Consistency, Reply, Request
-from raftcache.shard.routing.forwarding import AGAIN, decode_replies, encode_requests
-from raftcache.shard.routing.router import ANSWER_BYTES_WAITING_MAX
+from raftcache.shard.routing.forwarding import RETRY_READ, decode_replies, encode_requests
+from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.kinds import KIND_FORWARD
 from raftcache.shard.settings import MS
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     Command,
@@ -43,11 +43,17 @@ from raftcache.statemachine.operations import (
     SessionStamp,
     WriteResult,
 )
-from tests.framework.nodes.cluster import SHARD, Asked, Node, Nodes, at_end_nothing_in_flight
+from tests.framework.nodes.cluster import (
+    SHARD,
+    InProcessCluster,
+    InProcessNode,
+    PendingRequest,
+    at_end_nothing_in_flight,
+)
 from tests.framework.statemachine.shard import commands_in
 
 
-def others(nodes: Nodes, node: Node) -> list[Node]:
+def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:
     return [other for other in nodes if other is not node]
 
 
@@ -56,7 +62,7 @@ def others(nodes: Nodes, node: Node) -> list[Node]:
 
 def test_replaced_proposals_do_not_stop_their_replica_when_it_leads_again() -> None:
     """Batches of an old term beyond the log's new end: their indexes are proposed again, and the replica goes on."""
-    nodes = Nodes(3, batches_in_flight_max=4, entry_commands_max=1)
+    nodes = InProcessCluster(3, batches_in_flight_max=4, entry_commands_max=1)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.isolate(old)
@@ -76,7 +82,7 @@ def test_replaced_proposals_do_not_stop_their_replica_when_it_leads_again() -> N
 
 def test_replaced_proposal_is_refused_definitely_once_another_term_commits_at_its_index() -> None:
     """What was appended by a deposed leader and replaced never had an effect, and its caller is told so."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.isolate(old)
@@ -91,7 +97,7 @@ def test_replaced_proposal_is_refused_definitely_once_another_term_commits_at_it
 
 def test_a_commit_and_a_round_of_reads_are_timed_one_at_a_time() -> None:
     """From the proposal until the majority has it, outages included; what waits beside the timed one is not timed itself."""
-    nodes = Nodes(3, batches_in_flight_max=4, entry_commands_max=1, read_rounds_in_flight_max=4)
+    nodes = InProcessCluster(3, batches_in_flight_max=4, entry_commands_max=1, read_rounds_in_flight_max=4)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         told = leader.observer
@@ -111,7 +117,7 @@ def test_a_commit_and_a_round_of_reads_are_timed_one_at_a_time() -> None:
 
 def test_what_another_leader_committed_in_its_place_is_not_timed() -> None:
     """The timed entry was replaced; the next one that this node proposes is timed as if nothing had been."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         old.observer.replicated_ns.clear()
@@ -129,7 +135,7 @@ def test_what_another_leader_committed_in_its_place_is_not_timed() -> None:
 
 def test_unproposed_writes_of_a_stream_are_not_overtaken_when_leadership_moves() -> None:
     """A write that comes between the news of another leader and the next turn waits behind those that came before."""
-    nodes = Nodes(3, batches_in_flight_max=1, entry_commands_max=1)
+    nodes = InProcessCluster(3, batches_in_flight_max=1, entry_commands_max=1)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.isolate(old)
@@ -159,12 +165,12 @@ def test_unproposed_writes_of_a_stream_are_not_overtaken_when_leadership_moves()
 
 def test_writes_of_a_stream_keep_their_order_through_a_handover() -> None:
     """Parked while leadership is handed over, and sent on: in the order in which they came, none refused."""
-    nodes = Nodes(3, batches_in_flight_max=1, entry_commands_max=2)
+    nodes = InProcessCluster(3, batches_in_flight_max=1, entry_commands_max=2)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         target = others(nodes, old)[0]
         asked = [nodes.put(old, b"k", b"%d" % n, ordered=True, run=False) for n in range(5)]
-        old.engine.leaderships.transfer(old.replica(), target.replica().replica_id)
+        old.engine.leader_transfers.transfer(old.replica(), target.replica().replica_id)
         asked += [nodes.put(old, b"k", b"%d" % n, ordered=True, run=False) for n in range(5, 10)]
         nodes.until(lambda: all(each.replies for each in asked), "all replies")
         assert target.leads()
@@ -175,7 +181,7 @@ def test_writes_of_a_stream_keep_their_order_through_a_handover() -> None:
 
 def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership() -> None:
     """What it gives back came before what is parked, and goes in front of it."""
-    nodes = Nodes(3, sync_inline_below_ns=0)
+    nodes = InProcessCluster(3, sync_inline_below_ns=0)
     old = nodes.lead()
     node, third = others(nodes, old)
     key, sink = b"{s}k", _Many()
@@ -193,7 +199,7 @@ def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership
     submit("u1", ordered=False)
     submit("u2", ordered=False)
     nodes.run()
-    old.engine.leaderships.transfer(old.replica(), node.replica().replica_id)
+    old.engine.leader_transfers.transfer(old.replica(), node.replica().replica_id)
     nodes.run()
     assert node.leads()
     # A slow sync: the stream's first writes wait in the leader's queue.
@@ -220,7 +226,7 @@ def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership
     nodes.hold_calls = lambda call: False
     raft = third.replica().raft
     raft._become_candidate(transfer=True)
-    third.engine.agenda.touch(third.replica())
+    third.engine.ready_queue.add(third.replica())
     nodes.run()
     node.scheduler.hold = False
     nodes.until(lambda: len(sink.replies) == 6, "all replies")
@@ -235,19 +241,19 @@ def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership
 @pytest.mark.interpreted
 def test_damage_met_by_one_read_loses_none_of_its_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reads that were confirmed together with the one that meets a damaged record are answered, too."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.put(leader, b"a")
-        read, damaged = Machine.read, [True]
+        read, damaged = StateMachine.read, [True]
 
-        def maybe_damaged(self: Machine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
+        def maybe_damaged(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
             if damaged and isinstance(operation, Get) and operation.key == b"b":
                 damaged.clear()
                 raise Corruption("a record is damaged")
             return read(self, operation, slot, now_ms)
 
-        monkeypatch.setattr(Machine, "read", maybe_damaged)
+        monkeypatch.setattr(StateMachine, "read", maybe_damaged)
         asked = [nodes.get(leader, key, run=False) for key in (b"a", b"b", b"c", b"d")]
         nodes.until(lambda: all(each.replies for each in asked), "all replies", ticks=60)
         assert all(isinstance(each.result, GetResult) for each in asked), [each.result for each in asked]
@@ -257,19 +263,19 @@ def test_damage_met_by_one_read_loses_none_of_its_round(monkeypatch: pytest.Monk
 @pytest.mark.interpreted
 def test_stale_reads_after_damage_do_not_touch_the_discarded_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first of several stale reads meets damage: the state is given up, and the others are not read from it."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         follower = others(nodes, nodes.lead())[0]
         machine = follower.replica().machine
-        read, touched = Machine.read, []
+        read, touched = StateMachine.read, []
 
-        def damaged(self: Machine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
+        def damaged(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
             if self is machine:
                 touched.append(operation)
                 raise Corruption("a record is damaged")
             return read(self, operation, slot, now_ms)
 
-        monkeypatch.setattr(Machine, "read", damaged)
+        monkeypatch.setattr(StateMachine, "read", damaged)
         sink = _Many()
         deadline_ns = follower.clock.monotonic_ns() + 5_000 * MS
         stale = Consistency.STALE
@@ -279,10 +285,10 @@ def test_stale_reads_after_damage_do_not_touch_the_discarded_state(monkeypatch: 
         assert 1 == len(touched)
 
 
-@pytest.mark.parametrize("ask", [Nodes.get, Nodes.put])
-def test_what_came_during_a_round_or_a_batch_goes_on_by_itself(ask: Callable[..., Asked]) -> None:
+@pytest.mark.parametrize("ask", [InProcessCluster.get, InProcessCluster.put])
+def test_what_came_during_a_round_or_a_batch_goes_on_by_itself(ask: Callable[..., PendingRequest]) -> None:
     """With a follower gone no later answer of that round or batch comes, and until the next tick nobody would think of it."""
-    nodes = Nodes(3, batches_in_flight_max=1)
+    nodes = InProcessCluster(3, batches_in_flight_max=1)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.put(leader, b"k")
@@ -299,7 +305,7 @@ def test_what_came_during_a_round_or_a_batch_goes_on_by_itself(ask: Callable[...
 
 def test_reads_wait_until_their_index_is_applied() -> None:
     """Pitfall 15: a new leader has much to apply that was acknowledged by the one before, and reads see all of it."""
-    nodes = Nodes(3, committed_bytes_per_ready=1, entry_commands_max=1, batches_in_flight_max=100)
+    nodes = InProcessCluster(3, committed_bytes_per_ready=1, entry_commands_max=1, batches_in_flight_max=100)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.run()
@@ -319,7 +325,7 @@ def test_reads_wait_until_their_index_is_applied() -> None:
 
 def test_superseded_leader_answers_no_linearizable_read() -> None:
     """Pitfall 17: cut off from the others, a leader that was replaced finds no quorum for its read index."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.put(old, b"k", b"old")
@@ -336,7 +342,7 @@ def test_superseded_leader_answers_no_linearizable_read() -> None:
 
 def test_stale_read_of_a_level_follower_is_young_in_an_idle_cluster() -> None:
     """Heartbeats of a leader whose log it has completely are enough to know oneself level."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"k")
     nodes.tick(50)
@@ -348,7 +354,7 @@ def test_stale_read_of_a_level_follower_is_young_in_an_idle_cluster() -> None:
 
 def test_follower_that_is_behind_does_not_take_itself_for_level() -> None:
     """Heartbeats reach it but nothing else does: its stale reads grow old, although the heartbeats' commit is its own."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
     nodes.put(leader, b"k", b"1")
@@ -369,7 +375,7 @@ def test_follower_that_is_behind_does_not_take_itself_for_level() -> None:
 
 def test_leader_that_has_not_committed_in_its_term_makes_nobody_level() -> None:
     """Raft §5.4.2: its commit index may lack what its predecessor acknowledged, and so do those who have applied that far."""
-    nodes = Nodes(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     n1, n2, n3 = nodes
     nodes.make_leader(n1)
     nodes.put(n1, b"k", b"old")
@@ -396,13 +402,13 @@ def test_leader_that_has_not_committed_in_its_term_makes_nobody_level() -> None:
 @pytest.mark.parametrize("leads", [True, False])
 def test_paused_node_does_not_call_its_state_young(leads: bool) -> None:
     """A process that stood still for seconds believes neither itself nor messages that waited as long, until a leader answers."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     paused = nodes.lead() if leads else others(nodes, nodes.lead())[0]
     nodes.put(paused, b"k", b"old")
     nodes.until(nodes.level, "all to be level")
     old_leader = nodes.lead().replica()
     waited = Heartbeat(
-        paused.replica().replica_id, old_leader.replica_id, old_leader.raft.term, old_leader.raft.commit, level=True
+        paused.replica().replica_id, old_leader.replica_id, old_leader.raft.term, old_leader.raft.commit, caught_up=True
     )
     tick, paused.engine.tick = paused.engine.tick, lambda: None  # type: ignore[method-assign]
     nodes.isolate(paused)
@@ -426,36 +432,36 @@ def test_paused_node_does_not_call_its_state_young(leads: bool) -> None:
 
 def test_age_after_a_pause_counts_from_the_question() -> None:
     """The answer says what was committed when the leader was asked, and may have been long on its way."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     replica = others(nodes, nodes.lead())[0].replica()
-    freshness, asked_ns = replica.freshness, nodes[1].clock.monotonic_ns()
-    freshness.doubts = True
+    freshness, asked_ns = replica.staleness, nodes[1].clock.monotonic_ns()
+    freshness.unsure_after_pause = True
     freshness.tick(asked_ns)
-    freshness.wake(asked_ns + 300 * MS)
-    freshness.confirmed(replica.raft.applied)
-    freshness.applied(replica.raft.applied, replica.raft.term)
+    freshness.detect_pause(asked_ns + 300 * MS)
+    freshness.on_read_index(replica.raft.applied)
+    freshness.on_applied(replica.raft.applied, replica.raft.term)
     assert 300 == freshness.age_ms(asked_ns + 300 * MS)
 
 
 def test_answer_that_waited_through_another_pause_ends_no_doubt() -> None:
     """The leader asked after one pause, and the answers lay in its socket during the next: it may be deposed by now."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     replica = leader.replica()
-    freshness = replica.freshness
+    freshness = replica.staleness
     leader.clock.advance_ns(3_000 * MS)
     freshness.tick(leader.clock.monotonic_ns())
     leader.clock.advance_ns(4_000 * MS)
-    freshness.wake(leader.clock.monotonic_ns())
-    freshness.confirmed(replica.raft.applied)
-    freshness.applied(replica.raft.applied, replica.raft.term)
+    freshness.detect_pause(leader.clock.monotonic_ns())
+    freshness.on_read_index(replica.raft.applied)
+    freshness.on_applied(replica.raft.applied, replica.raft.term)
     assert 4_000 == freshness.age_ms(leader.clock.monotonic_ns())
     nodes.until(lambda: freshness.age_ms(leader.clock.monotonic_ns()) < 200, "it to ask again")
 
 
 def test_leader_that_was_paused_tells_nobody_what_is_committed() -> None:
     """It may have been replaced, and who hears nobody else would take its word; once a quorum answers it goes on."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.tick(5)
@@ -474,13 +480,13 @@ def test_leader_that_was_paused_tells_nobody_what_is_committed() -> None:
         nodes.until(lambda: bool(asked.replies), "the put", ticks=5)
         assert isinstance(asked.result, WriteResult)
         nodes.tick(3)
-        levels = [message.level for message in sent if isinstance(message, Heartbeat)]
+        levels = [message.caught_up for message in sent if isinstance(message, Heartbeat)]
         assert (False, True) == (levels[0], levels[-1])
 
 
 def test_last_node_shows_what_lies_in_its_log_and_denies_nothing() -> None:
     """It applies what was known to be committed before its start, calls the age unknown, and cannot tell what is absent."""
-    nodes = Nodes(3, committed_bytes_per_ready=1)
+    nodes = InProcessCluster(3, committed_bytes_per_ready=1)
     leader = nodes.lead()
     nodes.put(leader, b"k")
     nodes.tick(30)
@@ -504,18 +510,18 @@ def test_last_node_shows_what_lies_in_its_log_and_denies_nothing() -> None:
 
 def test_stale_read_goes_to_another_node_where_there_is_no_replica() -> None:
     """A node without a replica of the shard asks one that has it."""
-    nodes = Nodes(4)
+    nodes = InProcessCluster(4)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.put(leader, b"k")
         nodes.tick(3)
         stranger = next(node for node in nodes if node.engine.local(SHARD) is None)
-        known = stranger.engine.places.leader_node(SHARD)
+        known = stranger.engine.registry.remote_leader(SHARD)
         for _ in range(10):
             asked = nodes.get(stranger, b"k", consistency=Consistency.STALE)
             assert isinstance(asked.result, GetResult)
             assert asked.reply.index > 0
-            assert known == stranger.engine.places.leader_node(SHARD), "whoever answers such a read need not lead"
+            assert known == stranger.engine.registry.remote_leader(SHARD), "whoever answers such a read need not lead"
 
 
 # --- Sessions -----------------------------------------------------------------------------------------------------
@@ -523,7 +529,7 @@ def test_stale_read_goes_to_another_node_where_there_is_no_replica() -> None:
 
 def test_one_client_too_many_does_not_cost_every_write_its_session() -> None:
     """In turn each would write just after its session was pushed out for the one before: now two in a round open a new one."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     for node in nodes:
         sessions = node.replica().machine._sessions  # type: ignore[union-attr]
@@ -547,7 +553,7 @@ def test_one_client_too_many_does_not_cost_every_write_its_session() -> None:
 
 def test_sessions_that_are_closed_for_others_go_with_their_entry() -> None:
     """A leader that cannot append, as it hands over, gives back what clients asked for, and not what it added."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     sessions = leader.replica().machine._sessions  # type: ignore[union-attr]
     with at_end_nothing_in_flight(nodes):
@@ -558,13 +564,13 @@ def test_sessions_that_are_closed_for_others_go_with_their_entry() -> None:
         replica.raft.transfer_leadership(target.replica_id)
         asked = [nodes.ask(leader, OpenSession(), shard=SHARD, run=False) for _ in range(2)]
         replica.propose(leader.clock.monotonic_ns())
-        assert [each.request for each in asked] == replica.release_unproposed()
+        assert [each.request for each in asked] == replica.take_queued()
         nodes.until(lambda: all(each.replies for each in asked), "the answers of the next leader")
 
 
 def test_puts_under_numbers_of_one_session_get_their_own_results() -> None:
     """Two batches and a put whose numbers follow each other are applied together, and answered apart."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         session = nodes.ask(leader, OpenSession(), shard=SHARD).result.session  # type: ignore[attr-defined]
@@ -574,7 +580,7 @@ def test_puts_under_numbers_of_one_session_get_their_own_results() -> None:
         def request(operation: Put | PutMany, sequence: int) -> Request:
             slot = slot_of(operation.key) if isinstance(operation, Put) else Slot(-1)
             stamp = SessionStamp(session, sequence, 1)
-            return Request(sequence, operation, slot, now_ns + 5_000 * MS, shard=SHARD, stamp=stamp, here_only=True)
+            return Request(sequence, operation, slot, now_ns + 5_000 * MS, shard=SHARD, stamp=stamp, local_only=True)
 
         for _ in range(2):
             sink.replies.clear()
@@ -596,7 +602,7 @@ def test_puts_under_numbers_of_one_session_get_their_own_results() -> None:
 
 def test_parked_requests_are_refused_when_the_patience_ends() -> None:
     """Without a leader a request is kept for a while, then refused definitely; its deadline, if earlier, ends it before."""
-    nodes = Nodes(3, patience_ns=1_000 * MS)
+    nodes = InProcessCluster(3, leader_timeout_ns=1_000 * MS)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         survivor = others(nodes, leader)[0]
@@ -612,7 +618,7 @@ def test_parked_requests_are_refused_when_the_patience_ends() -> None:
 
 def test_limit_of_requests_in_flight_refuses_the_rest_at_once() -> None:
     """Pitfall 29: without a quorum what is taken is bounded; beyond it callers are refused, definitely."""
-    nodes = Nodes(3, in_flight_requests_max=10)
+    nodes = InProcessCluster(3, in_flight_requests_max=10)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.isolate(leader)
@@ -630,7 +636,7 @@ def test_limit_of_requests_in_flight_refuses_the_rest_at_once() -> None:
 @pytest.mark.interpreted
 def test_forwarded_request_is_never_forwarded_again() -> None:
     """A node that is taken for the leader and is not answers with what it knows, and sends nothing on."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower, third = others(nodes, leader)
@@ -642,7 +648,7 @@ def test_forwarded_request_is_never_forwarded_again() -> None:
             return False
 
         nodes.hold_calls = watch  # type: ignore[assignment]
-        follower.engine.places.leader_node = lambda shard: third.node  # type: ignore[method-assign, assignment]
+        follower.engine.registry.remote_leader = lambda shard: third.node  # type: ignore[method-assign, assignment]
         asked = nodes.put(follower, b"k", ordered=True)
         assert isinstance(asked.result, NotLeader)
         assert str(leader.node) == asked.result.metadata["leader_node"]
@@ -651,12 +657,12 @@ def test_forwarded_request_is_never_forwarded_again() -> None:
 
 def test_refusal_with_a_hint_is_followed_at_once() -> None:
     """A request that met the wrong node goes to the one it names, without waiting for the next tick."""
-    nodes = Nodes(4)
+    nodes = InProcessCluster(4)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         stranger = next(node for node in nodes if node.engine.local(SHARD) is None)
         wrong = next(node for node in nodes if node not in (leader, stranger))
-        stranger.engine.places.learned_leader(SHARD, wrong.node, stranger.engine.router.retry)
+        stranger.engine.registry.update_leader_hint(SHARD, wrong.node, stranger.engine.router.retry_soon)
         asked = nodes.put(stranger, b"k")
         assert isinstance(asked.result, WriteResult)
 
@@ -664,14 +670,14 @@ def test_refusal_with_a_hint_is_followed_at_once() -> None:
 @pytest.mark.interpreted
 def test_two_nodes_that_name_each_other_do_not_play_ball() -> None:
     """Hints that lead in a circle are followed a bounded number of times a tick."""
-    nodes = Nodes(4)
+    nodes = InProcessCluster(4)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         stranger = next(node for node in nodes if node.engine.local(SHARD) is None)
         a, b = [node for node in nodes if node not in (leader, stranger)]
-        a.engine.places.not_leader = lambda shard: _hint(shard, b.node)  # type: ignore[method-assign]
-        b.engine.places.not_leader = lambda shard: _hint(shard, a.node)  # type: ignore[method-assign]
-        stranger.engine.places.learned_leader(SHARD, a.node, stranger.engine.router.retry)
+        a.engine.registry.not_leader_error = lambda shard: _hint(shard, b.node)  # type: ignore[method-assign]
+        b.engine.registry.not_leader_error = lambda shard: _hint(shard, a.node)  # type: ignore[method-assign]
+        stranger.engine.registry.update_leader_hint(SHARD, a.node, stranger.engine.router.retry_soon)
         forwarded_before = stranger.engine.router.forwarded
         asked = nodes.put(stranger, b"k")
         nodes.tick(10)
@@ -686,7 +692,7 @@ def _hint(shard: ShardId, node: NodeId) -> NotLeader:
 def test_stranger_without_a_hint_asks_before_it_forwards() -> None:
     """A stream's first writes through a node without a replica are not risked on a guess."""
     for seed in range(4):
-        nodes = Nodes(4, seed=seed)
+        nodes = InProcessCluster(4, seed=seed)
         with at_end_nothing_in_flight(nodes):
             nodes.lead()
             stranger = next(node for node in nodes if node.engine.local(SHARD) is None)
@@ -697,7 +703,7 @@ def test_stranger_without_a_hint_asks_before_it_forwards() -> None:
 
 def test_forwarding_to_a_guess_does_not_storm_while_there_is_no_leader() -> None:
     """Many requests that wait for a leader are not sent around with every tick."""
-    nodes = Nodes(4, patience_ns=60_000 * MS)
+    nodes = InProcessCluster(4, leader_timeout_ns=60_000 * MS)
     leader = nodes.lead()
     stranger = next(node for node in nodes if node.engine.local(SHARD) is None)
     alive = next(node for node in nodes if node not in (leader, stranger))
@@ -718,12 +724,12 @@ def test_forwarding_to_a_guess_does_not_storm_while_there_is_no_leader() -> None
 
 def test_nothing_is_encoded_for_a_leader_that_cannot_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until another is elected it is the one that is known; what waits for it is not tried at every tick."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         node = others(nodes, leader)[0]
         resting = [leader.node]
-        monkeypatch.setattr(node.engine.network, "resting", lambda other: other in resting)
+        monkeypatch.setattr(node.engine.network, "is_backing_off", lambda other: other in resting)
         asked = [nodes.put(node, b"k%d" % number) for number in range(20)]
         nodes.tick(5)
         assert (20, 0) == (len(node.engine.router._parked[SHARD]), node.engine.router.forwarded)
@@ -734,7 +740,7 @@ def test_nothing_is_encoded_for_a_leader_that_cannot_be_reached(monkeypatch: pyt
 
 def test_payloads_for_other_nodes_fit_their_frames() -> None:
     """What one turn brings is divided, also where frames are small, and answers with large values go alone."""
-    nodes = Nodes(3, frame_bytes_max=256 << 10)
+    nodes = InProcessCluster(3, frame_bytes_max=256 << 10)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         node = others(nodes, leader)[0]
@@ -752,7 +758,7 @@ def test_payloads_for_other_nodes_fit_their_frames() -> None:
 @pytest.mark.parametrize("consistency", [*Consistency])
 def test_large_values_are_read_as_they_are_taken(consistency: Consistency) -> None:
     """No limit counts values that are read and not handed out, so there are few of them, however many are asked for."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.put(leader, b"big", bytes(512 << 10))
@@ -767,7 +773,7 @@ def test_large_values_are_read_as_they_are_taken(consistency: Consistency) -> No
 
 def test_large_values_of_many_shards_are_read_as_they_are_taken() -> None:
     """The bytes of one turn are all replicas' together; those that got none come first in the next."""
-    nodes = Nodes(1, shards=16)
+    nodes = InProcessCluster(1, shards=16)
     with at_end_nothing_in_flight(nodes):
         node = nodes[1]
         keys: dict[ShardId, bytes] = {}
@@ -790,7 +796,7 @@ def test_large_values_of_many_shards_are_read_as_they_are_taken() -> None:
 
 def test_stale_reads_that_wait_are_not_overtaken() -> None:
     """With new ones in every turn they would wait for ever."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
         nodes.put(node, b"big", bytes(1 << 20))
@@ -815,14 +821,14 @@ def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
     consistency: Consistency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The turn goes on, and everybody is answered."""
-    read = Machine.read
+    read = StateMachine.read
 
-    def with_a_bug(self: Machine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
+    def with_a_bug(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
         assert operation != Get(b"bad"), "a bug"
         return read(self, operation, slot, now_ms)
 
-    monkeypatch.setattr(Machine, "read", with_a_bug)
-    nodes = Nodes(1)
+    monkeypatch.setattr(StateMachine, "read", with_a_bug)
+    nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
         nodes.put(node, b"big", bytes(1 << 20))
@@ -839,10 +845,10 @@ def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
 @pytest.mark.interpreted
 def test_a_stale_read_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would stop one replica after the other."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     node = others(nodes, leader)[0]
-    monkeypatch.setattr(Machine, "read", lambda self, operation, slot: 1 // 0)
+    monkeypatch.setattr(StateMachine, "read", lambda self, operation, slot: 1 // 0)
     deadline_ns = node.clock.monotonic_ns() + 5_000 * MS
     sink = _Many()
     node.engine.submit([Request(0, Get(b"k"), slot_of(b"k"), deadline_ns, consistency=Consistency.STALE)], sink)
@@ -862,7 +868,7 @@ def test_a_write_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPa
         return encode(commands, proposed_ms=proposed_ms, time_of_day=time_of_day)
 
     monkeypatch.setattr(writes, "encode_batch", with_a_bug)
-    nodes = Nodes(3, entry_commands_max=1)
+    nodes = InProcessCluster(3, entry_commands_max=1)
     leader = nodes.lead()
     with at_end_nothing_in_flight(nodes):
         bad, good = nodes.ask(leader, Delete(b"bad"), run=False), nodes.put(leader, b"k")
@@ -878,14 +884,14 @@ def test_large_reads_for_another_node_are_not_done_in_vain(
     consistency: Consistency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What does not fit into the answer is not read before it is asked for again."""
-    read, done = Machine.read, [0]
+    read, done = StateMachine.read, [0]
 
-    def counted(self: Machine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
+    def counted(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
         done[0] += 1
         return read(self, operation, slot, now_ms)
 
-    monkeypatch.setattr(Machine, "read", counted)
-    nodes = Nodes(3)
+    monkeypatch.setattr(StateMachine, "read", counted)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
@@ -909,14 +915,14 @@ def test_large_reads_for_another_node_are_not_done_in_vain(
 
 def test_nothing_is_read_for_a_node_that_does_not_take_its_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     """They would pile up, until the transport cuts the link that Raft needs as well."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.put(leader, b"k")
         now_ns = leader.clock.monotonic_ns()
         request = Request(0, Get(b"k"), slot_of(b"k"), now_ns + 5_000 * MS)
-        waiting = [ANSWER_BYTES_WAITING_MAX + 1, 0]
-        monkeypatch.setattr(leader.engine.network, "answer_bytes_waiting", lambda node: waiting[0])
+        waiting = [RESPONSE_BYTES_WAITING_MAX + 1, 0]
+        monkeypatch.setattr(leader.engine.network, "response_bytes_waiting", lambda node: waiting[0])
         found = []
         for _ in range(2):
             answers: list[bytes] = []
@@ -931,7 +937,7 @@ def test_nothing_is_read_for_a_node_that_does_not_take_its_answers(monkeypatch: 
 
 def test_reads_wait_while_answers_to_their_node_are_incomplete() -> None:
     """Their values are held until the last write of their payload is committed; beyond 16 MiB nothing is read for that node."""
-    nodes = Nodes(3, sync_inline_below_ns=-1)
+    nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
@@ -945,20 +951,20 @@ def test_reads_wait_while_answers_to_their_node_are_incomplete() -> None:
             follower.engine.submit([*gets, put], sink)
             nodes.run()
         assert not sink.replies
-        held = leader.engine.router._incomplete[follower.node]
-        assert ANSWER_BYTES_WAITING_MAX < held <= ANSWER_BYTES_WAITING_MAX + (5 << 20)
+        held = leader.engine.router._incomplete_response_bytes[follower.node]
+        assert RESPONSE_BYTES_WAITING_MAX < held <= RESPONSE_BYTES_WAITING_MAX + (5 << 20)
         for node in nodes:
             node.scheduler.hold = False
         nodes.until(lambda: len(sink.replies) == 100, "all replies", ticks=60)
         wrong = [reply for reply in sink.replies if isinstance(reply.result, RaftCacheError)]  # type: ignore[attr-defined]
         assert not wrong
-        assert 0 == leader.engine.router._incomplete[follower.node]
+        assert 0 == leader.engine.router._incomplete_response_bytes[follower.node]
 
 
 def test_writes_that_may_return_large_values_share_entries_and_payloads_within_limits() -> None:
     """What they return is there at once when their entry is applied, and goes back in one answer. What returns nothing does not
     count."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         payloads: list[int] = []
@@ -986,13 +992,13 @@ def test_writes_that_may_return_large_values_share_entries_and_payloads_within_l
 
 def test_reads_without_any_room_are_asked_for_with_each_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     """All of them in one payload, and none after its deadline; at once they would go to and fro for ever."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
         nodes.put(leader, b"k")
-        waiting = [ANSWER_BYTES_WAITING_MAX + 1]
-        monkeypatch.setattr(leader.engine.network, "answer_bytes_waiting", lambda node: waiting[0])
+        waiting = [RESPONSE_BYTES_WAITING_MAX + 1]
+        monkeypatch.setattr(leader.engine.network, "response_bytes_waiting", lambda node: waiting[0])
         kinds: list[int] = []
         nodes.hold_calls = lambda call: bool(kinds.append(call.kind))  # type: ignore[func-returns-value]
         sink, now_ns = _Many(), follower.clock.monotonic_ns()
@@ -1006,7 +1012,7 @@ def test_reads_without_any_room_are_asked_for_with_each_tick(monkeypatch: pytest
         nodes.tick(2)
         (late,) = sink.replies
         assert isinstance(late.result, DeadlineExpired)  # type: ignore[attr-defined]
-        assert leader.node == follower.engine.places.known_leader(SHARD)
+        assert leader.node == follower.engine.registry.known_leader(SHARD)
         waiting[0] = 0
         nodes.tick(1)
         assert [GetResult] * 2 == [type(reply.result) for reply in sink.replies[1:]]  # type: ignore[attr-defined]
@@ -1014,18 +1020,18 @@ def test_reads_without_any_room_are_asked_for_with_each_tick(monkeypatch: pytest
 
 def test_a_leader_whose_answer_was_dropped_still_leads() -> None:
     """It did answer: the write's outcome is unknown, a read may be repeated, and nobody looks for another leader."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
         nodes.put(follower, b"k")
-        dropped = OutcomeUnknown("it carried it out and dropped the answer", metadata=dict(ANSWER_DROPPED))
+        dropped = OutcomeUnknown("it carried it out and dropped the answer", metadata=dict(RESPONSE_DROPPED))
         nodes.hold_calls = lambda call: call.kind == KIND_FORWARD
         put, get = nodes.put(follower, b"k"), nodes.get(follower, b"k")
         nodes.hold_calls = lambda call: False
         for call in nodes.held:
             call.answer(dropped)
-        assert leader.node == follower.engine.places.known_leader(SHARD)
+        assert leader.node == follower.engine.registry.known_leader(SHARD)
         nodes.run()
         assert isinstance(put.result, OutcomeUnknown)
         assert "did not answer" not in put.result.message
@@ -1034,7 +1040,7 @@ def test_a_leader_whose_answer_was_dropped_still_leads() -> None:
 
 def test_what_is_forwarded_to_a_node_that_ends_is_answered() -> None:
     """With a definite refusal; without, its sender would have to take it for unknown."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     now_ns = leader.clock.monotonic_ns()
     request = Request(0, Put(b"k", b"v"), slot_of(b"k"), now_ns + 5_000 * MS)
@@ -1049,7 +1055,7 @@ def test_what_is_forwarded_to_a_node_that_ends_is_answered() -> None:
 @pytest.mark.slow
 def test_large_reads_through_another_node_all_come_back_without_delay() -> None:
     """What does not fit into one payload between nodes is asked for again at once, gets and scans alike."""
-    nodes = Nodes(3, segment_bytes=32 << 20)
+    nodes = InProcessCluster(3, segment_bytes=32 << 20)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
@@ -1073,7 +1079,7 @@ def test_impossible_slot_from_another_node_is_refused_and_leaks_nothing(slot: in
     """What another node sends can end neither this one nor its count of requests in flight."""
     from raftcache.shard.routing.forwarding import encode_requests
 
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
         assert node.host is not None
@@ -1087,7 +1093,7 @@ def test_impossible_slot_from_another_node_is_refused_and_leaks_nothing(slot: in
 @pytest.mark.parametrize("payload", [b"", b"\1", b"\1" + b"\0" * 8, b"\1" + b"\xff" * 8, b"\xff" * 40])
 def test_unreadable_forwarded_payload_gets_an_answer(payload: bytes) -> None:
     """Garbage of kind `FORWARD` is answered with nothing, and counted nowhere."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
         assert node.host is not None
@@ -1100,7 +1106,7 @@ def test_unreadable_forwarded_payload_gets_an_answer(payload: bytes) -> None:
 @pytest.mark.parametrize("payload", [b"", b"\1", b"\1" + b"\0" * 8, b"\1\1\0\0\0\1\0\0\0" + b"\0" * 16, b"\xff" * 40])
 def test_unreadable_answer_to_a_forwarded_write_is_an_unknown_outcome(payload: bytes) -> None:
     """Whatever comes back instead of replies: the write may have been carried out."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
@@ -1116,37 +1122,37 @@ def test_unreadable_answer_to_a_forwarded_write_is_an_unknown_outcome(payload: b
 
 def test_request_for_a_slot_that_nobody_owns_finds_its_shard_when_the_directory_comes() -> None:
     """It waits for a directory that names an owner, and then goes there."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
-        directory = node.engine.directory
+        directory = node.engine.metadata
         bare = replace(directory, shards={s: replace(d, ranges=()) for s, d in directory.shards.items()})
-        node.engine.directory_copy.adopt(replace(bare, epoch=directory.epoch + 1))
+        node.engine.metadata_cache.adopt(replace(bare, epoch=directory.epoch + 1))
         nodes.run()
         asked = nodes.put(node, b"k")
         assert [] == asked.replies
-        node.engine.directory_copy.adopt(replace(directory, epoch=directory.epoch + 2))
+        node.engine.metadata_cache.adopt(replace(directory, epoch=directory.epoch + 2))
         nodes.tick(2)
         assert isinstance(asked.result, WriteResult)
 
 
 def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_directory() -> None:
     """A slot that has moved: the request is sent again by the slot, not to the shard that refused it."""
-    nodes = Nodes(1, shards=2)
+    nodes = InProcessCluster(1, shards=2)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
         nodes.lead(ShardId(2))
         slot = slot_of(b"k")
         old = node.engine.owner(slot)
         new = ShardId(3 - old)
-        node.engine.local(old).machine.table.own(())
-        node.engine.local(new).machine.table.own([(slot, slot + 1)])
+        node.engine.local(old).machine.table.set_owned_slots(())
+        node.engine.local(new).machine.table.set_owned_slots([(slot, slot + 1)])
         asked = nodes.put(node, b"k")
         assert [] == asked.replies
-        directory = node.engine.directory
+        directory = node.engine.metadata
         ranges = {old: directory.shards[new].ranges, new: directory.shards[old].ranges, ShardId(0): ()}
         shards = {s: replace(d, ranges=ranges[s]) for s, d in directory.shards.items()}
-        node.engine.directory_copy.adopt(replace(directory, shards=shards, epoch=directory.epoch + 1))
+        node.engine.metadata_cache.adopt(replace(directory, shards=shards, epoch=directory.epoch + 1))
         nodes.tick(2)
         assert isinstance(asked.result, WriteResult)
         assert new == asked.reply.shard
@@ -1155,7 +1161,7 @@ def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_directo
 def test_puts_next_to_each_other_are_one_command_and_keep_results_of_their_own() -> None:
     """Plain puts are put together in the log, other writes stand between them; each gets its own revision, or its refusal. One by
     itself stays what it is, which costs less."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     replica = node.replica()
     machine = replica.machine
@@ -1199,11 +1205,11 @@ def test_puts_next_to_each_other_are_one_command_and_keep_results_of_their_own()
 
 def test_write_that_waits_for_a_handover_has_had_no_effect() -> None:
     """The leader took it up and could not propose it: where its deadline ends it, its caller is told so."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.isolate(leader)
-        leader.engine.leaderships.transfer(leader.replica(), others(nodes, leader)[0].replica().replica_id)
+        leader.engine.leader_transfers.transfer(leader.replica(), others(nodes, leader)[0].replica().replica_id)
         asked = nodes.put(leader, b"k", timeout_ns=2 * nodes.settings.tick_ns)
         nodes.tick(3)
         assert isinstance(asked.result, DeadlineExpired)
@@ -1211,7 +1217,7 @@ def test_write_that_waits_for_a_handover_has_had_no_effect() -> None:
 
 def test_batches_beyond_the_end_of_a_log_are_forgotten_once_they_are_answered() -> None:
     """Their places in the log may never come: they would count for ever."""
-    nodes = Nodes(3, batches_in_flight_max=4, entry_commands_max=1)
+    nodes = InProcessCluster(3, batches_in_flight_max=4, entry_commands_max=1)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
         nodes.isolate(old)
@@ -1225,31 +1231,35 @@ def test_batches_beyond_the_end_of_a_log_are_forgotten_once_they_are_answered() 
 
 def test_proposal_at_the_end_of_a_snapshot_is_given_up_with_it() -> None:
     """What lies there is in the snapshot, whoever proposed it: nobody will tell."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.isolate(leader)
         asked = nodes.put(leader, b"k", ordered=True)
-        leader.replica().writes.give_up(leader.replica().raft.last_index, "a snapshot came")
-        leader.engine.requests.flush()
+        leader.replica().writes.fail_proposals(leader.replica().raft.last_index, "a snapshot came")
+        leader.engine.pending.flush()
         assert isinstance(asked.result, OutcomeUnknown)
 
 
 def test_what_a_node_surely_refused_begins_anew() -> None:
     """Waiting for the next leader, a write has had no effect, and its deadline says so; a stale read is now the leader's."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
-        registry, deadline_ns = node.engine.requests, node.clock.monotonic_ns() + 1_000 * MS
-        write = Asked(Request(None, Put(b"k", b""), slot_of(b"k"), deadline_ns, give_up_ns=deadline_ns, begun=True))
-        read = Asked(
-            Request(None, Get(b"k"), slot_of(b"k"), deadline_ns, consistency=Consistency.STALE, give_up_ns=deadline_ns)
+        registry, deadline_ns = node.engine.pending, node.clock.monotonic_ns() + 1_000 * MS
+        write = PendingRequest(
+            Request(None, Put(b"k", b""), slot_of(b"k"), deadline_ns, retry_until_ns=deadline_ns, started=True)
+        )
+        read = PendingRequest(
+            Request(
+                None, Get(b"k"), slot_of(b"k"), deadline_ns, consistency=Consistency.STALE, retry_until_ns=deadline_ns
+            )
         )
         for asked in (write, read):
-            registry.take(asked.request, asked)
+            registry.add(asked.request, asked)
             registry.refuse(asked.request, NotLeader("ask another node"), SHARD)
         assert node.scheduler.soon, "the next turn tries them again, not the next tick"
-        assert [(SHARD, write.request), (SHARD, read.request)] == registry.returned
+        assert [(SHARD, write.request), (SHARD, read.request)] == registry.to_retry
         assert Consistency.LINEARIZABLE is read.request.consistency
         registry.expire(deadline_ns)
         registry.flush()
@@ -1258,7 +1268,7 @@ def test_what_a_node_surely_refused_begins_anew() -> None:
 
 def test_clean_shutdown_answers_everything_that_waits() -> None:
     """Parked, queued, proposed and forwarded requests: each gets its reply before the node is gone."""
-    nodes = Nodes(3, shards=2, batches_in_flight_max=1, entry_commands_max=1)
+    nodes = InProcessCluster(3, shards=2, batches_in_flight_max=1, entry_commands_max=1)
     node = nodes.make_leader(nodes[1], SHARD)
     nodes.make_leader(nodes[2], ShardId(2))
     key = {
@@ -1269,7 +1279,7 @@ def test_clean_shutdown_answers_everything_that_waits() -> None:
     forwarded = [nodes.put(node, key[2]), nodes.get(node, key[2])]
     nodes.isolate(node)
     waiting = [nodes.put(node, key[1]) for _ in range(3)] + [nodes.get(node, key[1])]
-    requests = node.engine.requests
+    requests = node.engine.pending
     node.stop()
     assert all(each.replies for each in (*forwarded, *waiting))
     assert isinstance(forwarded[0].result, OutcomeUnknown)
@@ -1280,7 +1290,7 @@ def test_clean_shutdown_answers_everything_that_waits() -> None:
 
 def test_sink_that_raises_loses_its_own_replies_only() -> None:
     """A bug in a front, met by one caller: the turn goes on, the other callers have their replies, the node lives."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
 
@@ -1297,7 +1307,7 @@ def test_sink_that_raises_loses_its_own_replies_only() -> None:
 
 def test_request_after_the_shutdown_is_refused() -> None:
     """The front may still hand one over while it stops."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     node.engine.close()
     asked = nodes.put(node, b"k", run=False)
@@ -1307,7 +1317,7 @@ def test_request_after_the_shutdown_is_refused() -> None:
 @pytest.mark.slow
 def test_requests_leave_no_cycles_behind() -> None:
     """The garbage collector runs seldom: what only it could take away would pile up."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
@@ -1354,8 +1364,8 @@ class _Lists(_Many):
 
 
 def is_again(reply: Reply) -> bool:
-    return isinstance(reply.result, Unavailable) and reply.result.metadata == AGAIN
+    return isinstance(reply.result, Unavailable) and reply.result.metadata == RETRY_READ
 
 
-def errors_of(asked: list[Asked]) -> list[RaftCacheError]:
+def errors_of(asked: list[PendingRequest]) -> list[RaftCacheError]:
     return [each.result for each in asked if isinstance(each.result, RaftCacheError)]

@@ -7,18 +7,18 @@ from typing import Any
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.catalog.restore import RESTORING
+from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
 from raftcache.ids import ShardId
 from raftcache.shard.state import backups
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
-from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Delete, GrantLease, OpenSession, Put, SessionStamp
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.state import store
-from tests.framework.nodes.cluster import SHARD, Node, Nodes, administer
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.watch_stream import Stream
 
 BACKUP = 7
@@ -26,23 +26,23 @@ DAY_MS = 86_400_000
 
 
 @pytest.fixture
-def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
+def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
     """Their disks are simulated, so copies go to a real directory."""
     monkeypatch.setattr(store, "BackupCopy", lambda _: BackupCopy(str(tmp_path)))
-    yield (nodes := Nodes(3))
+    yield (nodes := InProcessCluster(3))
     for node in nodes:
         node.engine.backups.close()
 
 
-def ask(nodes: Nodes, method: str, *arguments: object, backup: int = BACKUP, **options: int) -> Any:
+def ask(nodes: InProcessCluster, method: str, *arguments: object, backup: int = BACKUP, **options: int) -> Any:
     return administer(nodes, getattr(nodes.lead().administration.backups, method)(backup, *arguments, **options))
 
 
-def begin(nodes: Nodes, backup: int = BACKUP) -> int:
+def begin(nodes: InProcessCluster, backup: int = BACKUP) -> int:
     return ask(nodes, "begin_restore", backup=backup, revision=100, saved_ms=nodes[1].clock.wall_ms()).revision
 
 
-def restore(nodes: Nodes, *keys: SavedKey) -> int:
+def restore(nodes: InProcessCluster, *keys: SavedKey) -> int:
     revision = begin(nodes)
     ask(nodes, "restore", "default", list(keys))
     ask(nodes, "finish_restore")
@@ -50,12 +50,12 @@ def restore(nodes: Nodes, *keys: SavedKey) -> int:
     return revision
 
 
-def follower(nodes: Nodes) -> Node:
+def follower(nodes: InProcessCluster) -> InProcessNode:
     leader = nodes.lead()
     return next(node for node in nodes if node is not leader)
 
 
-def copied(nodes: Nodes, node: Node, backup: int = BACKUP) -> int:
+def copied(nodes: InProcessCluster, node: InProcessNode, backup: int = BACKUP) -> int:
     while not (copy := ask(nodes, "copy", SHARD, node.node, backup=backup)[0]):
         nodes.tick()
     return copy
@@ -64,14 +64,16 @@ def copied(nodes: Nodes, node: Node, backup: int = BACKUP) -> int:
 # --- Copies ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_follower_catches_up_before_it_is_copied(nodes: Nodes) -> None:
+def test_a_follower_catches_up_before_it_is_copied(nodes: InProcessCluster) -> None:
     """A backup has every write that was acknowledged before it."""
     late = follower(nodes)
     nodes.isolate(late)
     index = nodes.put(nodes.lead(), b"k").reply.index
     nodes.heal()
     with pytest.MonkeyPatch.context() as deaf:
-        deaf.setattr(Node, "take", lambda node, *mail, take=Node.take: node is late or take(node, *mail))
+        deaf.setattr(
+            InProcessNode, "take", lambda node, *mail, take=InProcessNode.take: node is late or take(node, *mail)
+        )
         ask(nodes, "copy", SHARD, late.node)
         nodes.tick(2)
         assert late.replica().raft.applied < index
@@ -79,16 +81,16 @@ def test_a_follower_catches_up_before_it_is_copied(nodes: Nodes) -> None:
     assert late.observer.of("backup_copy_taken")[0]["index"] >= index
 
 
-def test_a_copy_and_a_checkpoint_share_a_flush(nodes: Nodes) -> None:
+def test_a_copy_and_a_checkpoint_share_a_flush(nodes: InProcessCluster) -> None:
     """Neither waits for the other."""
     node = nodes.lead()
     nodes.put(node, b"k")
     node.engine.backups.on_copy(b'{"backup": 7, "shard": 1, "index_min": 0}')
-    node.engine.checkpointing.begin(node.replica())
+    node.engine.checkpointer.begin(node.replica())
     nodes.until(lambda: {"backup_copy_taken", "checkpoint_taken"} <= set(node.observer.names()), "both")
 
 
-def test_copies_give_way_to_a_full_disk(nodes: Nodes) -> None:
+def test_copies_give_way_to_a_full_disk(nodes: InProcessCluster) -> None:
     """Before the node has to refuse writes."""
     node = follower(nodes)
     copy = copied(nodes, node)
@@ -100,7 +102,9 @@ def test_copies_give_way_to_a_full_disk(nodes: Nodes) -> None:
         copied(nodes, node, BACKUP + 1)
 
 
-def test_a_stuck_disk_leaves_the_backup_to_another_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stuck_disk_leaves_the_backup_to_another_node(
+    nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its node leads nothing, so a save prefers it. Later backups do not queue behind the stuck copy either."""
     monkeypatch.setattr(store.StateStore, "begin_backup_copy", lambda *_: None)
     monkeypatch.setattr(backups, "COPY_NS", 10**8)
@@ -112,7 +116,7 @@ def test_a_stuck_disk_leaves_the_backup_to_another_node(nodes: Nodes, monkeypatc
             ask(nodes, "copy", SHARD, node.node, backup=backup)
 
 
-def test_copies_are_bounded_in_number_and_time(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copies_are_bounded_in_number_and_time(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Saves that die again and again do not fill the disk; `status` tells of what is held."""
     node = follower(nodes)
     first, *_ = [copied(nodes, node, BACKUP + number) for number in range(backups.BACKUPS_MAX + 1)]
@@ -127,7 +131,7 @@ def test_copies_are_bounded_in_number_and_time(nodes: Nodes, monkeypatch: pytest
 # --- Restoring ------------------------------------------------------------------------------------------------------
 
 
-def test_clients_are_refused_until_a_restore_is_complete(nodes: Nodes) -> None:
+def test_clients_are_refused_until_a_restore_is_complete(nodes: InProcessCluster) -> None:
     """Also after a power cut in its middle, after which it goes on with the same revisions."""
     revision = begin(nodes)
     ask(nodes, "restore", "default", [SavedKey(b"a", b"1")])
@@ -138,7 +142,7 @@ def test_clients_are_refused_until_a_restore_is_complete(nodes: Nodes) -> None:
     nodes.lead()
     for node in nodes:
         assert isinstance(nodes.get(node, b"b").result, Unavailable)
-        assert RESTORING in administer(nodes, node.administration.cluster()).problems
+        assert RESTORING_MESSAGE in administer(nodes, node.administration.cluster()).problems
     assert revision == restore(nodes, SavedKey(b"a", b"1"), SavedKey(b"b", b"2", version=5))
     entry = nodes.get(nodes.lead(), b"b").result.entry
     assert (b"2", 5) == (entry.value, entry.version)
@@ -146,7 +150,7 @@ def test_clients_are_refused_until_a_restore_is_complete(nodes: Nodes) -> None:
     assert nodes.level()
 
 
-def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: Nodes) -> None:
+def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: InProcessCluster) -> None:
     """The shard itself refuses it, whatever the directory of a node says."""
     restore(nodes, SavedKey(b"k", b"old"))
     nodes.put(nodes.lead(), b"k", b"new")
@@ -156,17 +160,17 @@ def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: Nodes) -> None:
     assert b"new" == nodes.get(nodes.lead(), b"k").result.entry.value
 
 
-def test_only_a_new_cluster_takes_a_restore(nodes: Nodes) -> None:
+def test_only_a_new_cluster_takes_a_restore(nodes: InProcessCluster) -> None:
     """Not one with clients' keys, or with another backup's."""
     nodes.put(nodes.lead(), b"k")
     with pytest.raises(PreconditionFailed, match="holds keys"):
         begin(nodes)
-    begin(other := Nodes(1))
+    begin(other := InProcessCluster(1))
     with pytest.raises(PreconditionFailed, match="another backup"):
         begin(other, BACKUP + 1)
 
 
-def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: Nodes) -> None:
+def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: InProcessCluster) -> None:
     """A health check has written to the new cluster, and its keys have expired or were deleted."""
     leader = nodes.lead()
     watcher = Stream(leader).watch(prefix=b"k")
@@ -180,12 +184,12 @@ def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: Nodes) -> None:
     assert watcher.last.ended or b"saved" == watcher.events()[-1].entry.value, "the watcher has missed the restore"
 
 
-def test_keys_of_any_namespace_and_leases_prevent_a_restore(nodes: Nodes) -> None:
+def test_keys_of_any_namespace_and_leases_prevent_a_restore(nodes: InProcessCluster) -> None:
     """A cluster that only serves locks is in use too."""
     leader = nodes.lead()
     administer(nodes, leader.administration.namespaces.create("pages", NamespaceChange()))
     nodes.tick(20)
-    number = leader.engine.directory.namespaces.named("pages").number
+    number = leader.engine.metadata.namespaces.named("pages").number
     assert nodes.ask(leader, Put(b"k", b"v", namespace=number)).result.succeeded
     with pytest.raises(PreconditionFailed, match="keys in the namespace pages"):
         begin(nodes)
@@ -197,7 +201,7 @@ def test_keys_of_any_namespace_and_leases_prevent_a_restore(nodes: Nodes) -> Non
 
 def test_a_key_in_any_shard_prevents_a_restore() -> None:
     """The other shard is empty."""
-    nodes = Nodes(1, shards=2)
+    nodes = InProcessCluster(1, shards=2)
     node = nodes.lead()
     nodes.lead(ShardId(2))
     keys = {node.engine.owner(slot_of(b"%d" % number)): b"%d" % number for number in range(20)}
@@ -209,15 +213,15 @@ def test_a_key_in_any_shard_prevents_a_restore() -> None:
 
 
 @pytest.fixture
-def closed() -> Nodes:
+def closed() -> InProcessCluster:
     """A cluster that was made for a restore."""
-    nodes = Nodes(3, init=False)
+    nodes = InProcessCluster(3, init=False)
     administer(nodes, nodes[1].administration.init([node.address for node in nodes], 1, for_restore=True))
     nodes.lead()
     return nodes
 
 
-def test_a_cluster_made_for_a_restore_refuses_clients_from_its_start(closed: Nodes) -> None:
+def test_a_cluster_made_for_a_restore_refuses_clients_from_its_start(closed: InProcessCluster) -> None:
     """No node takes a write or reports a key as absent before the restore is complete, also after a power cut."""
     for restarted in (False, True):
         for node in closed if restarted else ():
@@ -231,13 +235,13 @@ def test_a_cluster_made_for_a_restore_refuses_clients_from_its_start(closed: Nod
         ask(closed, "finish_restore", backup=0)
     restore(closed, SavedKey(b"k", b"saved"))
     assert b"saved" == closed.get(closed.lead(), b"k").result.entry.value
-    assert [] == closed.lead().engine.directory.open_ops()
+    assert [] == closed.lead().engine.metadata.open_jobs()
 
 
-def test_a_cluster_that_waits_for_a_restore_is_opened_by_a_cancel(closed: Nodes) -> None:
+def test_a_cluster_that_waits_for_a_restore_is_opened_by_a_cancel(closed: InProcessCluster) -> None:
     """It is then like any new cluster, and still takes a restore."""
-    (op,) = closed.lead().engine.directory.open_ops()
-    administer(closed, closed.lead().administration.ops.cancel(op.id))
+    (op,) = closed.lead().engine.metadata.open_jobs()
+    administer(closed, closed.lead().administration.jobs.cancel(op.id))
     closed.tick(3)
     assert closed.get(closed.lead(), b"k").result.entry is None
     restore(closed, SavedKey(b"k", b"saved"))
@@ -246,13 +250,13 @@ def test_a_cluster_that_waits_for_a_restore_is_opened_by_a_cancel(closed: Nodes)
 
 def test_init_for_a_restore_does_not_pass_off_an_open_cluster_as_closed() -> None:
     """A repeated `init` continues the plan of the first one, and must ask for the same."""
-    nodes = Nodes(1, init=False)
+    nodes = InProcessCluster(1, init=False)
     administer(nodes, nodes[1].administration.init([nodes[1].address], 1))
     with pytest.raises(PreconditionFailed, match="without --for-restore"):
         administer(nodes, nodes[1].administration.init([nodes[1].address], 1, for_restore=True))
 
 
-def test_ttls_go_on_by_the_time_of_day(nodes: Nodes) -> None:
+def test_ttls_go_on_by_the_time_of_day(nodes: InProcessCluster) -> None:
     """What has expired since is not even stored."""
     now_ms = nodes.lead().clock.wall_ms()
     restore(nodes, SavedKey(b"gone", b"", 1, now_ms - 1_000), SavedKey(b"left", b"", 1, now_ms + 60_000, 61_000))
@@ -263,11 +267,11 @@ def test_ttls_go_on_by_the_time_of_day(nodes: Nodes) -> None:
     assert 61_000 == entry.sliding_ms
 
 
-def test_no_old_watcher_is_fooled(nodes: Nodes) -> None:
+def test_no_old_watcher_is_fooled(nodes: InProcessCluster) -> None:
     """Even a position with the new cluster's id finds the history compacted; new watchers work."""
     restore(nodes, SavedKey(b"old", b""))
     node = follower(nodes)
-    position = Position(node.engine.directory.cluster, [(0, SLOT_COUNT, 50)]).encode()
+    position = WatchPosition(node.engine.metadata.cluster, [(0, SLOT_COUNT, 50)]).encode()
     old, new = Stream(node).watch(prefix=b"", position=position), Stream(node).watch(prefix=b"")
     nodes.put(nodes.lead(), b"new")
     nodes.tick(3)
@@ -275,15 +279,15 @@ def test_no_old_watcher_is_fooled(nodes: Nodes) -> None:
     assert "COMPACTED" in str(old.last)
 
 
-def test_no_old_session_is_fooled(nodes: Nodes) -> None:
+def test_no_old_session_is_fooled(nodes: InProcessCluster) -> None:
     """Both logs have the same indexes, and a client need not name its cluster."""
 
-    def sessions(of: Nodes) -> list[int]:
+    def sessions(of: InProcessCluster) -> list[int]:
         return [of.ask(of.lead(), OpenSession(), shard=SHARD).result.session for _ in range(20)]
 
     restore(nodes)
     sessions(nodes)
-    for session in sessions(Nodes(1)):
+    for session in sessions(InProcessCluster(1)):
         assert isinstance(nodes.put(nodes.lead(), b"k", stamp=SessionStamp(session, 1, 1)).result, SessionExpired)
 
 
@@ -298,8 +302,8 @@ def test_revisions_pass_those_of_an_earlier_restore() -> None:
 
 
 BROKEN = {
-    "raftcache.shard.state.backups.Held": (
-        lambda replica, _, now_ns, held=backups.Held: held(replica, 0, now_ns),
+    "raftcache.shard.state.backups.HeldCopy": (
+        lambda replica, _, now_ns, held=backups.HeldCopy: held(replica, 0, now_ns),
         test_a_follower_catches_up_before_it_is_copied,
     ),
     "raftcache.shard.routing.router._serves_restore": (
@@ -308,7 +312,7 @@ BROKEN = {
     ),
     "raftcache.node.admin.backup.LOADING_REVISIONS": (0, test_a_late_duplicate_does_not_undo_a_clients_write),
     "raftcache.node.admin.backup.first_revision": (lambda **_: 1, test_no_old_session_is_fooled),
-    "raftcache.statemachine.tables.keys.KeyTable.compacted": (
+    "raftcache.statemachine.tables.keys.KeyTable.compacted_revision": (
         property(lambda _: 0, lambda *_: None),
         test_no_old_watcher_is_fooled,
     ),
@@ -317,7 +321,9 @@ BROKEN = {
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("target", BROKEN)
-def test_a_mechanism_that_is_switched_off_is_missed(target: str, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mechanism_that_is_switched_off_is_missed(
+    target: str, nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The canaries of the tests above."""
     broken, test = BROKEN[target]
     monkeypatch.setattr(target, broken, raising=False)

@@ -12,11 +12,11 @@ from raftcache.raft.messages import AppendReply, Configuration, InstallSnapshot,
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.state.checkpoint_result import OnCheckpoint
-from raftcache.storage.state.checkpoints import Outgoing
+from raftcache.storage.state.checkpoints import CheckpointReader
 from raftcache.storage.state.store import CheckpointDamaged, CheckpointFailed, StateLost, StateStore
 from raftcache.storage.wal.wal import ReplicaWrite, WalConfig
 from tests.framework.nodes import cluster as nodes_module
-from tests.framework.nodes.cluster import SHARD, Node, Nodes
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 
 Begun = list[tuple[SnapshotMeta, OnCheckpoint]]
 
@@ -29,21 +29,21 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> Begun:
     return begun
 
 
-def others(nodes: Nodes, node: Node) -> list[Node]:
+def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:
     return [other for other in nodes if other is not node]
 
 
 @pytest.mark.slow
 def test_checkpoints_are_taken_by_log_bytes_and_let_go_of_the_log() -> None:
     """The log stays short, and the trailing part is kept for followers that were away for a moment."""
-    nodes = Nodes(3, log_bytes_per_checkpoint=2_000, trailing_log_bytes=500)
+    nodes = InProcessCluster(3, log_bytes_per_checkpoint=2_000, trailing_log_bytes=500)
     leader = nodes.lead()
     for number in range(100):
         nodes.put(leader, b"k%d" % number, b"x" * 50)
         nodes.tick()
     for node in nodes:
         log = node.replica().log
-        assert node.engine.checkpointing.checkpoints >= 3
+        assert node.engine.checkpointer.checkpoints >= 3
         assert log.last_index() - log.start_index < 80
         newest = log.snapshot()
         assert newest is not None
@@ -52,7 +52,7 @@ def test_checkpoints_are_taken_by_log_bytes_and_let_go_of_the_log() -> None:
 
 def test_log_past_its_limit_keeps_no_trailing_part() -> None:
     """What holds the oldest segments goes first; kept for laggards, it would pin them for ever."""
-    nodes = Nodes(1, log_bytes_per_checkpoint=1 << 30, log_bytes_max=1, trailing_log_bytes=1 << 30)
+    nodes = InProcessCluster(1, log_bytes_per_checkpoint=1 << 30, log_bytes_max=1, trailing_log_bytes=1 << 30)
     node = nodes.lead()
     for number in range(10):
         nodes.put(node, b"k%d" % number, b"x" * 50)
@@ -65,7 +65,7 @@ def test_log_past_its_limit_keeps_no_trailing_part() -> None:
 
 def test_one_checkpoint_at_a_time(begun: Begun) -> None:
     """Each costs a copy and a verification."""
-    nodes = Nodes(1, shards=3, log_bytes_per_checkpoint=1)
+    nodes = InProcessCluster(1, shards=3, log_bytes_per_checkpoint=1)
     node = nodes.lead()
     for shard in (ShardId(2), ShardId(3)):
         nodes.lead(shard)
@@ -75,9 +75,9 @@ def test_one_checkpoint_at_a_time(begun: Begun) -> None:
     assert 1 == len(begun), "the others wait for the one that never ends here"
 
 
-def two_due(**settings: int) -> tuple[Nodes, Node]:
+def two_due(**settings: int) -> tuple[InProcessCluster, InProcessNode]:
     """A node with two shards that have both more log than calls for a checkpoint."""
-    nodes = Nodes(1, shards=2, log_bytes_per_checkpoint=2_000, **settings)
+    nodes = InProcessCluster(1, shards=2, log_bytes_per_checkpoint=2_000, **settings)
     node = nodes.lead()
     nodes.lead(ShardId(2))
     while min(node.replica(shard).checkpoint_log_bytes for shard in (SHARD, ShardId(2))) < 2_000:
@@ -109,7 +109,7 @@ def test_a_log_that_is_too_long_is_not_rested_for(begun: Begun, monkeypatch: pyt
     done(CheckpointFailed(meta, StorageFull("no room")))
     nodes.tick()
     assert 1 == len(begun)
-    node.engine.checkpointing._settings = replace(node.engine.settings, log_bytes_max=1)
+    node.engine.checkpointer._settings = replace(node.engine.settings, log_bytes_max=1)
     (other,) = {node.replica().replica_id, node.replica(ShardId(2)).replica_id} - {*meta.configuration.voters}
     monkeypatch.setattr(node.engine.wal, "pinned_by", lambda: other)
     nodes.tick()
@@ -124,7 +124,7 @@ def test_idle_shards_do_not_hold_the_log_of_a_busy_one(restarted: bool, monkeypa
     small = {"batch_bytes_max": 4 << 10, "cache_bytes_max": 64 << 10, "pinned_bytes_max": 4 << 10}
     monkeypatch.setattr(nodes_module, "WalConfig", lambda segment_bytes: WalConfig(segment_bytes=8 << 10, **small))
     limits = {"log_bytes_per_checkpoint": 8 << 10, "trailing_log_bytes": 4 << 10, "log_bytes_max": 64 << 10}
-    nodes = Nodes(1, shards=8, disk_free_bytes_min=0, **limits)
+    nodes = InProcessCluster(1, shards=8, disk_free_bytes_min=0, **limits)
     node = nodes.lead()
     keys: dict[ShardId | None, bytes] = {}
     for number in range(200):
@@ -152,18 +152,18 @@ def test_idle_shards_do_not_hold_the_log_of_a_busy_one(restarted: bool, monkeypa
 
 def test_a_compaction_that_waits_makes_way_for_the_next() -> None:
     """On a full disk one comes with every tick, and none can be written."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     commit = nodes.lead().engine.log
     for index in range(1, 100):
         commit.write_later(ReplicaWrite(ReplicaId(1), compact_to=Index(index)))
-    assert [99] == [write.compact_to for write in commit._side_writes.values()]
+    assert [99] == [write.compact_to for write in commit._compactions.values()]
 
 
 @pytest.mark.interpreted
 def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its segments go with the next `collect` only; until then the others need not give up what they keep for laggards."""
     monkeypatch.setattr(nodes_module, "WalConfig", lambda segment_bytes: WalConfig(segment_bytes=8 << 10))
-    nodes = Nodes(1, shards=4, trailing_log_bytes=2 << 10, log_bytes_max=1 << 20, disk_free_bytes_min=0)
+    nodes = InProcessCluster(1, shards=4, trailing_log_bytes=2 << 10, log_bytes_max=1 << 20, disk_free_bytes_min=0)
     node = nodes.lead()
     keys: dict[ShardId | None, bytes] = {}
     for number in range(200):
@@ -175,14 +175,14 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
 
     def checkpoint(*shards: ShardId) -> None:
         for shard in shards:
-            engine.checkpointing.begin(node.replica(shard))
+            engine.checkpointer.begin(node.replica(shard))
             nodes.run()
 
     # Nothing is held to begin with.
     checkpoint(CATALOG_SHARD, *(ShardId(number + 1) for number in range(4)))
-    engine.checkpointing._settings = replace(settings, log_bytes_max=1)
+    engine.checkpointer._settings = replace(settings, log_bytes_max=1)
     nodes.tick(20)
-    engine.checkpointing._settings = settings
+    engine.checkpointer._settings = settings
     # Then one shard holds all that another writes, and two have only just been written to.
     nodes.put(node, keys[SHARD], bytes(100))
     for _ in range(200):
@@ -192,19 +192,19 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
         nodes.put(node, keys[shard], bytes(100))
     checkpoint(SHARD, ShardId(2), *late)
     kept = [node.replica(shard).log.start_index for shard in late]
-    engine.checkpointing._settings = replace(settings, log_bytes_max=wal.log_bytes - 1)
+    engine.checkpointer._settings = replace(settings, log_bytes_max=wal.log_bytes - 1)
     with monkeypatch.context() as patch:
-        patch.setattr(engine.log, "keep_house", lambda: None)
+        patch.setattr(engine.log, "housekeep", lambda: None)
         nodes.tick(10)
         assert wal.bytes_needed() < wal.log_bytes, "one let go, and nothing is collected yet"
     assert kept == [node.replica(shard).log.start_index for shard in late]
     nodes.tick(10)
-    assert wal.log_bytes <= engine.checkpointing._settings.log_bytes_max // 2
+    assert wal.log_bytes <= engine.checkpointer._settings.log_bytes_max // 2
 
 
 def test_what_was_written_before_a_clean_restart_counts() -> None:
     """It is not replayed now, but it would be after a crash: a node that restarts often takes its checkpoints all the same."""
-    nodes = Nodes(1, log_bytes_per_checkpoint=20_000)
+    nodes = InProcessCluster(1, log_bytes_per_checkpoint=20_000)
     node = nodes.lead()
     for _ in range(6):
         for number in range(60):
@@ -220,13 +220,13 @@ def test_what_was_written_before_a_clean_restart_counts() -> None:
 
 def test_replicas_of_a_group_take_their_checkpoints_one_after_the_other() -> None:
     """A majority has its disks for the log meanwhile: the nodes are an eighth of the log apart."""
-    nodes = Nodes(3, log_bytes_per_checkpoint=8_000)
+    nodes = InProcessCluster(3, log_bytes_per_checkpoint=8_000)
     leader = nodes.lead()
     first: list[int] = []
     for number in range(400):
         nodes.put(leader, b"k%d" % number, b"x" * 50)
         nodes.tick()
-        done = sum(node.engine.checkpointing.checkpoints > 0 for node in nodes)
+        done = sum(node.engine.checkpointer.checkpoints > 0 for node in nodes)
         assert len(first) <= done <= len(first) + 1, "two nodes began theirs together"
         if done > len(first):
             first.append(number)
@@ -238,7 +238,7 @@ def test_replicas_of_a_group_take_their_checkpoints_one_after_the_other() -> Non
 
 def test_no_sync_holds_the_loop_up_while_a_checkpoint_is_written(begun: Begun) -> None:
     """The disk is busy with it, and a sync may take a tenth of a second: it is a thread's, until the checkpoint has ended."""
-    nodes = Nodes(1, log_bytes_per_checkpoint=500)
+    nodes = InProcessCluster(1, log_bytes_per_checkpoint=500)
     node = nodes.lead()
     node.scheduler.hold = True
     nodes.put(node, b"k")
@@ -262,12 +262,12 @@ def test_no_sync_holds_the_loop_up_while_a_checkpoint_is_written(begun: Begun) -
 
 def test_checkpoint_that_does_not_add_up_condemns_the_live_state() -> None:
     """It is also the scrub: the replica rebuilds itself, be it the leader."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"k")
     replica = leader.replica()
     meta = SnapshotMeta(replica.raft.applied, Term(1), Configuration())
-    leader.engine.checkpointing._on_checkpoint(replica, CheckpointDamaged(meta, "a hash is wrong"))
+    leader.engine.checkpointer._on_checkpoint(replica, CheckpointDamaged(meta, "a hash is wrong"))
     nodes.run()
     assert leader.replica() is not replica
     nodes.until(nodes.level, "the rebuilt replica to be level")
@@ -275,7 +275,7 @@ def test_checkpoint_that_does_not_add_up_condemns_the_live_state() -> None:
 
 def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """The environment's word is gone; checkpoints of the others go on."""
-    nodes = Nodes(1, shards=2)
+    nodes = InProcessCluster(1, shards=2)
     node = nodes.lead()
     nodes.lead(ShardId(2))
     nodes.put(node, b"k")
@@ -287,11 +287,11 @@ def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeyp
         flush(self)
 
     monkeypatch.setattr(StateStore, "flush", fail)
-    node.engine.checkpointing.begin(replica)
+    node.engine.checkpointer.begin(replica)
     nodes.run()
     assert node.replica() is not replica
     second = node.replica(ShardId(2))
-    node.engine.checkpointing.begin(second)
+    node.engine.checkpointer.begin(second)
     nodes.run()
     newest = second.log.snapshot()
     assert newest is not None
@@ -300,7 +300,7 @@ def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeyp
 
 def test_snapshot_of_what_is_known_or_of_an_old_leader_is_refused() -> None:
     """Before its bytes are received."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"k")
     nodes.tick(2)
@@ -327,28 +327,28 @@ def test_snapshot_of_what_is_known_or_of_an_old_leader_is_refused() -> None:
 
 def test_snapshot_that_is_damaged_on_its_way_is_not_installed_and_comes_again() -> None:
     """Neither the core nor the state hears of it; Raft asks again, and the next one is good."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     nodes.away(victim)
     for number in range(5):
         nodes.put(leader, b"k%d" % number)
-    leader.engine.checkpointing.begin(leader.replica())
+    leader.engine.checkpointer.begin(leader.replica())
     nodes.run()
     nodes.tick(3)
     nodes.hold_snapshots = True
     victim.start()
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
-    chunk = Outgoing.chunk
+    chunk = CheckpointReader.chunk
     with pytest.MonkeyPatch.context() as patch:
 
-        def flipped(self: Outgoing) -> bytes:
+        def flipped(self: CheckpointReader) -> bytes:
             data = bytearray(chunk(self))
             if len(data) > 40:
                 data[-20] ^= 4
             return bytes(data)
 
-        patch.setattr(Outgoing, "chunk", flipped)
+        patch.setattr(CheckpointReader, "chunk", flipped)
         for start in nodes.held_snapshots:
             start()
         nodes.run()
@@ -360,7 +360,7 @@ def test_snapshot_that_is_damaged_on_its_way_is_not_installed_and_comes_again() 
 
 def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
     """At most two leave a node at once; the third follower is served when one has arrived."""
-    nodes = Nodes(3, shards=3, snapshots_out_max=1)
+    nodes = InProcessCluster(3, shards=3, snapshots_out_max=1)
     leader = nodes[1]
     for shard in (ShardId(1), ShardId(2), ShardId(3)):
         nodes.make_leader(leader, shard)
@@ -370,7 +370,7 @@ def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
         for number in range(200):
             nodes.put(leader, b"%d" % number, timeout_ns=10_000 * MS, run=False)
         nodes.run()
-        leader.engine.checkpointing.begin(leader.replica(shard))
+        leader.engine.checkpointer.begin(leader.replica(shard))
         nodes.run()
     nodes.tick(3)
     nodes.hold_snapshots = True
@@ -385,14 +385,14 @@ def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
 
 def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
     """Compacted past it, its receiver would need the next snapshot, and under load never come to an end."""
-    nodes = Nodes(3, trailing_log_bytes=0)
+    nodes = InProcessCluster(3, trailing_log_bytes=0)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
 
     def write_and_checkpoint() -> None:
         for number in range(20):
             nodes.put(leader, b"k%d" % number, bytes(100))
-        leader.engine.checkpointing.begin(leader.replica())
+        leader.engine.checkpointer.begin(leader.replica())
         nodes.run()
         nodes.tick()
 
@@ -419,7 +419,7 @@ def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
 def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
     """More is written while it travels than the log may hold, and the log is kept for it all the same."""
     limits = {"log_bytes_per_checkpoint": 16 << 10, "trailing_log_bytes": 4 << 10, "log_bytes_max": 96 << 10}
-    nodes = Nodes(3, segment_bytes=16 << 10, **limits)
+    nodes = InProcessCluster(3, segment_bytes=16 << 10, **limits)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
 
@@ -433,10 +433,10 @@ def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
     nodes.hold_snapshots = True
     follower.start()
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
-    taken = leader.engine.checkpointing.checkpoints
+    taken = leader.engine.checkpointer.checkpoints
     write(60)
     assert leader.engine.wal.log_bytes > limits["log_bytes_max"]
-    assert leader.engine.checkpointing.checkpoints - taken < 20, "a checkpoint frees nothing now"
+    assert leader.engine.checkpointer.checkpoints - taken < 20, "a checkpoint frees nothing now"
     nodes.hold_snapshots = False
     for start in nodes.held_snapshots:
         start()
@@ -449,7 +449,7 @@ def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
 
 def test_log_is_not_kept_for_followers_without_end() -> None:
     """Neither past eight times its limit, nor where the disk gets short, nor for a follower that is gone."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
     replica, engine = leader.replica(), leader.engine
@@ -459,7 +459,7 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     last = replica.raft.last_index
     progress = replica.raft.progress[follower.replica().replica_id]
     progress.match = Index(2)
-    needed = engine.checkpointing._needed_after
+    needed = engine.checkpointer._needed_after
     assert needed(replica) == 2
     progress.pending_snapshot = Index(4)
     assert needed(replica) == 4, "the snapshot on its way brings what is before it"
@@ -469,20 +469,20 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     sent.clear()
     progress.pending_snapshot = Index(0)
     settings = engine.settings
-    engine.checkpointing._settings = replace(settings, log_bytes_max=engine.wal.log_bytes // 8 - 1)
+    engine.checkpointer._settings = replace(settings, log_bytes_max=engine.wal.log_bytes // 8 - 1)
     assert needed(replica) == last
-    engine.checkpointing._settings = replace(settings, log_bytes_max=engine.wal.log_bytes // 8 + 1)
+    engine.checkpointer._settings = replace(settings, log_bytes_max=engine.wal.log_bytes // 8 + 1)
     assert needed(replica) == 2
     leader.disk_free = 2 * settings.disk_free_bytes_min - 1
     assert needed(replica) == last
-    engine.checkpointing._settings, leader.disk_free = settings, 1 << 40
+    engine.checkpointer._settings, leader.disk_free = settings, 1 << 40
     nodes.away(follower)
     assert needed(replica) == last
 
 
 def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
     """The leadership changes while it travels: what it holds is committed all the same."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower, third = others(nodes, leader)
     nodes.away(follower)
@@ -490,14 +490,14 @@ def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
         nodes.put(leader, b"k%d" % number)
     nodes.tick(3)
     for node in (leader, third):
-        node.engine.checkpointing.begin(node.replica())
+        node.engine.checkpointer.begin(node.replica())
         nodes.run()
     nodes.hold_snapshots = True
     follower.start()
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
-    chunk, changed = Outgoing.chunk, False
+    chunk, changed = CheckpointReader.chunk, False
 
-    def slow(self: Outgoing) -> bytes:
+    def slow(self: CheckpointReader) -> bytes:
         nonlocal changed
         if not changed:
             changed = True
@@ -506,7 +506,7 @@ def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
         return chunk(self)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Outgoing, "chunk", slow)
+        patch.setattr(CheckpointReader, "chunk", slow)
         nodes.held_snapshots.pop(0)()
     nodes.until(nodes.level, "the follower to be level")
     assert 1 == follower.observer.names().count("snapshot_installed")
@@ -516,13 +516,13 @@ def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
 def test_snapshot_whose_acknowledgement_was_lost_is_not_offered_for_ever() -> None:
     """Found by the simulator: the follower has it, and neither its acknowledgement nor the end of the transfer reaches the
     leader, whose log begins right after it. The refusal of the next offer tells how far the follower is."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
     nodes.away(follower)
     for number in range(5):
         nodes.put(leader, b"k%d" % number)
-    leader.engine.checkpointing.begin(leader.replica())
+    leader.engine.checkpointer.begin(leader.replica())
     nodes.run()
     nodes.tick(3)
     follower.start()

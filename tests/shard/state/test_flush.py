@@ -7,25 +7,25 @@ from raftcache.ids import ShardId
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Request
 from raftcache.shard.state.flusher import REMOVED_KEYS_MAX
-from raftcache.statemachine.machine import STORE_RECORDS, Machine
+from raftcache.statemachine.machine import STORE_RECORDS, StateMachine
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import Delete, GetResult, PutMany
 from raftcache.storage.state.store import StateStore
-from tests.framework.nodes.cluster import SHARD, Asked, Node, Nodes
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
 
 MEMTABLE_BYTES = 100_000
 
 
-def put_many(nodes: Nodes, node: Node, first: int, count: int, value: bytes) -> None:
+def put_many(nodes: InProcessCluster, node: InProcessNode, first: int, count: int, value: bytes) -> None:
     """Puts of numbered keys as one command."""
     puts = PutMany([b"k%06d" % number for number in range(first, first + count)], [value] * count)
-    asked = Asked(Request(None, puts, SHARD_WIDE, node.clock.monotonic_ns() + 10**10, shard=SHARD))
+    asked = PendingRequest(Request(None, puts, SHARD_WIDE, node.clock.monotonic_ns() + 10**10, shard=SHARD))
     node.engine.submit([asked.request], asked)
     nodes.run()
     assert asked.replies
 
 
-def machine_of(replica: Replica) -> Machine:
+def machine_of(replica: Replica) -> StateMachine:
     assert replica.machine is not None
     return replica.machine
 
@@ -34,20 +34,20 @@ def machine_of(replica: Replica) -> Machine:
 def stored(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """How much each slice stored."""
     slices: list[int] = []
-    original = Machine.store_some
+    original = StateMachine.store_some
 
-    def store_some(self: Machine, *limits: int) -> int:
+    def store_some(self: StateMachine, *limits: int) -> int:
         slices.append(original(self, *limits))
         return slices[-1]
 
-    monkeypatch.setattr(Machine, "store_some", store_some)
+    monkeypatch.setattr(StateMachine, "store_some", store_some)
     return slices
 
 
 @pytest.mark.interpreted
 def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
     """Whatever clients send: new keys, the same ones again, large values, and all of it at once."""
-    nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
+    nodes = InProcessCluster(1, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     machine = machine_of(node.replica())
     most = 0
@@ -67,13 +67,13 @@ def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
 @pytest.mark.slow
 def test_memory_is_bounded_while_writes_never_rest() -> None:
     """Each brings more than a slice stores, and the next one comes at once."""
-    nodes = Nodes(1, memtable_bytes=10 * MEMTABLE_BYTES)
+    nodes = InProcessCluster(1, memtable_bytes=10 * MEMTABLE_BYTES)
     node = nodes.lead()
     machine = machine_of(node.replica())
     most = 0
     for first in range(0, 60_000, 2_000):
         puts = PutMany([b"%06d" % number for number in range(first, first + 2_000)], [b"v"] * 2_000)
-        asked = Asked(Request(None, puts, SHARD_WIDE, 10**15, shard=SHARD))
+        asked = PendingRequest(Request(None, puts, SHARD_WIDE, 10**15, shard=SHARD))
         node.engine.submit([asked.request], asked)
         while not asked.replies:
             assert node.scheduler.step()
@@ -84,7 +84,7 @@ def test_memory_is_bounded_while_writes_never_rest() -> None:
 @pytest.mark.interpreted
 def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]) -> None:
     """The event loop does its other work in between, however much it is."""
-    nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
+    nodes = InProcessCluster(1, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     node.disk_free = 0
     stored.clear()
@@ -94,7 +94,7 @@ def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]
     assert [] == stored
     assert 5 * MEMTABLE_BYTES < machine_of(node.replica()).unstored_bytes
     node.disk_free = 1 << 40
-    node.engine.checkpointing.begin(node.replica())
+    node.engine.checkpointer.begin(node.replica())
     node.engine.tick()
     slices = 0
     while node.scheduler.step():
@@ -106,7 +106,7 @@ def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]
 
 def test_states_of_many_shards_share_the_memory() -> None:
     """The largest memtable is stored first, so that small ones stay where they are."""
-    nodes = Nodes(1, shards=2, memtable_bytes=MEMTABLE_BYTES)
+    nodes = InProcessCluster(1, shards=2, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     nodes.lead(ShardId(2))
     by_shard: dict[int, list[bytes]] = {1: [], 2: []}
@@ -124,7 +124,7 @@ def test_states_of_many_shards_share_the_memory() -> None:
 
 def test_memory_that_was_stored_is_free_at_once() -> None:
     """The next writes wait in memory again, also before a tick has recounted it."""
-    nodes = Nodes(1, memtable_bytes=MEMTABLE_BYTES)
+    nodes = InProcessCluster(1, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     machine = machine_of(node.replica())
     put_many(nodes, node, 0, 2, bytes(MEMTABLE_BYTES // 2))
@@ -135,13 +135,13 @@ def test_memory_that_was_stored_is_free_at_once() -> None:
 
 def test_memory_of_a_sleeping_shard_counts() -> None:
     """Most ticks pass over such a shard, and its records wait in memory all the same."""
-    nodes = Nodes(1, shards=2, memtable_bytes=MEMTABLE_BYTES, sleep_after_ticks=3)
+    nodes = InProcessCluster(1, shards=2, memtable_bytes=MEMTABLE_BYTES, quiesce_after_ticks=3)
     node = nodes.lead()
     nodes.lead(ShardId(2))
     replicas = [node.replica(), node.replica(ShardId(2))]
     keys = {node.engine.owner(slot_of(key)): key for key in [b"%d" % number for number in range(20)]}
     for replica in replicas:
-        nodes.until(lambda: all(each.asleep for each in replicas), "both shards to sleep")
+        nodes.until(lambda: all(each.is_quiesced for each in replicas), "both shards to sleep")
         nodes.tick()
         nodes.put(node, keys[replica.shard], bytes(MEMTABLE_BYTES * 2 // 3))
     assert sum(machine_of(replica).unstored_bytes for replica in replicas) < MEMTABLE_BYTES
@@ -150,7 +150,7 @@ def test_memory_of_a_sleeping_shard_counts() -> None:
 def test_little_waits_where_the_state_has_little_room(monkeypatch: pytest.MonkeyPatch) -> None:
     """What waits must fit into the map, or the state is lost when it is stored."""
     monkeypatch.setattr(StateStore, "space", lambda self: (0, MEMTABLE_BYTES))
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     for first in range(0, 1_000, 10):
         put_many(nodes, node, first, 10, b"v")
@@ -160,7 +160,7 @@ def test_little_waits_where_the_state_has_little_room(monkeypatch: pytest.Monkey
 @pytest.mark.slow
 def test_removed_keys_are_stored_soon() -> None:
     """A scan passes over each that still waits, however much memory is left."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     machine = machine_of(node.replica())
     put_many(nodes, node, 0, 2 * REMOVED_KEYS_MAX, b"v")
@@ -173,7 +173,7 @@ def test_removed_keys_are_stored_soon() -> None:
 
 def test_scattered_removals_wait_in_memory() -> None:
     """Each would cost a page of its own, and scans find keys in between."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     put_many(nodes, node, 0, 3 * REMOVED_KEYS_MAX, b"v")
     for number in range(0, 3 * REMOVED_KEYS_MAX, 2):
@@ -186,39 +186,41 @@ def test_scattered_removals_wait_in_memory() -> None:
 @pytest.mark.parametrize("part", ["begin_storing", "begin_flush"])
 def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: pytest.MonkeyPatch, part: str) -> None:
     """Whoever wanted it to be stored goes on: the tick that began a checkpoint, or the shard that filled the memory."""
-    nodes = Nodes(1, shards=2, memtable_bytes=MEMTABLE_BYTES)
+    nodes = InProcessCluster(1, shards=2, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     nodes.lead(ShardId(2))
     put_many(nodes, node, 0, 1, b"v")
     replica, other = node.replica(), node.replica(ShardId(2))
-    broken, original = machine_of(replica), getattr(Machine, part)
+    broken, original = machine_of(replica), getattr(StateMachine, part)
 
-    def begin(self: Machine) -> None:
+    def begin(self: StateMachine) -> None:
         if self is broken:
             raise Corruption("found while it begins")
         original(self)
 
-    monkeypatch.setattr(Machine, part, begin)
+    monkeypatch.setattr(StateMachine, part, begin)
     if part == "begin_flush":
-        node.engine.checkpointing.begin(replica)
+        node.engine.checkpointer.begin(replica)
     else:
-        monkeypatch.setattr(Machine, "unstored_bytes", property(lambda self: MEMTABLE_BYTES * (1 + (self is broken))))
-        node.engine.upkeep.tick()
-        node.engine.upkeep.applied(other, 0)
+        monkeypatch.setattr(
+            StateMachine, "unstored_bytes", property(lambda self: MEMTABLE_BYTES * (1 + (self is broken)))
+        )
+        node.engine.flusher.tick()
+        node.engine.flusher.on_applied(other, 0)
         monkeypatch.undo()
     nodes.run()
     assert [SHARD] == [lost["shard"] for lost in node.observer.of("state_lost")]
-    assert not node.engine.checkpointing.running
+    assert not node.engine.checkpointer.running
     assert not other.stopped
     assert replica is not node.replica()
 
 
 def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
     """The state is stored whole, and the slice that was to come does nothing."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")
-    node.engine.checkpointing.begin(node.replica())
+    node.engine.checkpointer.begin(node.replica())
     node.scheduler.step()
     events = len(node.observer.events)
     node.stop()
@@ -231,7 +233,7 @@ def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
 
 def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is stored in slices, with applies in between: the checkpoint has what was there when it began, and the log the rest."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     replica = node.replica()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"before")
@@ -241,14 +243,14 @@ def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.Mo
         original(self)
         if replica.state is self and written[0] < 3:
             written[0] += 1
-            asked = Asked(
+            asked = PendingRequest(
                 Request(None, PutMany([b"k%06d" % written[0]], [b"meanwhile"]), SHARD_WIDE, 10**15, shard=SHARD)
             )
             node.engine.submit([asked.request], asked)
 
     monkeypatch.setattr(StateStore, "flush", flush)
     began_at = machine_of(replica).applied_index
-    node.engine.checkpointing.begin(replica)
+    node.engine.checkpointer.begin(replica)
     nodes.run()
     assert 3 == written[0]
     (taken,) = node.observer.of("checkpoint_taken")[-1:]
@@ -266,23 +268,23 @@ def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.Mo
 
 def test_replica_that_leaves_while_it_is_stored_is_forgotten() -> None:
     """Its files are gone, and nobody waits for its checkpoint."""
-    nodes = Nodes(3)
+    nodes = InProcessCluster(3)
     leader = nodes.lead()
     put_many(nodes, leader, 0, 4 * STORE_RECORDS, b"v")
     nodes.tick(5)
     node = next(node for node in nodes if node is not leader)
-    node.engine.checkpointing.begin(node.replica())
+    node.engine.checkpointer.begin(node.replica())
     node.scheduler.step()
     node.engine.lifecycle._destroy(node.replica().replica_id)
     while node.scheduler.step():
         pass
-    assert not node.engine.checkpointing.running
+    assert not node.engine.checkpointer.running
     assert [] == node.observer.of("replica_stopped")
 
 
 def test_replica_that_stops_while_it_is_stored_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its checkpoint is given up, the state is rebuilt, and the next checkpoint is taken."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")
     replica = node.replica()
@@ -293,11 +295,11 @@ def test_replica_that_stops_while_it_is_stored_holds_nobody_up(monkeypatch: pyte
         node.engine.lifecycle.rebuild(replica, "a test wants it")
 
     monkeypatch.setattr(StateStore, "flush", flush)
-    node.engine.checkpointing.begin(replica)
+    node.engine.checkpointer.begin(replica)
     nodes.run()
-    assert not node.engine.checkpointing.running
+    assert not node.engine.checkpointer.running
     nodes.lead()
     assert replica is not node.replica()
-    node.engine.checkpointing.begin(node.replica())
+    node.engine.checkpointer.begin(node.replica())
     nodes.run()
     assert node.observer.of("checkpoint_taken")

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.node.admin.namespaces import NamespaceAdministrator
-from raftcache.shard.watch.history import CHUNK_BYTES, PAGE_BYTES, Page
+from raftcache.node.admin.namespaces import NamespaceAdmin
+from raftcache.shard.watch.history import CHUNK_BYTES, PAGE_BYTES, HistoryPage
 from raftcache.statemachine.model.slots import SLOT_COUNT
-from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Put
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 from raftcache.v1.watch_pb2 import WatchCreate
-from tests.framework.nodes.cluster import Nodes, administer
+from tests.framework.nodes.cluster import InProcessCluster, administer
 from tests.framework.nodes.watch_stream import GATEWAY, Stream
 from tests.shard.watch.test_watches import LEADER, WITHOUT_REPLICA, cluster, put_many, watching
 
@@ -23,18 +23,18 @@ def test_the_oldest_kept_change_is_told_and_the_one_before_is_compacted(at: int)
     """etcd #18089 and #19179 lost the event at the boundary."""
     nodes = cluster(watch_history_bytes=CHUNK_BYTES * 3 // 2)
     keys = put_many(nodes, 4, CHUNK_BYTES // 2)
-    gone, kept = (watching(nodes[at], position=Position(77, [(0, SLOT_COUNT, seen)]).encode()) for seen in (1, 2))
+    gone, kept = (watching(nodes[at], position=WatchPosition(77, [(0, SLOT_COUNT, seen)]).encode()) for seen in (1, 2))
     assert ("COMPACTED", keys[2:]) == (gone.last.error.reason, kept.keys())
 
 
 def test_a_watcher_belongs_to_one_life_of_one_namespace() -> None:
     """It sees no other namespace, ends with its own, and cannot resume in a new one of the same name."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node = nodes.lead()
-    namespaces = NamespaceAdministrator(node.host)
+    namespaces = NamespaceAdmin(node.host)
     routes = SimpleNamespace(
         cluster=GATEWAY.routes.cluster,
-        namespace=lambda name: node.engine.places.directory.namespaces.named(name).number,
+        namespace=lambda name: node.engine.registry.metadata.namespaces.named(name).number,
     )
     administer(nodes, namespaces.create("n", NamespaceChange()))
     default, named = watching(node), Stream(node, replace(GATEWAY, routes=routes)).watch(namespace="n")
@@ -50,7 +50,7 @@ def test_a_watcher_belongs_to_one_life_of_one_namespace() -> None:
 
 def test_a_stream_that_breaks_during_a_delivery_frees_its_room() -> None:
     """etcd #18879 and #6134: watchers that vanished together blocked new ones, and leaked."""
-    nodes = Nodes(1, watch_cursors_max=62)
+    nodes = InProcessCluster(1, watch_cursors_max=62)
     node = nodes.lead()
     stream = Stream(node)
     for number in range(50):
@@ -68,7 +68,7 @@ def test_a_stream_that_breaks_during_a_delivery_frees_its_room() -> None:
 
 def test_one_stream_leaves_watchers_to_others() -> None:
     """A stream is refused at four fifths of the node's watchers, and when it breaks they are all ended, if not in one turn."""
-    nodes = Nodes(1, watch_cursors_max=100)
+    nodes = InProcessCluster(1, watch_cursors_max=100)
     node = nodes.lead()
     greedy = Stream(node)
     for number in range(100):
@@ -83,7 +83,7 @@ def test_one_stream_leaves_watchers_to_others() -> None:
 
 def test_a_full_stream_gets_no_progress_marks() -> None:
     """Nothing would bound them."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     stream = watching(nodes.lead(), progress_ms=1)
     put_many(nodes, 1, 300_000)
     nodes.tick(5)
@@ -92,7 +92,7 @@ def test_a_full_stream_gets_no_progress_marks() -> None:
 
 def test_the_position_of_an_event_covers_it() -> None:
     """Whoever resumes there does not get it again."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     stream = watching(nodes.lead())
     put_many(nodes, 1, 1)
     assert [] == watching(nodes[1], position=stream.last.position).keys()
@@ -101,4 +101,4 @@ def test_the_position_of_an_event_covers_it() -> None:
 def test_a_page_is_cut_between_revisions() -> None:
     """The second half of a revision would count as seen."""
     changes = [Change(ChangeKind.PUT, 0, b"k", revision, None, bytes(PAGE_BYTES)) for revision in (1, 1, 3)]
-    assert [Page(0, 1, changes[:2]), Page(1, 4, changes[2:])] == Page(0, 4, changes).parts()
+    assert [HistoryPage(0, 1, changes[:2]), HistoryPage(1, 4, changes[2:])] == HistoryPage(0, 4, changes).split()

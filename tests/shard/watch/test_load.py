@@ -4,26 +4,26 @@ import pytest
 
 from raftcache.shard.request import Request
 from raftcache.shard.watch import hub
-from raftcache.shard.watch.watcher import Selection
+from raftcache.shard.watch.watcher import WatchFilter
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
-from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import PutMany
 from raftcache.v1.watch_pb2 import WatchCreate
-from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, Asked, Node, Nodes
+from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, InProcessCluster, InProcessNode, PendingRequest
 from tests.shard.watch.test_watches import LEADER, WITHOUT_REPLICA, cluster, put_many, resumed, watching
 
 
-def submit_puts(node: Node, count: int) -> None:
+def submit_puts(node: InProcessNode, count: int) -> None:
     puts = PutMany([b"k%d" % number for number in range(count)], [b""] * count)
     request = Request(None, puts, SHARD_WIDE, node.clock.monotonic_ns() + TIMEOUT_NS, shard=SHARD)
-    node.engine.submit([request], Asked(request))
+    node.engine.submit([request], PendingRequest(request))
 
 
 @pytest.mark.interpreted
 def test_a_watcher_keeps_up_with_batches_of_other_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """A turn passes on as many changes as it has applied, however many that is."""
     monkeypatch.setattr(hub, "COST_PER_TURN", 256)
-    nodes = Nodes(1, watch_history_bytes=2 << 20)
+    nodes = InProcessCluster(1, watch_history_bytes=2 << 20)
     node = nodes.lead()
     stream = watching(node, key=b"quiet")
     for _ in range(8):
@@ -40,9 +40,9 @@ def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.Monk
     """Else the watchers there fall behind a writer that sends one batch per round trip."""
     nodes = cluster()
     stream = watching(nodes[WITHOUT_REPLICA])
-    exchange = nodes[WITHOUT_REPLICA].engine.watches.exchange
-    asked, ask = set(), exchange._ask
-    monkeypatch.setattr(exchange, "_ask", lambda fetch: asked.add(fetch.after) or ask(fetch))
+    exchange = nodes[WITHOUT_REPLICA].engine.watches.fetcher
+    asked, ask = set(), exchange._request_piece
+    monkeypatch.setattr(exchange, "_request_piece", lambda fetch: asked.add(fetch.after) or ask(fetch))
     submit_puts(nodes[LEADER], 1500)
     assert (1500, {1500}) == (len(stream.keys()), asked)
 
@@ -50,12 +50,12 @@ def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.Monk
 @pytest.mark.interpreted
 def test_many_ranges_are_compared_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ranges without a common prefix must each be compared with every change."""
-    node = Nodes(1).lead()
+    node = InProcessCluster(1).lead()
     stream = watching(node, key=b"quiet")
     for number in range(1, 200):
         stream.watch(number, lo=b"x%d" % number)
     compared = []
-    monkeypatch.setattr(Selection, "matches", lambda *_: compared.append(1))
+    monkeypatch.setattr(WatchFilter, "matches", lambda *_: compared.append(1))
     submit_puts(node, 300)
     while node.scheduler.step():
         assert len(compared) < 10_000
@@ -64,13 +64,13 @@ def test_many_ranges_are_compared_over_several_turns(monkeypatch: pytest.MonkeyP
 
 def test_a_position_of_thousands_of_spans_is_refused() -> None:
     """Each span costs memory, and time for every event."""
-    position = Position(77, [(slot, slot + 1, 0) for slot in range(SLOT_COUNT)]).encode()
-    assert "INVALID_REQUEST" == watching(Nodes(1).lead(), position=position).last.error.reason
+    position = WatchPosition(77, [(slot, slot + 1, 0) for slot in range(SLOT_COUNT)]).encode()
+    assert "INVALID_REQUEST" == watching(InProcessCluster(1).lead(), position=position).last.error.reason
 
 
 def test_watchers_that_are_cancelled_at_once_leave_nothing() -> None:
     """They count against no limit, and may come faster than they are confirmed."""
-    node = Nodes(1).lead()
+    node = InProcessCluster(1).lead()
     stream = watching(node)
     for _ in range(10):
         stream.ask(1, create=WatchCreate())

@@ -12,7 +12,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, rule,
 from raftcache.ids import ShardId
 from raftcache.statemachine.operations import Delete, Put
 from raftcache.v1.watch_pb2 import EVENT_KIND_DELETE, EVENT_KIND_PUT
-from tests.framework.nodes.cluster import Nodes
+from tests.framework.nodes.cluster import InProcessCluster
 from tests.framework.nodes.watch_stream import Stream
 
 KEYS = st.sampled_from([b"a", b"a\0", b"ab", b"a\xff", b"b", b"\xff"])
@@ -45,7 +45,7 @@ class Watched(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.nodes = Nodes(3, shards=len(SHARDS))
+        self.nodes = InProcessCluster(3, shards=len(SHARDS))
         for shard in SHARDS:
             self.nodes.lead(shard)
         self.nodes.tick(3)
@@ -105,7 +105,7 @@ class Watched(RuleBasedStateMachine):
 def test_watchers_are_told_what_a_dictionary_went_through() -> None:
     """With windows and pages so small that watchers fall behind all the time."""
     with (
-        patch("raftcache.gateway.grpc.kv.watch.UNTAKEN_BYTES_MAX", 100),
+        patch("raftcache.gateway.grpc.kv.watch.UNSENT_BYTES_MAX", 100),
         patch("raftcache.shard.watch.history.PAGE_BYTES", 400),
     ):
         examples = max(10, settings().max_examples // 5)

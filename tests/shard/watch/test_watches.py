@@ -12,34 +12,42 @@ from raftcache.ids import Slot
 from raftcache.shard.request import Request
 from raftcache.shard.watch import hub
 from raftcache.shard.watch.history import PAGE_BYTES
-from raftcache.shard.watch.history_fetch import WATCHED_TICKS
+from raftcache.shard.watch.history_fetch import PUSH_COMMITS_TICKS
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
-from raftcache.statemachine.model.watch_position import Position
+from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Put, SetOwnership, Touch, Transaction
 from raftcache.time_budget import SharedBudget
 from raftcache.v1.watch_pb2 import WatchCreate, WatchResponse
-from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, Asked, Node, Nodes, change, join
+from tests.framework.nodes.cluster import (
+    SHARD,
+    TIMEOUT_NS,
+    InProcessCluster,
+    InProcessNode,
+    PendingRequest,
+    change,
+    join,
+)
 from tests.framework.nodes.watch_stream import GATEWAY, Stream
 
 LEADER, FOLLOWER, OTHER, WITHOUT_REPLICA = 1, 2, 3, 4
 everywhere = pytest.mark.parametrize("at", [LEADER, FOLLOWER, WITHOUT_REPLICA])
 
 
-def cluster(**settings: Any) -> Nodes:
-    nodes = Nodes(3, **settings)
+def cluster(**settings: Any) -> InProcessCluster:
+    nodes = InProcessCluster(3, **settings)
     nodes.make_leader(nodes[LEADER])
     join(nodes, nodes.add(), nodes[LEADER])
     nodes.tick(3)
     return nodes
 
 
-def watching(node: Node, **create: Any) -> Stream:
+def watching(node: InProcessNode, **create: Any) -> Stream:
     stream = Stream(node).watch(**create)
     node.nodes.until(lambda: bool(stream.read()), "the first response")
     return stream
 
 
-def put_many(nodes: Nodes, count: int, size: int) -> list[bytes]:
+def put_many(nodes: InProcessCluster, count: int, size: int) -> list[bytes]:
     keys = [b"k%d" % number for number in range(count)]
     for key in keys:
         nodes.put(nodes.lead(), key, bytes(size))
@@ -51,10 +59,10 @@ def test_an_event_waits_for_no_heartbeat(at: int) -> None:
     """The leader tells its followers of commits at once, as long as somebody watches there."""
     nodes = cluster()
     stream = watching(nodes[at])
-    nodes.tick(2 * WATCHED_TICKS)
+    nodes.tick(2 * PUSH_COMMITS_TICKS)
     assert put_many(nodes, 1, 1) == stream.keys()
     stream.handler.cancel()
-    nodes.tick(WATCHED_TICKS + 3)
+    nodes.tick(PUSH_COMMITS_TICKS + 3)
     assert not nodes[LEADER].replica().raft.config.push_commits
 
 
@@ -82,7 +90,7 @@ def test_a_node_that_is_cut_off_says_so(at: int) -> None:
     assert put_many(nodes, 2, 1) == resumed(nodes[OTHER], stream).keys()
 
 
-def resumed(node: Node, stream: Stream) -> Stream:
+def resumed(node: InProcessNode, stream: Stream) -> Stream:
     again = watching(node, position=stream.last.position)
     node.nodes.tick(3)
     return again
@@ -132,7 +140,7 @@ def test_a_slow_watcher_is_held_back_then_ended_with_its_position(at: int) -> No
     slow, deaf = watching(nodes[at]), watching(nodes[at])
     keys = put_many(nodes, 30, 20_000)
     nodes.tick(20)
-    assert sum(map(len, deaf.unread)) < gateway_watch.UNTAKEN_BYTES_MAX + PAGE_BYTES
+    assert sum(map(len, deaf.unread)) < gateway_watch.UNSENT_BYTES_MAX + PAGE_BYTES
     assert keys == slow.keys()
     nodes.tick(hub.PAUSE_NS_MAX // nodes.settings.tick_ns)
     assert ("", "OVERLOADED") == (slow.last.error.reason, deaf.last.error.reason)
@@ -145,7 +153,7 @@ def test_a_large_revision_travels_in_pieces() -> None:
     stream = watching(nodes[WITHOUT_REPLICA])
     transaction = Transaction((), tuple(Put(b"{t}%d" % number, bytes(600_000)) for number in range(3)))
     request = Request(None, transaction, slot_of(b"t"), nodes[LEADER].clock.monotonic_ns() + TIMEOUT_NS)
-    nodes[LEADER].engine.submit([request], Asked(request))
+    nodes[LEADER].engine.submit([request], PendingRequest(request))
     told = [(len(each.events), each.fragment, bool(each.position)) for each in stream.read()[1:]]
     assert [(2, True, False), (1, False, True)] == told
     assert nodes.answer_bytes_max < 1 << 20
@@ -153,14 +161,14 @@ def test_a_large_revision_travels_in_pieces() -> None:
 
 def test_a_large_revision_is_sent_over_several_turns_and_before_what_follows() -> None:
     """With the time budget spent, each turn sends one fragment. The end of the watcher and of the stream wait behind them."""
-    nodes, later = Nodes(1, segment_bytes=16 << 20), []
+    nodes, later = InProcessCluster(1, segment_bytes=16 << 20), []
     node = nodes.lead()
     budget = SharedBudget(node.clock, later.append, budget_ns=0)
     budget.spent()
     stream = Stream(node, replace(GATEWAY, budget=budget)).watch()
     transaction = Transaction((), tuple(Put(b"{t}%d" % number, bytes(600_000)) for number in range(5)))
     request = Request(None, transaction, slot_of(b"t"), node.clock.monotonic_ns() + TIMEOUT_NS)
-    node.engine.submit([request], Asked(request))
+    node.engine.submit([request], PendingRequest(request))
     assert [2] == [len(each.events) for each in stream.read()[1:]]
     stream.ask(cancel=True)
     stream.handler.half_close()
@@ -175,25 +183,25 @@ def test_a_large_revision_is_sent_over_several_turns_and_before_what_follows() -
 def amid_a_large_revision() -> tuple[Stream, list[Callable[[], None]]]:
     """Returns a stream that has read the first of three fragments, and the calls that wait for later turns."""
     later: list[Callable[[], None]] = []
-    node = Nodes(1, segment_bytes=16 << 20).lead()
+    node = InProcessCluster(1, segment_bytes=16 << 20).lead()
     budget = SharedBudget(node.clock, later.append, budget_ns=0)
     budget.spent()
     stream = Stream(node, replace(GATEWAY, budget=budget)).watch()
     transaction = Transaction((), tuple(Put(b"{t}%d" % number, bytes(600_000)) for number in range(5)))
     request = Request(None, transaction, slot_of(b"t"), node.clock.monotonic_ns() + TIMEOUT_NS)
-    node.engine.submit([request], Asked(request))
+    node.engine.submit([request], PendingRequest(request))
     assert 2 == len(stream.keys())
     return stream, later
 
 
 def test_watchers_that_share_fragments_each_get_all_of_them() -> None:
     """The second watcher finds every fragment encoded already, and still sends them from the first on."""
-    node = Nodes(1, segment_bytes=16 << 20).lead()
+    node = InProcessCluster(1, segment_bytes=16 << 20).lead()
     gateway = replace(GATEWAY, budget=SharedBudget(node.clock, lambda _: None))
     streams, keys = [Stream(node, gateway).watch() for _ in range(2)], [b"{t}%d" % number for number in range(5)]
     transaction = Transaction((), tuple(Put(key, bytes(600_000)) for key in keys))
     request = Request(None, transaction, slot_of(b"t"), node.clock.monotonic_ns() + TIMEOUT_NS)
-    node.engine.submit([request], Asked(request))
+    node.engine.submit([request], PendingRequest(request))
     assert [keys, keys] == [stream.keys() for stream in streams]
 
 
@@ -205,7 +213,7 @@ def test_a_watcher_goes_on_if_the_transport_takes_a_large_response_at_once() -> 
             self.responses += map(WatchResponse.FromString, messages)
             self.handler.sent(len(messages))
 
-    nodes = Nodes(1, segment_bytes=16 << 20)
+    nodes = InProcessCluster(1, segment_bytes=16 << 20)
     node = nodes.lead()
     stream = Prompt(node, replace(GATEWAY, budget=SharedBudget(node.clock, lambda _: None))).watch()
     nodes.put(node, b"large", bytes(600_000))
@@ -216,7 +224,7 @@ def test_a_watcher_goes_on_if_the_transport_takes_a_large_response_at_once() -> 
 def test_a_stream_has_no_room_while_fragments_wait() -> None:
     """Otherwise a client that reads quickly would let further revisions pile up behind them."""
     stream, _ = amid_a_large_revision()
-    assert (False, False) == (stream.handler.has_room, stream.handler.reading)
+    assert (False, False) == (stream.handler.accepts_events, stream.handler.reading)
 
 
 def test_waiting_fragments_are_dropped_when_the_client_is_gone() -> None:
@@ -241,7 +249,7 @@ def test_a_stream_that_waits_to_end_takes_no_more_requests() -> None:
 
 def test_a_watcher_goes_on_after_a_revision_that_took_several_turns() -> None:
     """The client has read everything before the last turn, so no further report of the transport would resume the watcher."""
-    nodes, later = Nodes(1, segment_bytes=16 << 20), []
+    nodes, later = InProcessCluster(1, segment_bytes=16 << 20), []
     node = nodes.lead()
     budget = SharedBudget(node.clock, later.append, budget_ns=0)
     budget.spent()
@@ -257,7 +265,7 @@ def test_a_watcher_goes_on_after_a_revision_that_took_several_turns() -> None:
 @pytest.mark.interpreted
 def test_a_hot_key_is_encoded_once_and_sent_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Requests are served in between."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     node, encoded, encode = nodes.lead(), [], gateway_watch._encode_fragment
     monkeypatch.setattr(gateway_watch, "_encode_fragment", lambda *given: encoded.append(1) or encode(*given))
     streams = [watching(node, key=b"hot") for _ in range(100)]
@@ -278,7 +286,7 @@ def test_progress_marks_pass_what_is_not_shown() -> None:
     stream.ask(progress=True)
     nodes.tick(6)
     assert [] == stream.events()
-    assert [1, 2, 2, 2] == [Position.decode(each.position).spans[0][2] for each in stream.read()]
+    assert [1, 2, 2, 2] == [WatchPosition.decode(each.position).spans[0][2] for each in stream.read()]
 
 
 def test_a_position_holds_for_slots_whatever_the_shards_were() -> None:
@@ -287,7 +295,7 @@ def test_a_position_holds_for_slots_whatever_the_shards_were() -> None:
     low, high = sorted([b"a", b"b"], key=slot_of)
     for key in (low, high, low, high):
         nodes.put(nodes[LEADER], key)
-    position = Position(77, [(0, slot_of(high), 3), (slot_of(high), SLOT_COUNT, 0)]).encode()
+    position = WatchPosition(77, [(0, slot_of(high), 3), (slot_of(high), SLOT_COUNT, 0)]).encode()
     assert [high, high] == watching(nodes[LEADER], position=position).keys()
 
 
@@ -295,7 +303,7 @@ def test_a_shard_that_gives_slots_away_ends_its_watchers() -> None:
     """Their position never passes changes that happen in another shard."""
     nodes = cluster()
     stream = watching(nodes[FOLLOWER])
-    nodes[LEADER].engine.own_proposals.propose(SHARD, SetOwnership(((Slot(0), Slot(9)),), 99), lambda result: None)
+    nodes[LEADER].engine.internal_proposals.propose(SHARD, SetOwnership(((Slot(0), Slot(9)),), 99), lambda result: None)
     nodes.until(lambda: stream.last.ended, "the end")
     assert stream.last.error.retryable
 
@@ -308,16 +316,16 @@ def test_a_shard_that_gives_slots_away_ends_its_watchers() -> None:
         ({"key": bytes(600)}, "key_bytes_max"),
         ({"kinds": [9]}, "kinds"),
         ({"position": "é"}, "damaged"),
-        ({"position": Position(77, [(0, SLOT_COUNT, 0), (1, 2, 0)]).encode()}, "damaged"),
-        ({"position": Position(77, [(0, SLOT_COUNT, 0)], 16).encode()}, "another namespace"),
-        ({"position": Position(78, [(0, SLOT_COUNT, 0)]).encode()}, "another cluster"),
-        ({"position": Position(77, [(0, 1, 0)]).encode()}, "other keys"),
-        ({"position": Position(77, [(0, SLOT_COUNT, 5)]).encode()}, "ahead"),
+        ({"position": WatchPosition(77, [(0, SLOT_COUNT, 0), (1, 2, 0)]).encode()}, "damaged"),
+        ({"position": WatchPosition(77, [(0, SLOT_COUNT, 0)], 16).encode()}, "another namespace"),
+        ({"position": WatchPosition(78, [(0, SLOT_COUNT, 0)]).encode()}, "another cluster"),
+        ({"position": WatchPosition(77, [(0, 1, 0)]).encode()}, "other keys"),
+        ({"position": WatchPosition(77, [(0, SLOT_COUNT, 5)]).encode()}, "ahead"),
     ],
 )
 def test_a_bad_watcher_is_refused_and_the_stream_lives_on(create: dict[str, Any], words: str) -> None:
     """Its number is free again."""
-    stream = watching(Nodes(1).lead(), **create)
+    stream = watching(InProcessCluster(1).lead(), **create)
     assert words in stream.last.error.message
     assert stream.watch().last.created
 
@@ -329,15 +337,15 @@ def test_watchers_need_permission_and_room() -> None:
         def authorize(self, peer: object, method: str, accesses: Any) -> None:
             raise PermissionDenied(f"{accesses[0].lo} to {accesses[0].hi}")
 
-    node = Nodes(1).lead()
+    node = InProcessCluster(1).lead()
     assert "b'a' to b'b'" == Stream(node, replace(GATEWAY, authorizer=Nobody())).watch(prefix=b"a").last.error.message
-    node = Nodes(1, watch_cursors_max=1).lead()
+    node = InProcessCluster(1, watch_cursors_max=1).lead()
     assert "OVERLOADED" == watching(node).watch(1).last.error.reason
 
 
 def test_watchers_share_a_stream() -> None:
     """One is cancelled and the other goes on; a number that is used twice ends the stream."""
-    nodes = Nodes(1)
+    nodes = InProcessCluster(1)
     stream = watching(nodes.lead()).watch(1)
     stream.ask(cancel=True)
     assert put_many(nodes, 1, 1) == stream.keys(1)

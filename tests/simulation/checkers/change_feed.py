@@ -5,16 +5,16 @@ saying so, and one that says so wrongly: whatever follows a shard's state by its
 from __future__ import annotations
 
 from raftcache.ids import Index
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import TABLE_DATA, data_prefix, decode_record, table_end
-from raftcache.statemachine.tables.changes import Changes
+from raftcache.statemachine.tables.changes import ChangeList
 from raftcache.statemachine.tables.leases import MEMBERS
 
 
-class Picture:
+class ChangeFeedCopy:
     """The keys of one machine: as they were when it was first seen, and changed since by what it tells."""
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
         self._keys = _stored(machine)
         """By record key: revision and value."""
@@ -22,7 +22,7 @@ class Picture:
         self._problem = ""
         machine.subscribe(self._take)
 
-    def _take(self, index: Index, changes: Changes) -> None:
+    def _take(self, index: Index, changes: ChangeList) -> None:
         revisions = [change.revision for change in changes]
         being_applied = self.machine.applied_index + self.machine.mid_entry
         if index <= self._index or index != being_applied or revisions != sorted(revisions):
@@ -46,7 +46,7 @@ class Picture:
         return self._problem
 
 
-def _stored(machine: Machine) -> dict[bytes, tuple[int, bytes]]:
+def _stored(machine: StateMachine) -> dict[bytes, tuple[int, bytes]]:
     keys = {}
     for key, record in machine._keys.records.scan(TABLE_DATA, table_end(TABLE_DATA)):
         if key.startswith(data_prefix(MEMBERS)):  # They follow from the keys, and are not told.

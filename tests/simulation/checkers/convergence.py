@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult
@@ -23,7 +23,7 @@ def not_converged(world: World) -> list[str]:
     problems = [f"a copy of node {each.node} still runs" for each in world.impostors if not each.condemned]
     problems += world.budget.unrepaired()
     states: dict[ShardId, set[tuple[int, int]]] = {}
-    directories: dict[int, Directory] = {}
+    directories: dict[int, ClusterMetadata] = {}
     for node in world.nodes.values():
         engine = node.engine
         if node.condemned:
@@ -32,7 +32,7 @@ def not_converged(world: World) -> list[str]:
             problems.append(f"node {node.node} is not up at the end")
         if engine is None:
             continue  # not taken in yet
-        directories[engine.directory.epoch] = engine.directory
+        directories[engine.metadata.epoch] = engine.metadata
         for replica_id, absent in engine.lifecycle.absent.items():
             problems.append(f"replica {replica_id} is absent at the end: {absent.reason}")
         for replica in engine.replicas.values():
@@ -52,7 +52,7 @@ def not_converged(world: World) -> list[str]:
     return problems + _misplaced(world, directories[max(directories)])
 
 
-def _misplaced(world: World, directory: Directory) -> list[str]:
+def _misplaced(world: World, directory: ClusterMetadata) -> list[str]:
     """The newest directory, the groups' own logs and what is on the nodes must be one and the same in the end."""
     problems = []
     for shard in directory.shards.values():
@@ -69,11 +69,11 @@ def _misplaced(world: World, directory: Directory) -> list[str]:
             if replica is not None:
                 here[replica.replica_id] = node.node
                 members = {*replica.raft.configuration.voters, *replica.raft.configuration.learners}
-                led = led or replica.leads
+                led = led or replica.is_leader
                 placed = shard.replica(replica.replica_id)
                 if placed is not None and placed.membership == "voter" and not replica.raft.promotable():
                     problems.append(f"replica {replica.replica_id} of shard {shard.shard} votes and cannot lead")
-                if replica.leads and members != set(listed):
+                if replica.is_leader and members != set(listed):
                     problems.append(f"shard {shard.shard} has the members {members}, listed are {set(listed)}")
         if here != listed:
             problems.append(f"shard {shard.shard} is at {here}, listed at {listed}")
@@ -89,7 +89,7 @@ def miscounted(world: World, counters: list[Counter]) -> list[str]:
         for node in world.nodes.values():
             engine = node.engine
             replica = engine.local(engine.owner(slot_of(counter.key))) if engine is not None else None
-            if replica is not None and replica.leads and replica.machine is not None:
+            if replica is not None and replica.is_leader and replica.machine is not None:
                 result = replica.machine.read(Get(counter.key), slot_of(counter.key))
                 assert isinstance(result, GetResult), result
                 value = int(result.entry.value) if result.entry is not None else 0

@@ -38,10 +38,10 @@ from raftcache.raft.messages import (
 from raftcache.raft.quorum import majority_of
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MS
-from raftcache.statemachine.machine import Machine
-from raftcache.statemachine.tables.changes import Change, ChangeKind, Changes
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.tables.changes import Change, ChangeKind, ChangeList
 from raftcache.storage.wal.wal import ReplicaLog, Wal
-from tests.simulation.checkers.change_feed import Picture
+from tests.simulation.checkers.change_feed import ChangeFeedCopy
 from tests.simulation.checkers.durability import entry_survives, hard_state_left, log_left
 from tests.simulation.checkers.limits import over_limits
 
@@ -95,7 +95,7 @@ class _GhostLog:
     """Applied index -> what identifies the state there."""
 
 
-class Ghost:
+class InvariantChecker:
     """See the module. The world's; calls `world.fail`."""
 
     def __init__(self, world: World) -> None:
@@ -113,13 +113,13 @@ class Ghost:
         """What is on the platters of nodes that are down."""
         self.changes: dict[tuple[ShardId, int], list[Change]] = {}
         """What each revision of each shard changed in the default namespace."""
-        self._pictures: dict[ReplicaId, Picture] = {}
+        self._pictures: dict[ReplicaId, ChangeFeedCopy] = {}
         self._looks = 0
         self._turn = 0
         """The node whose platter is read next, while it runs."""
         self.clocks_ms: dict[ShardId, int] = {}
         """The latest shard time that any replica has applied."""
-        self.on_applied: list[Callable[[Machine], None]] = []
+        self.on_applied: list[Callable[[StateMachine], None]] = []
         """Called after each event in which a replica has applied entries."""
         self.on_configured: list[Callable[[SimulatedNode, Replica], None]] = []
         """Called after each event in which a leader has appended a configuration."""
@@ -225,7 +225,7 @@ class Ghost:
             self._wals[node.node] = engine.wal
         picture = self._pictures.get(replica.replica_id)
         if replica.machine is not None and (picture is None or picture.machine is not replica.machine):
-            self._pictures[replica.replica_id] = Picture(replica.machine)
+            self._pictures[replica.replica_id] = ChangeFeedCopy(replica.machine)
             replica.machine.subscribe(partial(self._on_changes, replica.shard))
         if raft.term < seen.term or log.commit < seen.commit:
             self._fail("going back", replica, f"term {seen.term} -> {raft.term}, commit {seen.commit} -> {log.commit}")
@@ -256,10 +256,10 @@ class Ghost:
         seen.term, seen.role, seen.commit = raft.term, raft.role, log.commit
         seen.last_index, seen.last_term, seen.applied = log.last_index, log.last_term, log.applied
 
-    def _on_changes(self, shard: ShardId, index: Index, changes: Changes) -> None:
+    def _on_changes(self, shard: ShardId, index: Index, changes: ChangeList) -> None:
         found: dict[tuple[ShardId, int], list[Change]] = {}
         for change in changes:
-            if change.kind is not ChangeKind.RETIMED and not change.namespace:
+            if change.kind is not ChangeKind.TTL_CHANGED and not change.namespace:
                 found.setdefault((shard, change.revision), []).append(change)
         self.changes |= found
 
@@ -450,7 +450,7 @@ class Ghost:
         """What the new process knows of everything that was promised."""
         self._left.pop(node.node, None)
         if node.engine is not None and node.node in self._wals:
-            if node.flipped_segment in node.engine.wal._tail.segments and not node.engine.wal.vacating:
+            if node.flipped_segment in node.engine.wal._tail.segments and not node.engine.wal.evacuating:
                 self._world.fail(
                     "unnoticed damage",
                     f"node {node.node} goes on with segment {node.flipped_segment}, where a bit flipped",

@@ -22,12 +22,12 @@ def over_limits(engine: Engine) -> list[str]:
         if value > limit:
             found.append(f"{what}: {value}, at most {limit}")
 
-    hold("requests in flight", len(engine.requests), settings.in_flight_requests_max)
-    if len(engine.log._group) > READIES_HELD_MAX:
+    hold("requests in flight", len(engine.pending), settings.in_flight_requests_max)
+    if len(engine.log._batch) > READIES_HELD_MAX:
         # What must be synced may not be dropped, and is kept beyond it; there is no more of it than of promises.
-        promises = sum(not ready.must_sync for _, ready in engine.log._group)
+        promises = sum(not ready.must_sync for _, ready in engine.log._batch)
         hold("promises held", promises, READIES_HELD_MAX)
-        hold("readies held that must be synced", len(engine.log._group) - promises, READIES_HELD_MAX)
+        hold("readies held that must be synced", len(engine.log._batch) - promises, READIES_HELD_MAX)
     hold("recent entries of all logs", engine.wal.cache.bytes_held, WAL.cache_bytes_max)
     # What calls for a checkpoint, four times: while one is being made as much again may come in, and twice that while the node rests.
     held = len(engine.replicas) * 4 * (settings.log_bytes_per_checkpoint + settings.trailing_log_bytes)

@@ -21,7 +21,7 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put
 from tests.simulation.checkers.convergence import run_until
-from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
@@ -115,7 +115,7 @@ def _catalog_committed(world: World) -> bool:
     for node in world.healed:
         engine = world.nodes[node].engine
         replica = engine.local(CATALOG_SHARD) if engine is not None else None
-        if replica is not None and replica.leads and replica.raft.committed_in_own_term():
+        if replica is not None and replica.is_leader and replica.raft.committed_in_own_term():
             return True
     return False
 
@@ -140,7 +140,7 @@ class Probe:
             return
         self._attempt += 1
         attempt = self._attempt
-        self.world.after(self._timeout_ns + 100 * MS, lambda: self._again(attempt), kind=Kind.CLIENT)
+        self.world.after(self._timeout_ns + 100 * MS, lambda: self._again(attempt), kind=EventKind.CLIENT)
         nodes = [node for node in self.world.reachable() if node.engine is not None]
         if not nodes:
             return
@@ -166,7 +166,7 @@ class Probe:
             if isinstance(reply.result, Overloaded):
                 # It shared an entry with others' values, which did not fit. Clients try again soon; so must the probe.
                 self.world.after(
-                    self._random.randint(1, 50) * MS, partial(self._again, self._attempt), kind=Kind.CLIENT
+                    self._random.randint(1, 50) * MS, partial(self._again, self._attempt), kind=EventKind.CLIENT
                 )
             elif isinstance(reply.result, OutcomeUnknown):
                 self._timeout_ns = min(self._timeout_ns * 3 // 2, TIMEOUT_NS_MAX)

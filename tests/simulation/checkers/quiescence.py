@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 
-class Sleepers:
+class QuiescenceChecker:
     """Of one node."""
 
     def __init__(self, world: World) -> None:
@@ -27,9 +27,9 @@ class Sleepers:
         world, settings = self._world, engine.settings
         before, self._forsaken_ticks = self._forsaken_ticks, {}
         for replica in engine.replicas.values():
-            if not replica.asleep:
+            if not replica.is_quiesced:
                 continue
-            world.ghost.count("ticks slept by leaders" if replica.leads else "ticks slept by followers")
+            world.ghost.count("ticks slept by leaders" if replica.is_leader else "ticks slept by followers")
             if self._is_forsaken(engine, replica):
                 ticks = self._forsaken_ticks[replica] = before.get(replica, 0) + 1
                 slow_ms = max((fault.number for fault in world.plan.faults if fault.kind == "slow link"), default=0)
@@ -42,9 +42,11 @@ class Sleepers:
         found = [
             node.engine.local(replica.shard)
             for node in world.nodes.values()
-            if node.engine is not None and (node.node, engine.places.node) not in world.cuts
+            if node.engine is not None and (node.node, engine.registry.node) not in world.cuts
         ]
         heard = [each for each in found if each is not None and not each.stopped and each.raft.term == raft.term]
         return (
-            2 * len(heard) <= len(raft.configuration.voters) if replica.leads else not any(each.leads for each in heard)
+            2 * len(heard) <= len(raft.configuration.voters)
+            if replica.is_leader
+            else not any(each.is_leader for each in heard)
         )

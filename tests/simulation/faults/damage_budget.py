@@ -26,8 +26,8 @@ from raftcache.errors import UnsupportedVersion
 from raftcache.ids import Index, NodeId, ShardId
 from raftcache.storage.wal.format import (
     BATCH_MAGIC_BYTES,
-    BatchHeader,
-    Entries,
+    EntriesRecord,
+    WalBatchHeader,
     decode_records,
     position_of,
     read_batch,
@@ -56,10 +56,10 @@ _EntryId = tuple[ShardId, Index, int]
 class _Batch:
     path: str
     position: int
-    header: BatchHeader
+    header: WalBatchHeader
 
 
-class Budget:
+class DamageBudget:
     """See the module. One per world."""
 
     def __init__(self, world: World) -> None:
@@ -178,7 +178,7 @@ class Budget:
             (wal.shard(record.replica), Index(index), term)
             for batch in batches
             for record in decode_records(node.disk.content(batch.path), batch.header, batch.path)
-            if isinstance(record, Entries) and record.replica in wal.replicas()
+            if isinstance(record, EntriesRecord) and record.replica in wal.replicas()
             for index, term in enumerate(record.terms, record.first_index)
         ]
 

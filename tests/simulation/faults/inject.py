@@ -27,7 +27,7 @@ from raftcache.storage.wal.hard_state import hard_state_paths
 from tests.simulation.faults.plan import Fault
 from tests.simulation.workloads.clients import visit
 from tests.simulation.world.constants import DATA
-from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.event_kinds import EventKind
 from tests.simulation.world.handshakes import all_know_better
 from tests.simulation.world.nodes import Crashed, SimulatedNode
 
@@ -50,9 +50,9 @@ HEIR_MS = 20
 def inject(world: World) -> None:
     """Puts the whole script on the heap."""
     for node in world.nodes.values():
-        world.after(DEGRADED_AFTER_MS * MS, node.free_disk, kind=Kind.FAULT)
+        world.after(DEGRADED_AFTER_MS * MS, node.free_disk, kind=EventKind.FAULT)
     for fault in world.plan.faults:
-        world.after(fault.at_ms * MS, partial(_do, world, fault), kind=Kind.FAULT)
+        world.after(fault.at_ms * MS, partial(_do, world, fault), kind=EventKind.FAULT)
 
 
 def _do(world: World, fault: Fault) -> None:
@@ -74,13 +74,13 @@ def _do(world: World, fault: Fault) -> None:
             world.leader_back_ns = world.outage_until_ns
     if leader is not None:
         for later_ms in range(0, fault.for_ms + 1_500, VISIT_MS):
-            world.after(later_ms * MS, partial(_visit, world, leader), kind=Kind.CLIENT)
+            world.after(later_ms * MS, partial(_visit, world, leader), kind=EventKind.CLIENT)
         if fault.kind == "isolate":
             # Somebody wants its place at once, and must not get it while it may rely on the others.
             heir = world.nodes[
                 [other for other in world.nodes if other != leader][fault.number % (len(world.nodes) - 1)]
             ]
-            world.after(HEIR_MS * MS, partial(_campaign, heir), kind=Kind.FAULT, node=heir)
+            world.after(HEIR_MS * MS, partial(_campaign, heir), kind=EventKind.FAULT, node=heir)
     node = world.nodes.get(NodeId(fault.node))
     world.note(fault.node, f"* {fault.kind}{f' n{fault.to}' if fault.to else ''} {fault.how}".rstrip())
     world.ghost.tally[f"fault: {fault.kind}"] = world.ghost.tally.get(f"fault: {fault.kind}", 0) + 1
@@ -101,7 +101,7 @@ def _do(world: World, fault: Fault) -> None:
             def mend() -> None:
                 world.slow.pop(_link(fault), None)
 
-            world.after(fault.for_ms * MS, mend, kind=Kind.FAULT)
+            world.after(fault.for_ms * MS, mend, kind=EventKind.FAULT)
         case "crash all":
             for each in world.nodes.values():
                 if each.host is not None:
@@ -149,7 +149,7 @@ def _campaign(node: SimulatedNode) -> None:
         for replica in node.engine.replicas.values():
             if not replica.stopped:
                 replica.raft.campaign(node.clock.monotonic_ns())
-                node.engine.agenda.touch(replica)
+                node.engine.ready_queue.add(replica)
 
 
 def _leader(world: World, number: int) -> NodeId | None:
@@ -158,7 +158,7 @@ def _leader(world: World, number: int) -> NodeId | None:
     leading = [
         (replica.raft.term, node.node)
         for node in world.nodes.values()
-        if node.engine is not None and (replica := node.engine.local(ShardId(shard))) is not None and replica.leads
+        if node.engine is not None and (replica := node.engine.local(ShardId(shard))) is not None and replica.is_leader
     ]
     return max(leading)[1] if leading else None
 
@@ -183,7 +183,7 @@ def _do_to(node: SimulatedNode, fault: Fault) -> None:
             node.disk.inject(fault.how, errno.EIO)
         case "full disk":
             node.disk.capacity_bytes = node.disk.used_bytes() + fault.number
-            world.after(fault.for_ms * MS, node.free_disk, kind=Kind.FAULT)
+            world.after(fault.for_ms * MS, node.free_disk, kind=EventKind.FAULT)
         case "slow disk":
             until = world.now_ns + fault.for_ms * MS
             node.disk_slow_until = max(node.disk_slow_until, until)
@@ -201,7 +201,7 @@ def _do_to(node: SimulatedNode, fault: Fault) -> None:
             node.armed, node.armed_skip = fault.kind.removeprefix("crash on "), fault.number
         case _ if engine is not None:
             # On the node's own loop, like everything else that calls the engine.
-            world.after(0, lambda: _do_legal(node, engine, fault), kind=Kind.FAULT, node=node)
+            world.after(0, lambda: _do_legal(node, engine, fault), kind=EventKind.FAULT, node=node)
         case _:
             pass  # it belongs to no cluster yet
 
@@ -218,16 +218,16 @@ def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
     match fault.kind:
         case "campaign":
             replica.raft.campaign(node.clock.monotonic_ns())
-            engine.agenda.touch(replica)
+            engine.ready_queue.add(replica)
         case "checkpoint":
-            if replica.machine is not None and not engine.checkpointing._running:
-                engine.checkpointing.begin(replica)
+            if replica.machine is not None and not engine.checkpointer._running:
+                engine.checkpointer.begin(replica)
         case "lose state":
             engine.lifecycle.rebuild(replica, "simulated")
         case "transfer":
-            if replica.leads:
+            if replica.is_leader:
                 try:
-                    engine.leaderships.transfer(replica)
+                    engine.leader_transfers.transfer(replica)
                 except (PreconditionFailed, RaftCacheError):
                     pass
         case _:
@@ -271,7 +271,7 @@ def _flip_in_log(node: SimulatedNode, number: int) -> None:
     if engine is None:
         return
     tail = engine.wal._tail
-    proven = tail.vouched
+    proven = tail.durable_watermark
     segment = tail.segments.get(proven >> OFFSET_BITS)
     offset = proven & ((1 << OFFSET_BITS) - 1)
     if segment is None or offset <= SEGMENT_HEADER_BYTES:

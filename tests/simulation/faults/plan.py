@@ -18,7 +18,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from raftcache.catalog.placement import Site
+from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
 from raftcache.shard.settings import MS, EngineSettings
@@ -151,10 +151,10 @@ class Plan:
             return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0)
         return replace(settings, heal=False, balance=False, balance_leaders=False)
 
-    def site_of(self, node: int) -> Site:
+    def site_of(self, node: int) -> Locality:
         """With the planner, the last spare shares the host of the first node."""
         host = 1 if node == self.nodes + self.spares else node
-        return Site(zone="abc"[host % self.zones], host=f"h{host}") if self.planner else Site()
+        return Locality(zone="abc"[host % self.zones], host=f"h{host}") if self.planner else Locality()
 
     def may_refuse(self) -> bool:
         """Whether a node may find damage with which it does not start."""
@@ -232,7 +232,7 @@ def sleepy(plan: Plan) -> Plan:
     faults.append(Fault(draw.randrange(2_500, 4_000), kind, node, to=to, for_ms=5_000))
     return replace(
         plan,
-        settings=replace(plan.settings, sleep_after_ticks=draw.choice([1, 1, 3])),
+        settings=replace(plan.settings, quiesce_after_ticks=draw.choice([1, 1, 3])),
         faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
         features=draw.choice([(), (), plan.features]),
         operate_every_ms=5 * plan.operate_every_ms,
@@ -408,10 +408,10 @@ def _settings(draw: random.Random, *, slow: bool) -> EngineSettings:
     # A timeout that no round trip keeps within elects nobody: the operator's mistake, and a seed without commands.
     election_timeout_ticks = 10 if slow else draw.choice([5, 5, 10])
     return EngineSettings(
-        patience_ns=patience_ns,
+        leader_timeout_ns=patience_ns,
         election_timeout_ticks=election_timeout_ticks,
         heartbeat_ticks=election_timeout_ticks // 5,
-        sleep_after_ticks=0,
+        quiesce_after_ticks=0,
         log_bytes_per_checkpoint=draw.choice([2_000, 20_000, 1 << 20]),
         trailing_log_bytes=draw.choice([0, 1_000]),
         log_bytes_max=draw.choice([200 << 10, 1 << 30]),

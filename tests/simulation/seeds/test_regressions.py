@@ -66,7 +66,7 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     victim = next(
         node
         for node in world.nodes.values()
-        if node.engine is not None and not any(replica.leads for replica in node.engine.replicas.values())
+        if node.engine is not None and not any(replica.is_leader for replica in node.engine.replicas.values())
     )
     assert victim.engine is not None
     raft = next(replica.raft for replica in victim.engine.replicas.values() if replica.raft.commit > 10)

@@ -10,7 +10,7 @@ from tests.simulation.checkers.history import Event, History, violations
 from tests.simulation.faults.plan import draw_plan, leased
 from tests.simulation.run import run
 from tests.simulation.shrink import shrink
-from tests.simulation.world.timeline import Lanes
+from tests.simulation.world.timeline import Timeline
 from tests.simulation.zoo import BUGS, Patches, broken
 
 SEEDS = range(1000, 1060)
@@ -159,7 +159,7 @@ def test_a_failing_script_is_shrunk_to_what_matters() -> None:
 
 def test_lanes_show_who_did_what_and_when() -> None:
     """One lane per node, time downwards; notes of one moment stand together."""
-    lanes = Lanes(2)
+    lanes = Timeline(2)
     lanes.add(1_000_000, 1, "start")
     lanes.add(1_000_000, 1, "leader_changed")
     lanes.add(7_000_000, 2, "END (torn)")

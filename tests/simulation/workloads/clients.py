@@ -13,7 +13,7 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult, Put, WriteResult
 from tests.simulation.checkers.history import Event
-from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
@@ -46,7 +46,7 @@ class Client:
         self._later(self.random.randrange(50))
 
     def _later(self, delay_ms: int) -> None:
-        self.world.after(delay_ms * MS, self._next, kind=Kind.CLIENT)
+        self.world.after(delay_ms * MS, self._next, kind=EventKind.CLIENT)
 
     def _next(self) -> None:
         if self.stopped:
@@ -94,7 +94,7 @@ def _ask(world: World, event: Event, operation: Put | Get, node: SimulatedNode, 
     request = Request(None, operation, slot_of(event.key), node.clock.monotonic_ns() + timeout_ns)
     sink = _Sink(world, event, node, done)
     world.submit(node, request, sink)
-    world.after(timeout_ns + GRACE_NS, sink.give_up, kind=Kind.CLIENT)
+    world.after(timeout_ns + GRACE_NS, sink.give_up, kind=EventKind.CLIENT)
 
 
 class _Sink:
@@ -151,7 +151,7 @@ class StaleReader:
 
     def start(self) -> None:
         every_ms = max(STALE_EVERY_MS, self.world.plan.pause_ms_max // 4)
-        self.world.after(self.random.randrange(1, every_ms) * MS, self._next, kind=Kind.CLIENT)
+        self.world.after(self.random.randrange(1, every_ms) * MS, self._next, kind=EventKind.CLIENT)
 
     def _next(self) -> None:
         if self.stopped:

@@ -24,7 +24,7 @@ from raftcache.statemachine.operations import (
     SessionResult,
     SessionStamp,
 )
-from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,7 +63,7 @@ class Counter:
 
     def start(self) -> None:
         self.values = []
-        self.world.after(self.random.randrange(100) * MS, self._next, kind=Kind.CLIENT)
+        self.world.after(self.random.randrange(100) * MS, self._next, kind=EventKind.CLIENT)
 
     def _next(self) -> None:
         if self.stopped:
@@ -78,21 +78,21 @@ class Counter:
         node = self._node()
         owner = node.engine.owner(slot_of(self.key)) if node is not None and node.engine is not None else ShardId(-1)
         if node is None or owner < 0:
-            self.world.after(100 * MS, self._next, kind=Kind.CLIENT)
+            self.world.after(100 * MS, self._next, kind=EventKind.CLIENT)
             return
         self.shard = owner
 
         def opened(result: Result | RaftCacheError | None) -> None:
             if isinstance(result, SessionResult):
                 self.session, self.sequence = result.session, 0
-            self.world.after(self.random.randrange(1, 50) * MS, self._next, kind=Kind.CLIENT)
+            self.world.after(self.random.randrange(1, 50) * MS, self._next, kind=EventKind.CLIENT)
 
         self._submit(node, OpenSession(), Slot(-1), None, opened)
 
     def _increment(self) -> None:
         node = self._node()
         if node is None:
-            self.world.after(100 * MS, self._increment, kind=Kind.CLIENT)
+            self.world.after(100 * MS, self._increment, kind=EventKind.CLIENT)
             return
         stamp = SessionStamp(self.session, self.sequence, self.sequence)
         self._submit(node, Increment(self.key), slot_of(self.key), stamp, self._answered)
@@ -105,17 +105,17 @@ class Counter:
             if self.values and result.value <= self.values[-1]:
                 self.problem = f"counter {self.number} went from {self.values[-1]} to {result.value}"
             self.values.append(result.value)
-            self.world.after(pause_ns, self._next, kind=Kind.CLIENT)
+            self.world.after(pause_ns, self._next, kind=EventKind.CLIENT)
         elif isinstance(result, SessionExpired):
             # A retry whose first attempt may have counted.
             self.unknown += 1
             self.session = 0
-            self.world.after(pause_ns, self._next, kind=Kind.CLIENT)
+            self.world.after(pause_ns, self._next, kind=EventKind.CLIENT)
         else:
             # Refused, unknown or silent: the same stamp again, through another node. Also where it is stopped: what was
             # begun is brought to its end.
             self.retries += 1
-            self.world.after(pause_ns, self._increment, kind=Kind.CLIENT)
+            self.world.after(pause_ns, self._increment, kind=EventKind.CLIENT)
 
     def _node(self) -> SimulatedNode | None:
         up = [node for node in self.world.reachable() if node.engine is not None]
@@ -134,7 +134,7 @@ class Counter:
         request = Request(None, operation, slot, deadline_ns, shard=shard, stamp=stamp)
         sink = Once(node, node.life, done)
         self.world.submit(node, request, sink)
-        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=Kind.CLIENT)
+        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
 
     def problems(self, value: int) -> list[str]:
         """What is wrong if the cluster says `value`."""

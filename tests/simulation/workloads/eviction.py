@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.ids import Index
 from raftcache.shard.replica.replica import Replica
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
 from raftcache.statemachine.operations import Evict, Get, GetResult, Put, SetNamespaces
-from raftcache.statemachine.tables.changes import ChangeKind, Changes
+from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.namespaces import Eviction
 from tests.framework.statemachine.shard import commands_in
 from tests.simulation.workloads.feature import Feature, Outcome
@@ -29,12 +29,14 @@ TTL_MS = 1 << 36
 """No key expires, whatever clocks do."""
 
 
-class Evicting(Feature):
-    """See the module."""
+class EvictionWorkload(Feature):
+    """Overfills a small namespace that evicts, while its policy and its quota change."""
+
+    random_stream = "Evicting"
 
     def start(self) -> None:
         self._number = 0
-        self._followed: set[Machine] = set()
+        self._followed: set[StateMachine] = set()
         self._reads: dict[bytes, set[tuple[int, int]]] = {}
         """Of each key: the revisions of its reads, each with that of the write that it found, or 0."""
         self.later(100, self._configure)
@@ -46,15 +48,15 @@ class Evicting(Feature):
         for replica, machine in self._states():
             if self._number not in machine.namespaces.evicting:
                 continue
-            if machine.namespaces.is_over(self._number):
+            if machine.namespaces.is_over_share(self._number):
                 left.append(f"replica {replica.replica_id} is beyond its share")
             stored = machine.table.records.keys(data_prefix(self._number), data_prefix(self._number + 1), KEYS)
-            ranking = machine.table.rankings.get(self._number)
+            ranking = machine.table.eviction_policies.get(self._number)
             if ranking is not None and sorted(ranking.victims(KEYS)) != [key[DATA_PREFIX_BYTES:] for key in stored]:
                 left.append(f"replica {replica.replica_id} ranks other keys than it has")
         return left
 
-    def _states(self) -> Iterator[tuple[Replica, Machine]]:
+    def _states(self) -> Iterator[tuple[Replica, StateMachine]]:
         for node in self.world.nodes.values():
             for replica in node.engine.replicas.values() if node.engine is not None else ():
                 if replica.machine is not None and not replica.stopped:
@@ -64,17 +66,17 @@ class Evicting(Feature):
         policy = self.random.choice([Eviction.LRU, Eviction.LFU, Eviction.TTL])
         change = NamespaceChange(keys_max=self.random.randint(4, 16), eviction=policy, default_ttl_ms=TTL_MS)
 
-        def changed(directory: Directory) -> Directory:
+        def changed(directory: ClusterMetadata) -> ClusterMetadata:
             old = directory.namespaces
             new = old.with_changed(NAME, change) if NAME in old.by_name else old.with_new(NAME, change)
             return replace(directory, namespaces=new)
 
         def done(outcome: object) -> None:
-            if isinstance(outcome, Directory) and NAME in outcome.namespaces.by_name:
+            if isinstance(outcome, ClusterMetadata) and NAME in outcome.namespaces.by_name:
                 self._number = outcome.namespaces.named(NAME).number
 
         if engines := [node.engine for node in self.world.reachable() if node.engine is not None]:
-            self.random.choice(engines).shared_directory.update(changed, done)
+            self.random.choice(engines).replicated_metadata.update(changed, done)
         self.later(4_000 if self._number else 500, self._configure)
 
     def _use(self) -> None:
@@ -99,7 +101,7 @@ class Evicting(Feature):
             reads.add((outcome.revision, written))
         self.later(150, self._use)
 
-    def _on_changes(self, replica: Replica, machine: Machine, index: Index, changes: Changes) -> None:
+    def _on_changes(self, replica: Replica, machine: StateMachine, index: Index, changes: ChangeList) -> None:
         evicted = [
             each.before() for each in changes if (each.kind, each.namespace) == (ChangeKind.EVICTED, self._number)
         ]

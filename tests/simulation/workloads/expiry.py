@@ -19,7 +19,7 @@ MISSES = 3
 
 
 @dataclass(slots=True)
-class Story:
+class KeyHistory:
     """Of one key."""
 
     put: Put
@@ -30,8 +30,10 @@ class Story:
     """As a read has told it."""
 
 
-class Expiring(Feature):
-    """See the module."""
+class ExpiryWorkload(Feature):
+    """Writes keys with a TTL once, and reads each until well after it has expired."""
+
+    random_stream = "Expiring"
 
     def start(self) -> None:
         self._written = 0
@@ -59,20 +61,20 @@ class Expiring(Feature):
         put = Put(
             b"expiring%d" % self._written, b"v", ttl_ms=self.random.choice([30, 200, 900, 3_000, 6_000]), ttl_kind=kind
         )
-        self.ask(put, partial(self._on_written, Story(put, [(self.world.now_ns, put.ttl_ms)])))
+        self.ask(put, partial(self._on_written, KeyHistory(put, [(self.world.now_ns, put.ttl_ms)])))
 
-    def _on_written(self, story: Story, outcome: Outcome) -> None:
+    def _on_written(self, story: KeyHistory, outcome: Outcome) -> None:
         self.later(100, partial(self._read, story) if isinstance(outcome, WriteResult) else self._write)
 
-    def _check_log(self, story: Story) -> None:
+    def _check_log(self, story: KeyHistory) -> None:
         """After the event that brought the answer: only then has the ghost seen what it applied."""
         if self.world.ghost.clocks_ms[self.world.shard_of(story.put.key)] < story.expiry_ms:
             self.world.fail("expired by the log", f"{story.put.key!r} is missed, and the next leader may bring it back")
 
-    def _read(self, story: Story) -> None:
+    def _read(self, story: KeyHistory) -> None:
         self.ask(Get(story.put.key), partial(self._on_read, story, self.world.now_ns))
 
-    def _on_read(self, story: Story, sent_ns: int, outcome: Outcome) -> None:
+    def _on_read(self, story: KeyHistory, sent_ns: int, outcome: Outcome) -> None:
         put, sliding = story.put, story.put.ttl_kind is TtlKind.SLIDING
         if isinstance(outcome, GetResult) and outcome.entry is not None:
             story.expiry_ms = outcome.entry.expiry_ms

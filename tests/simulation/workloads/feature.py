@@ -12,7 +12,7 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import Operation, Result
 from tests.simulation.workloads.counters import TIMEOUT_NS, Once
-from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
     from tests.simulation.world.world import World
@@ -24,9 +24,12 @@ Outcome = Result | RaftCacheError | None
 class Feature:
     """Clients of one feature, with its invariants. They report a violation by `World.fail`."""
 
+    random_stream: str
+    """Seeds this workload's random numbers, together with the world's seed. Changing it changes what every seed does."""
+
     def __init__(self, world: World) -> None:
         self.world = world
-        self.random = random.Random(f"{type(self).__name__} {world.seed}")
+        self.random = random.Random(f"{self.random_stream} {world.seed}")
         self.stopped = False
 
     def start(self) -> None:
@@ -40,19 +43,19 @@ class Feature:
     def later(self, most_ms: int, function: Callable[[], None]) -> None:
         """After a random pause, unless the clients have stopped by then."""
         pause_ns = self.random.randint(1, most_ms) * MS
-        self.world.after(pause_ns, lambda: None if self.stopped else function(), kind=Kind.CLIENT)
+        self.world.after(pause_ns, lambda: None if self.stopped else function(), kind=EventKind.CLIENT)
 
     def ask(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
         """One attempt, through any node."""
         nodes = [node for node in self.world.reachable() if node.engine is not None]
         if not nodes:
-            self.world.after(100 * MS, lambda: done(None), kind=Kind.CLIENT)
+            self.world.after(100 * MS, lambda: done(None), kind=EventKind.CLIENT)
             return
         node = self.random.choice(nodes)
         request = Request(None, operation, operation.check(CEILINGS), node.clock.monotonic_ns() + TIMEOUT_NS)
         sink = Once(node, node.life, done)
         self.world.submit(node, request, sink)
-        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=Kind.CLIENT)
+        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
 
     def shard_time_passed_ms(self, key: bytes, since_ns: int) -> int:
         """The most that the time of the key's shard may have advanced: by the fastest clock, and by the wall clocks after outages."""

@@ -4,21 +4,21 @@ import random
 from dataclasses import replace
 
 from tests.simulation.faults.plan import Plan, draw_plan
-from tests.simulation.workloads.eviction import Evicting
-from tests.simulation.workloads.expiry import Expiring
+from tests.simulation.workloads.eviction import EvictionWorkload
+from tests.simulation.workloads.expiry import ExpiryWorkload
 from tests.simulation.workloads.feature import Feature
-from tests.simulation.workloads.jobs import Steering
-from tests.simulation.workloads.leases import Leasing, Locking
-from tests.simulation.workloads.quotas import Quotas
-from tests.simulation.workloads.watches import Watching
+from tests.simulation.workloads.jobs import JobWorkload
+from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
+from tests.simulation.workloads.quotas import QuotaWorkload
+from tests.simulation.workloads.watches import WatchWorkload
 
 FEATURES: dict[str, type[Feature]] = {
-    "quota": Quotas,
-    "evict": Evicting,
-    "ttl": Expiring,
-    "watch": Watching,
-    "lease": Leasing,
-    "lock": Locking,
+    "quota": QuotaWorkload,
+    "evict": EvictionWorkload,
+    "ttl": ExpiryWorkload,
+    "watch": WatchWorkload,
+    "lease": LeaseWorkload,
+    "lock": LockWorkload,
 }
 FIRST_SEED = 1040
 """Lower seeds have none, so that the tests which name them stay short."""
@@ -28,7 +28,7 @@ SHARE = 0.4
 def features_of(plan: Plan) -> list[type[Feature]]:
     """Each is drawn by itself: a new one leaves the others as they were."""
     if plan.planner:
-        return [Steering, *features_of(replace(plan, planner=False))[-1:]]
+        return [JobWorkload, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
         return [FEATURES[name] for name in plan.features]
     drawn = [kind for name, kind in FEATURES.items() if random.Random(f"{name} {plan.seed}").random() < SHARE]

@@ -13,9 +13,18 @@ from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftcache.catalog.changes.job_submit import with_cancel, with_op
-from raftcache.catalog.jobs import OPERATOR, Decommission, Drain, Goal, Label, Replace, Replicas, Undrain
-from raftcache.catalog.metadata import Directory, DirectoryShard, NodeState
+from raftcache.catalog.changes.job_submit import cancel_job, submit_job
+from raftcache.catalog.jobs import (
+    OPERATOR,
+    DecommissionSpec,
+    DrainSpec,
+    JobSpec,
+    LabelSpec,
+    ReplaceSpec,
+    ReplicaChangeSpec,
+    UndrainSpec,
+)
+from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata
 from raftcache.controller.balancer.convert import BY_PLANNER
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ReplicaId
@@ -35,8 +44,10 @@ NOTICED_MS = 5_000
 """After this, a running leader knows that a node is lost: the slowest link, and two election timeouts."""
 
 
-class Steering(Feature):
-    """See the module."""
+class JobWorkload(Feature):
+    """An operator who submits and cancels jobs of every kind while the balancer runs and a node is lost."""
+
+    random_stream = "Steering"
 
     def start(self) -> None:
         self._pause_ms = self.random.choice([500, 2_000, 8_000])
@@ -55,23 +66,29 @@ class Steering(Feature):
         self.later(self._pause_ms, self._operate)
         if (through := self._member()) is None:
             return
-        directory, now_ms = through.engine.directory, through.clock.wall_ms()
-        if directory.open_ops() and self.random.random() < self.world.plan.cancels:
+        directory, now_ms = through.engine.metadata, through.clock.wall_ms()
+        if directory.open_jobs() and self.random.random() < self.world.plan.cancels:
             self._update(
-                through, partial(with_cancel, op_id=self.random.choice(directory.open_ops()).id, now_ms=now_ms)
+                through, partial(cancel_job, job_id=self.random.choice(directory.open_jobs()).id, now_ms=now_ms)
             )
         else:
             self._file(through, self._goal(directory))
 
-    def _goal(self, directory: Directory) -> Goal:
+    def _goal(self, directory: ClusterMetadata) -> JobSpec:
         """Sensible or not: refusing is the cluster's job."""
         draw = self.random
         node, other = draw.sample(sorted(directory.nodes), 2)
         shard = directory.shards[draw.choice(sorted(directory.shards))]
-        move = Replicas(shard.shard, "move", draw.choice(shard.replicas).node, node)
-        goals = [move, move, move, Replicas(shard.shard, "add", node), Label((node,), {"zone": draw.choice("abc")})]
-        goals += [Drain((node,)), Undrain((node,)), Decommission((node,))]
-        return draw.choice(goals if directory.shards_on((other,)) else [*goals, Replace(node, other)])
+        move = ReplicaChangeSpec(shard.shard, "move", draw.choice(shard.replicas).node, node)
+        goals = [
+            move,
+            move,
+            move,
+            ReplicaChangeSpec(shard.shard, "add", node),
+            LabelSpec((node,), {"zone": draw.choice("abc")}),
+        ]
+        goals += [DrainSpec((node,)), UndrainSpec((node,)), DecommissionSpec((node,))]
+        return draw.choice(goals if directory.shards_on((other,)) else [*goals, ReplaceSpec(node, other)])
 
     def _chores(self) -> None:
         """Takes new nodes in and stops removed ones. After the faults, ends drains and cancels what has no host to go to."""
@@ -88,30 +105,30 @@ class Steering(Feature):
                 node.condemned = "it was removed"
                 node.end(node.condemned, "kill", 1)
             elif world.healed and listed is not None and listed.state is NodeState.DRAINED:
-                self._file(through, Undrain((node.node,)))
+                self._file(through, UndrainSpec((node.node,)))
         for op in directory.ops.values():
-            if not op.open and op.id not in self._counted:
+            if not op.is_open and op.id not in self._counted:
                 self._counted.add(op.id)
                 what = "heal" if op.origin.reason.endswith("dead") else "balance"
                 world.ghost.count(f"op: {what if op.origin.by == BY_PLANNER else op.kind} {op.state}")
-            elif world.ends and op.open and isinstance(op.goal, Decommission | Replace):
+            elif world.ends and op.is_open and isinstance(op.goal, DecommissionSpec | ReplaceSpec):
                 [node] = op.goal.nodes
                 if not all(_free_nodes(directory, shard, node) for shard in directory.shards_on((node,))):
-                    self._update(through, partial(with_cancel, op_id=op.id, now_ms=through.clock.wall_ms()))
+                    self._update(through, partial(cancel_job, job_id=op.id, now_ms=through.clock.wall_ms()))
 
     def _member(self) -> SimulatedNode | None:
         members = [node for node in self.world.reachable() if node.engine is not None]
         return self.random.choice(members) if members else None
 
-    def _file(self, through: SimulatedNode, goal: Goal) -> None:
-        self._update(through, partial(with_op, goal=goal, origin=OPERATOR, now_ms=through.clock.wall_ms()))
+    def _file(self, through: SimulatedNode, goal: JobSpec) -> None:
+        self._update(through, partial(submit_job, spec=goal, origin=OPERATOR, now_ms=through.clock.wall_ms()))
 
     def _update(self, through: SimulatedNode, transform: Transform) -> None:
-        def done(outcome: Directory | RaftCacheError) -> None:
+        def done(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, RaftCacheError):
                 self.world.ghost.count("op: refused")
 
-        self.world.after(0, partial(through.engine.shared_directory.update, transform, done), node=through)
+        self.world.after(0, partial(through.engine.replicated_metadata.update, transform, done), node=through)
 
     # --- What must hold -------------------------------------------------------------------------------------------------
 
@@ -135,7 +152,7 @@ class Steering(Feature):
 
     def unfinished(self) -> list[str]:
         directory = newest_directory(self.world)
-        left = [f"op {op.id} ({op.what}) waits for {op.note}" for op in directory.open_ops()]
+        left = [f"op {op.id} ({op.what}) waits for {op.note}" for op in directory.open_jobs()]
         if directory.epoch != self._epoch:
             self._epoch, self._epoch_since_ns = directory.epoch, self.world.now_ns
         if self.world.now_ns < self._epoch_since_ns + STILL_MS * MS:
@@ -162,12 +179,12 @@ def unhealed(world: World) -> list[str]:
     ]
 
 
-def newest_directory(world: World) -> Directory:
+def newest_directory(world: World) -> ClusterMetadata:
     """Of the nodes that run."""
-    return max((node.engine.directory for node in world.nodes.values() if node.engine), key=lambda each: each.epoch)
+    return max((node.engine.metadata for node in world.nodes.values() if node.engine), key=lambda each: each.epoch)
 
 
-def _free_nodes(directory: Directory, shard: DirectoryShard, source: NodeId) -> list[NodeId]:
+def _free_nodes(directory: ClusterMetadata, shard: ShardMetadata, source: NodeId) -> list[NodeId]:
     """Where the shard's voter on `source` could go."""
     taken = {directory.nodes[placed.node].host for placed in shard.voters() if placed.node != source}
     return [

@@ -33,7 +33,7 @@ NAME, GUARDED = b"the lock", b"guarded by the lock"
 
 
 @dataclass(slots=True)
-class Tenure:
+class LeaseHistory:
     """Of one lease."""
 
     ttl_ms: int
@@ -61,8 +61,10 @@ class WithLeases(Feature):
         self.later(2_000, self.set_clocks)
 
 
-class Leasing(WithLeases):
-    """See the module."""
+class LeaseWorkload(WithLeases):
+    """Clients that attach keys to leases, renew them, and sometimes fall silent for longer than the TTL."""
+
+    random_stream = "Leasing"
 
     def start(self) -> None:
         self._granted = 0
@@ -72,10 +74,10 @@ class Leasing(WithLeases):
     def _grant(self) -> None:
         self._granted += 1
         keys = [b"{leased%d}%d" % (self._granted, number) for number in range(2)]
-        tenure = Tenure(self.random.choice(TTLS_MS), self.world.now_ns, keys)
+        tenure = LeaseHistory(self.random.choice(TTLS_MS), self.world.now_ns, keys)
         self.ask(GrantLease(keys[0], tenure.ttl_ms), partial(self._on_prepared, tenure))
 
-    def _on_prepared(self, tenure: Tenure, outcome: Outcome) -> None:
+    def _on_prepared(self, tenure: LeaseHistory, outcome: Outcome) -> None:
         if isinstance(outcome, LeaseResult):
             tenure.lease = outcome.lease
             puts = Transaction(then=tuple(Put(key, b"", lease=tenure.lease) for key in tenure.keys))
@@ -83,12 +85,12 @@ class Leasing(WithLeases):
         else:
             self.later(100, partial(self._use, tenure) if isinstance(outcome, TransactionResult) else self._grant)
 
-    def _use(self, tenure: Tenure) -> None:
+    def _use(self, tenure: LeaseHistory) -> None:
         gets = tuple(map(Get, tenure.keys))
         operation = self.random.choice([*gets, Transaction(then=gets), KeepAlive(tenure.lease)])
         self.ask(operation, partial(self._on_used, tenure, self.world.now_ns))
 
-    def _on_used(self, tenure: Tenure, sent_ns: int, outcome: Outcome) -> None:
+    def _on_used(self, tenure: LeaseHistory, sent_ns: int, outcome: Outcome) -> None:
         results = outcome.results if isinstance(outcome, TransactionResult) else [outcome]
         there = {each.entry is not None for each in results if isinstance(each, GetResult)}
         if isinstance(outcome, LeaseResult):
@@ -108,20 +110,22 @@ class Leasing(WithLeases):
         )
 
 
-class Locking(WithLeases):
-    """See the module."""
+class LockWorkload(WithLeases):
+    """Clients that take turns with a lock, and sometimes fall silent while they hold it."""
+
+    random_stream = "Locking"
 
     def start(self) -> None:
-        self._claims: dict[int, Tenure] = {}
+        self._claims: dict[int, LeaseHistory] = {}
         """Those that were acknowledged, and not given up."""
         for begin in (self.set_clocks, self._claim, self._claim, self._claim):
             self.later(500, begin)
 
     def _claim(self) -> None:
-        tenure = Tenure(self.random.choice(TTLS_MS), self.world.now_ns)
+        tenure = LeaseHistory(self.random.choice(TTLS_MS), self.world.now_ns)
         self.ask(Lock(NAME, tenure.ttl_ms), partial(self._on_seen, tenure))
 
-    def _on_seen(self, tenure: Tenure, outcome: Outcome) -> None:
+    def _on_seen(self, tenure: LeaseHistory, outcome: Outcome) -> None:
         if isinstance(outcome, LockResult):
             tenure.lease = outcome.claim
             # Waiters too: the lock is fair.
@@ -138,18 +142,18 @@ class Locking(WithLeases):
         else:
             self.later(20, partial(self.ask, KeepAlive(tenure.lease), partial(self._wait, tenure, self.world.now_ns)))
 
-    def _wait(self, tenure: Tenure, sent_ns: int, outcome: Outcome) -> None:
+    def _wait(self, tenure: LeaseHistory, sent_ns: int, outcome: Outcome) -> None:
         if isinstance(outcome, LeaseResult):
             tenure.renewed_ns = sent_ns
         observe = ObserveLock(NAME, tenure.lease, tenure.ttl_ms // 3)
         self.later(20, partial(self.ask, observe, partial(self._on_seen, tenure)))
 
-    def _write(self, tenure: Tenure) -> None:
+    def _write(self, tenure: LeaseHistory) -> None:
         token = token_of(tenure.lease)
         guard = Condition(GUARDED, ConditionKind.GUARD, number=token, value=NAME)
         self.ask(Put(GUARDED, b"%d" % token, (guard,), return_previous=True), partial(self._on_written, tenure))
 
-    def _on_written(self, tenure: Tenure, outcome: Outcome) -> None:
+    def _on_written(self, tenure: LeaseHistory, outcome: Outcome) -> None:
         if isinstance(outcome, Fenced):
             self.world.ghost.count("late writes fenced")
         elif (

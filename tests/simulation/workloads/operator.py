@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 from raftcache.catalog.changes.membership import with_replica_change
 from raftcache.catalog.changes.new_shard import with_new_shard
-from raftcache.catalog.metadata import Directory, DirectoryShard, with_node
+from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, with_node
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ShardId
-from raftcache.shard.reconcile.replicated_document import pack
+from raftcache.shard.reconcile.replicated_document import pack_document
 from raftcache.shard.rpc.kinds import KIND_JOIN
 from raftcache.shard.settings import MS
 
@@ -28,7 +28,7 @@ VOTERS_MIN = 3
 PAUSE_MS = 300
 """Before something is asked for again."""
 
-Transform = Callable[[Directory], Directory]
+Transform = Callable[[ClusterMetadata], ClusterMetadata]
 
 
 class Operator:
@@ -83,7 +83,7 @@ class Operator:
                 if (
                     stranger.host is not None
                     and stranger.host.cluster is None
-                    and stranger.node in engine.directory.nodes
+                    and stranger.node in engine.metadata.nodes
                 ):
                     self.take_in(through, stranger)
             return
@@ -95,18 +95,18 @@ class Operator:
         engine = through.engine
         assert engine is not None
 
-        def joined(directory: Directory) -> Directory:
+        def joined(directory: ClusterMetadata) -> ClusterMetadata:
             return with_node(directory, entry)
 
-        def tell(outcome: Directory | RaftCacheError) -> None:
-            if isinstance(outcome, Directory) and through.network is not None:
-                payload = pack(outcome)
+        def tell(outcome: ClusterMetadata | RaftCacheError) -> None:
+            if isinstance(outcome, ClusterMetadata) and through.network is not None:
+                payload = pack_document(outcome)
                 deadline_ns = through.clock.monotonic_ns() + 1_000 * MS
                 through.network.request(entry.node, KIND_JOIN, payload, lambda _: None, deadline_ns)
 
-        engine.shared_directory.update(joined, tell)
+        engine.replicated_metadata.update(joined, tell)
 
-    def _insist(self, what: str, wanted: Callable[[Directory, random.Random], Transform]) -> None:
+    def _insist(self, what: str, wanted: Callable[[ClusterMetadata, random.Random], Transform]) -> None:
         """Changes the directory through some node; again and again, until it is done or the cluster heals."""
         world = self._world
         draw = random.Random(f"{what} {world.seed} {world.now_ns}")
@@ -115,8 +115,8 @@ class Operator:
         def again() -> None:
             world.after(PAUSE_MS * MS, lambda: self._insist(what, wanted))
 
-        def done(outcome: Directory | RaftCacheError) -> None:
-            if isinstance(outcome, Directory):
+        def done(outcome: ClusterMetadata | RaftCacheError) -> None:
+            if isinstance(outcome, ClusterMetadata):
                 world.ghost.count(what)
             else:
                 again()
@@ -125,7 +125,7 @@ class Operator:
             return
         if engines:
             engine = draw.choice(engines)
-            engine.shared_directory.update(wanted(engine.directory, draw), done)
+            engine.replicated_metadata.update(wanted(engine.metadata, draw), done)
         else:
             again()
 
@@ -133,10 +133,10 @@ class Operator:
         """`raftcache shard transfer`."""
         engine = node.engine
         assert engine is not None
-        led = [replica for replica in engine.replicas.values() if replica.leads]
+        led = [replica for replica in engine.replicas.values() if replica.is_leader]
         if led:
             replica = self._random.choice(led)
-            if engine.leaderships.transfer(replica) != NO_REPLICA:
+            if engine.leader_transfers.transfer(replica) != NO_REPLICA:
                 self.transfers += 1
 
     def _change(self, through: SimulatedNode) -> None:
@@ -144,19 +144,19 @@ class Operator:
         draw = self._random
         engine = through.engine
         assert engine is not None
-        shard_id = draw.choice(sorted(engine.directory.shards))
+        shard_id = draw.choice(sorted(engine.metadata.shards))
         action, seed = draw.choice(["add", "move", "move", "remove"]), draw.random()
 
-        def transform(directory: Directory) -> Directory:
+        def transform(directory: ClusterMetadata) -> ClusterMetadata:
             return self._changed(directory, shard_id, action, seed)
 
-        def done(outcome: Directory | RaftCacheError) -> None:
-            if isinstance(outcome, Directory):
+        def done(outcome: ClusterMetadata | RaftCacheError) -> None:
+            if isinstance(outcome, ClusterMetadata):
                 self.changes += 1
 
-        engine.shared_directory.update(transform, done)
+        engine.replicated_metadata.update(transform, done)
 
-    def _changed(self, directory: Directory, shard_id: ShardId, action: str, seed: float) -> Directory:
+    def _changed(self, directory: ClusterMetadata, shard_id: ShardId, action: str, seed: float) -> ClusterMetadata:
         """A pure function, as a transform must be: the dice were thrown before."""
         shard = directory.shards[shard_id]
         here = [placed.node for placed in shard.replicas]
@@ -175,7 +175,7 @@ class Operator:
             return with_replica_change(directory, shard_id, action="add", node=target)
         return with_replica_change(directory, shard_id, action="move", node=node, target=target)
 
-    def _cancelled(self, directory: Directory, shard: DirectoryShard, seed: float) -> Directory:
+    def _cancelled(self, directory: ClusterMetadata, shard: ShardMetadata, seed: float) -> ClusterMetadata:
         """Some changes are cancelled on their way."""
         coming = shard.replica(shard.change.incoming) if isinstance(shard.change, ReplicaChange) else None
         if coming is None or seed > self._world.plan.cancels:
@@ -183,6 +183,6 @@ class Operator:
         return with_replica_change(directory, shard.shard, action="remove", node=NodeId(coming.node))
 
 
-def _new_shard(directory: Directory, draw: random.Random) -> Transform:
+def _new_shard(directory: ClusterMetadata, draw: random.Random) -> Transform:
     shard, nodes = ShardId(max(directory.shards) + 1), draw.sample(sorted(directory.nodes), VOTERS_MIN)
     return lambda directory: with_new_shard(directory, shard, nodes)

@@ -38,7 +38,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from tests.simulation.workloads.counters import TIMEOUT_NS, Once
-from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
@@ -81,7 +81,7 @@ class Pipeline:
         self._later(self._open)
 
     def _later(self, function: Callable[[], None], within_ms: int = 100) -> None:
-        self.world.after(self.random.randrange(1, within_ms) * MS, function, kind=Kind.CLIENT)
+        self.world.after(self.random.randrange(1, within_ms) * MS, function, kind=EventKind.CLIENT)
 
     def _keys(self) -> list[bytes]:
         return [b"{pipe%d.%d}%s" % (self.number, self.generation, name) for name in (b"a", b"b")]
@@ -178,7 +178,7 @@ class Pipeline:
     ) -> None:
         sink = Once(node, node.life, done)
         self.world.submit(node, request, sink)
-        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=Kind.CLIENT)
+        self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
 
     def _node(self) -> SimulatedNode | None:
         up = [node for node in self.world.reachable() if node.engine is not None]
@@ -195,7 +195,7 @@ class Pipeline:
         found, state = replay(self.sent)
         for node in self.world.nodes.values():
             replica = node.engine.local(self.shard) if node.engine is not None else None
-            if replica is not None and replica.leads and replica.machine is not None:
+            if replica is not None and replica.is_leader and replica.machine is not None:
                 for key in self._keys():
                     result = replica.machine.read(Get(key), slot_of(key))
                     assert isinstance(result, GetResult), result

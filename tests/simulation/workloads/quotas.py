@@ -9,13 +9,13 @@ in the end          every shard has the directory's namespaces, and no record of
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from raftcache.catalog.metadata import Directory
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import NamespaceNotFound, QuotaExceeded
 from raftcache.ids import ShardId
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import Put, WriteResult
-from raftcache.statemachine.tables.namespaces import FIRST_ALLOTMENT, Allotment
+from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, QuotaAllocation
 from tests.simulation.workloads.feature import Feature, Outcome
 
 NAME = "quota"
@@ -23,20 +23,22 @@ KEYS_MAX = 24
 
 
 @dataclass(slots=True)
-class Story:
+class NamespaceHistory:
     """Of one namespace."""
 
     acknowledged: int = 0
     dropped_in: set[ShardId] = field(default_factory=set)
 
 
-class Quotas(Feature):
-    """See the module."""
+class QuotaWorkload(Feature):
+    """Creates namespaces that do not evict, fills them past their quotas, and drops them."""
+
+    random_stream = "Quotas"
 
     def start(self) -> None:
-        self._stories: dict[int, Story] = {}
+        self._stories: dict[int, NamespaceHistory] = {}
         self._written = 0
-        self._allotments: dict[ShardId, Allotment] = {}
+        self._allotments: dict[ShardId, QuotaAllocation] = {}
         self.world.ghost.on_applied.append(self._check_shares)
         self.later(100, self._replace)
         self.later(100, self._burst)
@@ -48,14 +50,14 @@ class Quotas(Feature):
             if node.engine is not None
             for replica in node.engine.replicas.values()
             if (machine := replica.machine) is not None and machine.ranges and not replica.stopped
-            if machine.namespaces.leftovers()
-            or machine.namespaces.allotment.epoch < node.engine.directory.namespaces.epoch
+            if machine.namespaces.dropped_with_keys()
+            or machine.namespaces.allocation.epoch < node.engine.metadata.namespaces.epoch
         ]
 
-    def _check_shares(self, machine: Machine) -> None:
-        if machine.namespaces.allotment.stamp <= self._allotments.get(machine.shard, FIRST_ALLOTMENT).stamp:
+    def _check_shares(self, machine: StateMachine) -> None:
+        if machine.namespaces.allocation.stamp <= self._allotments.get(machine.shard, FIRST_ALLOCATION).stamp:
             return
-        self._allotments[machine.shard] = machine.namespaces.allotment
+        self._allotments[machine.shard] = machine.namespaces.allocation
         shares = [share for allotment in self._allotments.values() for share in allotment.shares]
         for number in self._stories:
             parts = [share.keys_max for share in shares if share.namespace.number == number]
@@ -63,18 +65,18 @@ class Quotas(Feature):
                 self.world.fail("lent twice", f"the shares of {KEYS_MAX} keys are {parts}")
 
     def _replace(self) -> None:
-        def changed(directory: Directory) -> Directory:
+        def changed(directory: ClusterMetadata) -> ClusterMetadata:
             old = directory.namespaces
             others = old.without(old.named(NAME)) if NAME in old.by_name else old
             new = others.with_new(NAME, NamespaceChange(keys_max=KEYS_MAX))
             return replace(directory, namespaces=new)
 
         def done(outcome: object) -> None:
-            if isinstance(outcome, Directory) and NAME in outcome.namespaces.by_name:
-                self._stories.setdefault(outcome.namespaces.named(NAME).number, Story())
+            if isinstance(outcome, ClusterMetadata) and NAME in outcome.namespaces.by_name:
+                self._stories.setdefault(outcome.namespaces.named(NAME).number, NamespaceHistory())
 
         if engines := [node.engine for node in self.world.reachable() if node.engine is not None]:
-            self.random.choice(engines).shared_directory.update(changed, done)
+            self.random.choice(engines).replicated_metadata.update(changed, done)
         self.later(8_000 if self._stories else 500, self._replace)
 
     def _burst(self) -> None:
@@ -88,7 +90,7 @@ class Quotas(Feature):
                 self.ask(put, partial(self._on_put, story, shard, shard in story.dropped_in))
         self.later(400, self._burst)
 
-    def _on_put(self, story: Story, shard: ShardId, late: bool, outcome: Outcome) -> None:
+    def _on_put(self, story: NamespaceHistory, shard: ShardId, late: bool, outcome: Outcome) -> None:
         if isinstance(outcome, NamespaceNotFound):
             story.dropped_in.add(shard)
             self.world.ghost.count("puts to dropped namespaces")

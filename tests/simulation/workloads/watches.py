@@ -10,23 +10,30 @@ from functools import partial
 from raftcache.errors import Compacted, InvalidRequest, RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.shard.settings import MS
-from raftcache.shard.watch.watcher import Events, Selection, Watcher
-from raftcache.statemachine.model.watch_position import Position
+from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
+from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Delete, Put, Transaction, WriteResult
 from raftcache.statemachine.tables.changes import Change
 from tests.simulation.workloads.feature import Feature, Outcome
-from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.event_kinds import EventKind
 from tests.simulation.world.nodes import SimulatedNode
 
-SELECTIONS = (Selection(b"", None), Selection(b"{w", b"{x"), Selection(b"{w", b"{x"), Selection(b"{w0}a", b"{w0}a\0"))
+SELECTIONS = (
+    WatchFilter(b"", None),
+    WatchFilter(b"{w", b"{x"),
+    WatchFilter(b"{w", b"{x"),
+    WatchFilter(b"{w0}a", b"{w0}a\0"),
+)
 
 
-class Watching(Feature):
-    """See the module."""
+class WatchWorkload(Feature):
+    """Watchers that stall, lose their node and resume elsewhere. Their events must match the applied changes."""
+
+    random_stream = "Watching"
 
     def start(self) -> None:
         self.acknowledged: dict[ShardId, int] = {}
-        self._followers = [Follower(self, selection) for selection in SELECTIONS]
+        self._followers = [WatchClient(self, selection) for selection in SELECTIONS]
         for follower in self._followers:
             follower.act()
         self._write()
@@ -51,10 +58,10 @@ class Watching(Feature):
         self.later(100, self._write)
 
 
-class Follower:
+class WatchClient:
     """One client, which keeps its position from node to node."""
 
-    def __init__(self, feature: Watching, selection: Selection) -> None:
+    def __init__(self, feature: WatchWorkload, selection: WatchFilter) -> None:
         self.feature, self.world, self.selection = feature, feature.world, selection
         self.position = ""
         self.reached: dict[ShardId, int] = {}
@@ -63,7 +70,7 @@ class Follower:
     def act(self) -> None:
         """Connects, stalls, goes on, or hangs up."""
         random, connection, calm = self.feature.random, self.connection, self.feature.stopped
-        self.world.after(random.randint(1, 400) * MS, self.act, kind=Kind.CLIENT)
+        self.world.after(random.randint(1, 400) * MS, self.act, kind=EventKind.CLIENT)
         if connection is not None:
             connection.room = calm or random.random() < 0.7
             if connection.life != connection.node.life or (not calm and random.random() < 0.1):
@@ -73,11 +80,11 @@ class Follower:
                 self.position, self.reached = "", {}
             connection = self.connection = Connection(self, random.choice(nodes))
         if connection is not None:
-            self.world.after(0, connection.tell_node, kind=Kind.CLIENT, node=connection.node)
+            self.world.after(0, connection.tell_node, kind=EventKind.CLIENT, node=connection.node)
 
     def move(self, position: str, told: list[Change] | None) -> None:
         """`told` is what came since the last position; None: the watcher begins anew."""
-        reached = {self.world._slot_table[lo]: revision for lo, _, revision in Position.decode(position).spans}
+        reached = {self.world._slot_table[lo]: revision for lo, _, revision in WatchPosition.decode(position).spans}
         if told is not None:
             lo, hi = self.selection.lo, self.selection.hi or b"\xff"
             due = [
@@ -95,7 +102,7 @@ class Follower:
 class Connection:
     """The `WatchSink` of one attempt. What comes after the client has hung up is lost."""
 
-    def __init__(self, follower: Follower, node: SimulatedNode) -> None:
+    def __init__(self, follower: WatchClient, node: SimulatedNode) -> None:
         self.node, self.life, self.room = node, node.life, True
         self._follower = follower
         self._acknowledged = dict(follower.feature.acknowledged)
@@ -120,7 +127,7 @@ class Connection:
             except RaftCacheError as refusal:
                 self.ended(refusal, "")
 
-    def has_room(self) -> bool:
+    def accepts_events(self) -> bool:
         return self.room
 
     def created(self, position: str) -> None:
@@ -132,7 +139,7 @@ class Connection:
             if any(revision < self._acknowledged.get(shard, 0) for shard, revision in follower.reached.items()):
                 follower.world.fail("from now", f"it begins at {follower.reached}, before {self._acknowledged}")
 
-    def changed(self, events: Events, position: str) -> None:
+    def changed(self, events: WatchEvents, position: str) -> None:
         if self._is_open:
             self._follower.world.ghost.count("watch responses")
             self._follower.move(position, events.changes)

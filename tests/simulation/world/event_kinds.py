@@ -3,7 +3,7 @@
 from enum import IntEnum
 
 
-class Kind(IntEnum):
+class EventKind(IntEnum):
     """Ticks and turns come first: they may be idle, and idle ones are not counted."""
 
     TICK = 0

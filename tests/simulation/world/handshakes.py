@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 from raftcache.errors import Corruption
 from raftcache.feature_level import NEWEST
 from raftcache.ids import ClusterId, NodeId
-from raftcache.server.peer_handler import HostHandler
-from raftcache.storage.boot_ids import Lives
+from raftcache.server.peer_handler import NodePeerHandler
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import DataDirectory
-from raftcache.transport.handshake import NEVER, HelloRefusal, Identity, Purpose
+from raftcache.transport.handshake import NEVER_SEEN, ConnectionPurpose, HelloRefusal, PeerIdentity
 from raftcache.transport.local_node import LocalNode, PeerSettings
 from tests.framework.fakes.background import run_inline
 from tests.framework.fakes.disk import SimulatedDisk
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 class _Heard:
     """A process that was let in; its connection ends with it."""
 
-    asked_at_bytes = -1
+    received_bytes_at_conflict = -1
 
     def __init__(self, speaker: SimulatedNode, life: int) -> None:
-        self.life = life
+        self.boot_id = life
         self._speaker, self._process = speaker, speaker.life
 
     @property
@@ -42,15 +42,15 @@ class _Heard:
         return 0 if self._speaker.life == self._process else 1 << 30
 
 
-class Acquaintance:
+class Handshakes:
     """One process, as others know it, and whom it has let in."""
 
     def __init__(self, owner: SimulatedNode, data: DataDirectory) -> None:
         self._owner = owner
         self._admitted: set[tuple[SimulatedNode, int]] = set()
-        self._handler = HostHandler(data, clock=owner.clock, run_blocking=run_inline, fatal=owner.fatal)
+        self._handler = NodePeerHandler(data, clock=owner.clock, run_blocking=run_inline, fatal=owner.fatal)
         address, incarnation = ("127.0.0.1", owner.port), data.identity.incarnation
-        identity = Identity(data.identity.cluster, owner.node, incarnation, address, 1 << 20, NEWEST)
+        identity = PeerIdentity(data.identity.cluster, owner.node, incarnation, address, 1 << 20, NEWEST)
         self.local = LocalNode(
             identity=identity,
             settings=PeerSettings(),
@@ -58,13 +58,13 @@ class Acquaintance:
             clock=owner.clock,
             random=owner.random,
             incarnations=self._handler.book.incarnations,
-            met=self._handler.book.met,
+            last_seen=self._handler.book.met,
         )
 
     def begin_life(
-        self, lives: Lives, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+        self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        self.local.lives, self.local.durable, self.local.feature_level = lives, durable, feature_level
+        self.local.boot_ids, self.local.durable, self.local.feature_level = lives, durable, feature_level
 
     def set_cluster(self, cluster: ClusterId) -> None:
         self.local.set_cluster(cluster)
@@ -75,28 +75,28 @@ class Acquaintance:
         admitted = (speaker, process) in self._admitted
         if theirs is None:
             return admitted
-        identity = theirs.local.introduction()
+        identity = theirs.local.current_identity()
         if admitted:
             self.local.traffic_of(speaker.node).bytes_received += 1
-            if self.local.met.get(speaker.node) != identity.life != NEVER:
-                self.local.remember(speaker.node, identity.life)
-                self._handler.on_met(speaker.node)
+            if self.local.last_seen.get(speaker.node) != identity.boot_position != NEVER_SEEN:
+                self.local.record_position(speaker.node, identity.boot_position)
+                self._handler.on_durable_position(speaker.node)
                 self._handler.on_housekeeping()
             return True
-        verdict = self.local.judge_hello(theirs.local.hello(self._owner.node, Purpose.LINK))
+        verdict = self.local.check_hello(theirs.local.hello(self._owner.node, ConnectionPurpose.LINK))
         if not isinstance(verdict, HelloRefusal):
-            verdict = self.local.twin_of(identity) or verdict
+            verdict = self.local.check_duplicate_node(identity) or verdict
         world = speaker.world
-        if verdict.met != NEVER and not theirs.local.lived(verdict.met):
-            world.after(0, partial(theirs.end_as_copy, self._owner.node, verdict.met[0]), node=speaker)
+        if verdict.last_seen != NEVER_SEEN and not theirs.local.has_reached(verdict.last_seen):
+            world.after(0, partial(theirs.end_as_copy, self._owner.node, verdict.last_seen[0]), node=speaker)
             return False
         if isinstance(verdict, HelloRefusal):
             return False
         if speaker.impostor:
             world.fail("copy let in", f"node {self._owner.node} hears a copy of node {speaker.node}")
         self._admitted.add((speaker, process))
-        self.local.heard[speaker.node] = _Heard(speaker, identity.life[0])
-        self.local.seen(identity)
+        self.local.inbound_links[speaker.node] = _Heard(speaker, identity.boot_position[0])
+        self.local.record_peer(identity)
         self._handler.on_connected(speaker.node, identity.address)
         return True
 
@@ -106,7 +106,7 @@ class Acquaintance:
         owner.world.ghost.count("copies found out")
         if not owner.impostor:
             owner.world.fail("taken for a copy", f"node {owner.node} is not known to others any more")
-        self._handler.on_copy("a copy", by, life)
+        self._handler.on_stale_copy("a copy", by, life)
 
 
 def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
@@ -115,10 +115,10 @@ def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
         data = _opened(copy, node.node)
         data.open_log(WAL, fatal=node.fatal)
         others = [other for other in node.world.nodes.values() if other is not node]
-        known = [_opened(other.disk, other.node).met().get(node.node, NEVER) for other in others]
+        known = [_opened(other.disk, other.node).peer_progress().get(node.node, NEVER_SEEN) for other in others]
     except Corruption:
         return False
-    ended = data.lives._ended
+    ended = data.boot_ids._ended
     # Not by `lived`, which may be what is broken.
     return all(
         life != 0 and (life not in ended or log > ended[life][0] or votes > ended[life][1])

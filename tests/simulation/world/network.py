@@ -19,7 +19,7 @@ from raftcache.raft.messages import (
     VoteReply,
 )
 from raftcache.shard.settings import MS
-from raftcache.storage.boot_ids import Lives
+from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.state.store import OutgoingCheckpoint
 from tests.framework.network.raft_messages import section
 
@@ -173,7 +173,7 @@ class SimulatedNetwork:
     def connected(self, node: NodeId) -> bool:
         return self._world.connected(self._owner.node, node)
 
-    def stranger_at(self, node: NodeId) -> bool:
+    def is_address_taken(self, node: NodeId) -> bool:
         del node
         return False
 
@@ -181,17 +181,17 @@ class SimulatedNetwork:
         del node
         return False
 
-    def resting(self, node: NodeId) -> bool:
+    def is_backing_off(self, node: NodeId) -> bool:
         del node
         return False
 
-    def begin_life(
-        self, lives: Lives, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+    def enable_membership(
+        self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
         if self._owner.acquaintance is not None:
             self._owner.acquaintance.begin_life(lives, durable, feature_level)
 
-    def greet(self, nodes: Iterable[NodeId]) -> None:
+    def connect_to(self, nodes: Iterable[NodeId]) -> None:
         world, owner, life = self._world, self._owner, self._owner.life
         if owner.acquaintance is not None:
             for node in nodes:
@@ -201,7 +201,7 @@ class SimulatedNetwork:
     def refusals(self) -> dict[NodeId, str]:
         return {}
 
-    def answer_bytes_waiting(self, node: NodeId) -> int:
+    def response_bytes_waiting(self, node: NodeId) -> int:
         del node
         return 0
 

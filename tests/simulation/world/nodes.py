@@ -13,13 +13,13 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn
 
-from raftcache.catalog.metadata import DirectoryNode
+from raftcache.catalog.metadata import NodeMetadata
 from raftcache.errors import ConfigError, Corruption, IdentityMismatch, StorageFull, UnsupportedVersion
 from raftcache.ids import NodeId
 from raftcache.node.engine import Engine
-from raftcache.node.node import Host
-from raftcache.server.node_files import DiskHome
-from raftcache.shard.env import Surroundings
+from raftcache.node.node import Node
+from raftcache.server.node_files import DiskNodeFiles
+from raftcache.shard.env import Env
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.storage.data_directory import DataDirectory
@@ -27,11 +27,11 @@ from raftcache.transport.codec import decode_section
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.observer import NoObserver
 from tests.framework.fakes.state import simulated_state_store
-from tests.simulation.checkers.quiescence import Sleepers
+from tests.simulation.checkers.quiescence import QuiescenceChecker
 from tests.simulation.faults.plan import Extremes
 from tests.simulation.world.constants import DATA, PORT_BASE, WAL
-from tests.simulation.world.event_kinds import Kind
-from tests.simulation.world.handshakes import Acquaintance
+from tests.simulation.world.event_kinds import EventKind
+from tests.simulation.world.handshakes import Handshakes
 from tests.simulation.world.network import SimulatedNetwork
 
 if TYPE_CHECKING:
@@ -114,7 +114,7 @@ class SimulatedNode:
         self.clock = SimulatedClock(world, 1_000_000 + 77_000 * node, speed_percent)
         self.life = 0
         """+1 at each start and each end."""
-        self.host: Host | None = None
+        self.host: Node | None = None
         self.network: SimulatedNetwork | None = None
         self.random = random.Random(f"node {world.seed} {node}")
         self.paused_until = 0
@@ -133,14 +133,14 @@ class SimulatedNode:
         """It runs on a copy of another's directory; see `acquaintance`."""
         self.copy: SimulatedDisk | None = None
         """What was on the platter when somebody copied it."""
-        self.acquaintance: Acquaintance | None = None
+        self.acquaintance: Handshakes | None = None
         """Only in worlds with clones: its files would change what seeds do."""
         self.flipped_copy = ""
         """The copy of the hard state in which bits flip: never in both."""
         self.flipped_segment = -1
         """The segment of the log in which a bit flipped, before what is proven to have been synced."""
         slower = world.plan.slow_node_ticks if node == 1 else 0
-        self._sleepers = Sleepers(world)
+        self._sleepers = QuiescenceChecker(world)
         self.tick_ns = world.settings.tick_ns * (100 + slower) // speed_percent
         self._soon_ns = 0
         self.degraded = world.plan.degraded if node == 1 else ""
@@ -153,7 +153,7 @@ class SimulatedNode:
     def has_work(self) -> bool:
         """Whether a turn now would have something to do."""
         engine = self.engine
-        return engine is None or bool(engine.agenda.now or engine.log._group or engine.log._between)
+        return engine is None or bool(engine.ready_queue.now or engine.log._batch or engine.log._between_syncs)
 
     # --- Life ---------------------------------------------------------------------------------------------------------
 
@@ -165,12 +165,12 @@ class SimulatedNode:
         data = DataDirectory.open(
             self.disk, DATA, process_id=self.life, new_node_id=lambda: self.node, new_life=self._draw_life
         )
-        self.acquaintance = Acquaintance(self, data) if world.plan.clones else None
-        home = DiskHome(self.disk, data, WAL, self.fatal)
+        self.acquaintance = Handshakes(self, data) if world.plan.clones else None
+        home = DiskNodeFiles(self.disk, data, WAL, self.fatal)
         scheduler = _Scheduler(self)
         address = f"127.0.0.1:{self.port}"
         make_random = Extremes if world.plan.extremes else random.Random
-        surroundings = Surroundings(
+        surroundings = Env(
             settings=world.settings,
             limits=KvLimits(),
             clock=self.clock,
@@ -186,10 +186,10 @@ class SimulatedNode:
             fatal=self.fatal,
             observer=WorldObserver(self),
         )
-        entry = DirectoryNode(
+        entry = NodeMetadata(
             self.node, f"n{self.node}", address, address, address, **world.plan.site_of(self.node)._asdict()
         )
-        self.host = Host(surroundings, home, entry=entry, version="simulated", build="interpreted")
+        self.host = Node(surroundings, home, entry=entry, version="simulated", build="interpreted")
         self.host.open()
         world.note(self.node, "start")
         self._tick_later(self.random.randrange(self.tick_ns))
@@ -275,7 +275,7 @@ class SimulatedNode:
         self.disk.capacity_bytes = self.disk.used_bytes() if self.degraded == "full disk" else None
 
     def _tick_later(self, delay_ns: int) -> None:
-        self.world.after(delay_ns, self._tick, kind=Kind.TICK, node=self)
+        self.world.after(delay_ns, self._tick, kind=EventKind.TICK, node=self)
 
     def _tick(self) -> None:
         # First, so that a tick that ends the process does not end its successor's.
@@ -310,7 +310,7 @@ class _Scheduler:
             due_ns = world.now_ns + int(world.random.random() * world.plan.turn_us_max) * 1_000
             owner._soon_ns = max(owner._soon_ns, due_ns)
             delay_ns = owner._soon_ns - world.now_ns
-        kind = Kind.TURN if getattr(function, "__name__", "") == Engine.turn.__name__ else Kind.TIMER
+        kind = EventKind.TURN if getattr(function, "__name__", "") == Engine.turn.__name__ else EventKind.TIMER
         world.after(delay_ns, function, kind=kind, node=owner)
 
     def wait(self) -> None:
@@ -321,7 +321,7 @@ class _Scheduler:
 
         def run() -> None:
             if owner.degraded == "hanging disk" and world.healed:
-                world.after(HANGS_ON_NS, run, kind=Kind.DISK, node=owner)
+                world.after(HANGS_ON_NS, run, kind=EventKind.DISK, node=owner)
                 return
             work()
             self.call_soon(done)
@@ -331,4 +331,4 @@ class _Scheduler:
         if owner.degraded == "slow disk":
             delay_ns += SLOW_SYNC_NS
         delay_ns = max(delay_ns, owner.disk_slow_until - world.now_ns)
-        world.after(delay_ns, run, kind=Kind.DISK, node=owner)
+        world.after(delay_ns, run, kind=EventKind.DISK, node=owner)

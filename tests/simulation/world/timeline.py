@@ -6,7 +6,7 @@ NS_PER_MS = 1_000_000
 LANE_WIDTH = 36
 
 
-class Lanes:
+class Timeline:
     """Collects notes, and draws the last of them."""
 
     def __init__(self, nodes: int) -> None:

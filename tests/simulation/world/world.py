@@ -22,22 +22,22 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from zlib import crc32
 
-from raftcache.catalog.metadata import first_directory
+from raftcache.catalog.metadata import initial_metadata
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from tests.simulation.checkers.history import History
-from tests.simulation.checkers.invariants import Ghost
-from tests.simulation.faults.damage_budget import Budget
+from tests.simulation.checkers.invariants import InvariantChecker
+from tests.simulation.faults.damage_budget import DamageBudget
 from tests.simulation.faults.plan import Plan, draw_plan
 from tests.simulation.workloads.clients import visit
 from tests.simulation.world.constants import PORT_BASE
-from tests.simulation.world.event_kinds import Kind
+from tests.simulation.world.event_kinds import EventKind
 from tests.simulation.world.nodes import Crashed, SimulatedNode
-from tests.simulation.world.timeline import Lanes
+from tests.simulation.world.timeline import Timeline
 
-TICK, TURN = Kind.TICK, Kind.TURN
+TICK, TURN = EventKind.TICK, EventKind.TURN
 _STAMP = struct.Struct("<QQII")
 HEALED_DELAY_NS = 1 * MS
 DELAY_NS_MIN = 50_000
@@ -58,7 +58,7 @@ class Problem:
 class World:
     """See the module."""
 
-    def __init__(self, seed: int, plan: Plan | None = None, lanes: Lanes | None = None) -> None:
+    def __init__(self, seed: int, plan: Plan | None = None, lanes: Timeline | None = None) -> None:
         self.plan = plan if plan is not None else draw_plan(seed)
         self.settings = self.plan.settings
         self.cluster = ClusterId(seed + 1)
@@ -72,8 +72,8 @@ class World:
         self.healed: frozenset[NodeId] = frozenset()
         """Nodes that nothing happens to any more; empty in the safety phase."""
         self.problems: list[Problem] = []
-        self.ghost = Ghost(self)
-        self.budget = Budget(self)
+        self.ghost = InvariantChecker(self)
+        self.budget = DamageBudget(self)
         self.history = History()
         """What clients did and saw."""
         self.cuts: dict[tuple[NodeId, NodeId], int] = {}
@@ -91,7 +91,7 @@ class World:
         self.leader_back_ns = 0
         self.outage_until_ns = 0
         """Until then some fault keeps a node away, where they come one at a time, and until then a leader."""
-        self._heap: list[tuple[int, int, Kind, SimulatedNode | None, int, Callable[[], None]]] = []
+        self._heap: list[tuple[int, int, EventKind, SimulatedNode | None, int, Callable[[], None]]] = []
         self._sequence = 0
         self._arrivals: dict[tuple[NodeId, NodeId], int] = {}
         """When the last message of each directed link arrives."""
@@ -112,7 +112,12 @@ class World:
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def after(
-        self, delay_ns: int, function: Callable[[], None], *, kind: Kind = Kind.TIMER, node: SimulatedNode | None = None
+        self,
+        delay_ns: int,
+        function: Callable[[], None],
+        *,
+        kind: EventKind = EventKind.TIMER,
+        node: SimulatedNode | None = None,
     ) -> None:
         """Runs `function` later; with a `node` only while this life of it lasts."""
         self._sequence += 1
@@ -212,7 +217,7 @@ class World:
 
         self._trace.update(_STAMP.pack(delay_ns, len(data), crc32(data), a << 8 | b))
         self._sequence += 1
-        heapq.heappush(self._heap, (self.now_ns + delay_ns, self._sequence, Kind.MESSAGE, target, 0, arrive))
+        heapq.heappush(self._heap, (self.now_ns + delay_ns, self._sequence, EventKind.MESSAGE, target, 0, arrive))
 
     def cut(self, pairs: list[tuple[NodeId, NodeId]], for_ms: int) -> None:
         """These directed links carry nothing for a while."""
@@ -228,7 +233,7 @@ class World:
                     del cuts[pair]
 
         if for_ms:
-            self.after(for_ms * MS, mend, kind=Kind.FAULT)
+            self.after(for_ms * MS, mend, kind=EventKind.FAULT)
 
     def isolate(self, alone: NodeId, for_ms: int) -> None:
         """Nothing reaches the node, and nothing of it reaches others."""
@@ -254,13 +259,13 @@ class World:
         self.cut([(a, b) for a in self.nodes for b in self.nodes if a != b and (a in island) != (b in island)], for_ms)
         leader.paused_until = max(leader.paused_until, self.now_ns + (for_ms - 1_500) * MS)
         for later_ms in range(0, 1_500, 100):
-            self.after((for_ms - 1_500 + later_ms) * MS, lambda: visit(self, leader), kind=Kind.CLIENT)
+            self.after((for_ms - 1_500 + later_ms) * MS, lambda: visit(self, leader), kind=EventKind.CLIENT)
 
     def submit(self, node: SimulatedNode, request: Request, sink: ReplySink) -> None:
         """A client's request reaches the node: at once, or when its process is awake again, or never if that ends."""
         host = node.host
         assert host is not None, "clients turn to nodes that run"
-        self.after(0, lambda: host.submit([request], sink), kind=Kind.CLIENT, node=node)
+        self.after(0, lambda: host.submit([request], sink), kind=EventKind.CLIENT, node=node)
 
     def reachable(self) -> list[SimulatedNode]:
         """Nodes that clients may turn to: those that run; once some are healed, those."""
@@ -290,7 +295,7 @@ class World:
             node.start()
         first = [node for node in self.nodes.values() if node.node <= self.plan.nodes]
         entries = [node.host.entry for node in first if node.host is not None]
-        plan = first_directory(self.cluster, entries, self.plan.shards)
+        plan = initial_metadata(self.cluster, entries, self.plan.shards)
         plan = replace(plan, settings=self.plan.cluster_settings())
         self._slot_table = plan.slot_table()
         for node in first:

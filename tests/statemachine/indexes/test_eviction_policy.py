@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from raftcache.ids import Revision, Term
 from raftcache.statemachine.codec import decode_operation, encode_operation
-from raftcache.statemachine.indexes.eviction_policy import FrequencyRanking, Ranking
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, TinyLfuPolicy
 from raftcache.statemachine.operations import Delete, Evict, Put
 from tests.framework.eviction.cache import CACHE, limits
 from tests.framework.eviction.reference_policies import REFERENCES
@@ -18,30 +18,32 @@ KEYS = st.sampled_from([b"%d" % number for number in range(8)])
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TRACES)
-@pytest.mark.parametrize(("policy", "kind", "points"), [("lru", Ranking, 0), ("lfu", FrequencyRanking, 2)])
-def test_a_ranking_hits_as_often_as_its_reference(name: str, policy: str, kind: type[Ranking], points: int) -> None:
+@pytest.mark.parametrize(("policy", "kind", "points"), [("lru", EvictionPolicy, 0), ("lfu", TinyLfuPolicy, 2)])
+def test_a_ranking_hits_as_often_as_its_reference(
+    name: str, policy: str, kind: type[EvictionPolicy], points: int
+) -> None:
     """At 1, 10 and 50 % of the keys."""
     requests = trace(name, keys=1000, requests=6000)
     for capacity in (10, 100, 500):
         ranking, hits = kind(), 0
         ranking.resize(capacity, held=0)
         for key in requests:
-            if ranking.used(key):
+            if ranking.on_read(key):
                 hits += 1
                 continue
-            ranking.written(key)
+            ranking.on_write(key)
             if ranking.queues.count > capacity:
                 ranking.discard(*ranking.victims(1))
         assert 100 * abs(hits - sum(REFERENCES[policy](requests, capacity))) <= points * len(requests)
 
 
-@given(st.lists(st.tuples(st.sampled_from(["written", "used", "discard"]), KEYS)), st.integers(0, 9))
+@given(st.lists(st.tuples(st.sampled_from(["on_write", "on_read", "discard"]), KEYS)), st.integers(0, 9))
 def test_every_key_is_a_victim_once(steps: list[tuple[str, bytes]], capacity: int) -> None:
     """For LRU in the order of a list to whose end each use moves its key."""
-    recency, frequency, model = Ranking(), FrequencyRanking(), list[bytes]()
+    recency, frequency, model = EvictionPolicy(), TinyLfuPolicy(), list[bytes]()
     frequency.resize(capacity, held=0)
     for step, key in steps:
-        stays = step == "written" or (step == "used" and key in model)
+        stays = step == "on_write" or (step == "on_read" and key in model)
         model = [each for each in model if each != key] + [key] * stays
         for ranking in (recency, frequency):
             getattr(ranking, step)(key)
@@ -82,6 +84,6 @@ def test_evict_removes_only_what_is_unchanged_and_too_much(
     shard.reload()
     assert set(gone) == {key for key in model if shard.machine.table.get(key, CACHE) is None}
     assert revision + bool(gone) == shard.machine.revision
-    activity = shard.machine.namespaces.activity[CACHE]
+    activity = shard.machine.namespaces.stats[CACHE]
     assert len(gone) == activity.evictions
     assert (policy != "none" and not victims and len(model) > keys_max) == activity.exhausted

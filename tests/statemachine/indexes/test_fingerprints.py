@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.errors import Corruption
 from raftcache.statemachine.indexes.fingerprints import BLOCK_KEYS, BLOCK_KEYS_MAX, Fingerprints
-from raftcache.statemachine.machine import FINGERPRINTS_AT_ONCE, Machine
+from raftcache.statemachine.machine import FINGERPRINTS_AT_ONCE, StateMachine
 from raftcache.statemachine.operations import (
     CompareAndSwap,
     Condition,
@@ -149,12 +149,12 @@ def test_blocks_stay_small_and_few() -> None:
     for key in keys:
         fingerprints.add(key)
         records.put(key, b"")
-    assert max(map(len, fingerprints._marks)) <= BLOCK_KEYS_MAX
-    assert len(fingerprints._marks) <= 1 + len(keys) // BLOCK_KEYS
+    assert max(map(len, fingerprints._prints)) <= BLOCK_KEYS_MAX
+    assert len(fingerprints._prints) <= 1 + len(keys) // BLOCK_KEYS
     for key in reversed(keys):
         fingerprints.remove(key)
         records.delete(key)
-    assert len(fingerprints._marks) <= 2
+    assert len(fingerprints._prints) <= 2
 
 
 @pytest.mark.slow
@@ -165,14 +165,14 @@ def test_a_large_state_is_covered_step_by_step() -> None:
     shard.run(*(Put(b"%06d" % number, b"") for number in range(count)))
     shard.machine.flush()
     records = shard.records.copy()
-    machine = Machine(shard.records, shard.limits)
+    machine = StateMachine(shard.records, shard.limits)
     steps = 0
     while not machine.checks_all_misses:
         machine.extend_fingerprints()
         steps += 1
     assert steps == 2
 
-    machine = Machine(records, shard.limits)
+    machine = StateMachine(records, shard.limits)
     records.delete(PREFIX + b"%06d" % (count - 5))
     machine.extend_fingerprints()
     with pytest.raises(Corruption, match=f"holds {count - 1} keys, and {count} were written"):

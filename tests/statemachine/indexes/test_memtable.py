@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftcache.statemachine.indexes import memtable
-from raftcache.statemachine.indexes.memtable import KeyOrder, Memtable
+from raftcache.statemachine.indexes.memtable import Memtable, SortedKeyRuns
 from tests.framework.fakes.records import MemoryRecords
 
 KEYS = st.sampled_from([b"a", b"a\0", b"ab", b"b", b"c"])
@@ -110,7 +110,7 @@ def test_many_keys_are_kept_in_few_runs(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(memtable, "RUN_KEYS", 8)
     monkeypatch.setattr(memtable, "RUN_KEYS_MAX", 64)
     chance = random.Random(2)
-    order, keys = KeyOrder(), set[bytes]()
+    order, keys = SortedKeyRuns(), set[bytes]()
     for number in range(1_000):
         key = chance.randbytes(4)
         if key not in keys:

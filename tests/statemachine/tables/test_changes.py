@@ -17,7 +17,7 @@ from raftcache.statemachine.operations import (
     SessionStamp,
     Transaction,
 )
-from raftcache.statemachine.tables.changes import Changes
+from raftcache.statemachine.tables.changes import ChangeList
 from tests.framework.statemachine.shard import Shard, summary
 
 
@@ -26,10 +26,10 @@ class Followed(Shard):
 
     def __init__(self) -> None:
         super().__init__()
-        self.told: list[tuple[int, Changes]] = []
+        self.told: list[tuple[int, ChangeList]] = []
         self.machine.subscribe(self._take)
 
-    def _take(self, index: Index, changes: Changes) -> None:
+    def _take(self, index: Index, changes: ChangeList) -> None:
         assert index == self.machine.applied_index, "the entry is applied whole"
         self.told.append((index, changes))
 

@@ -35,7 +35,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 from raftcache.statemachine.tables.leases import FENCE_TTL_MS, LEASE_KEYS_MAX, LEASES, LOCK_CLAIMS_MAX, tag_of, token_of
-from raftcache.statemachine.tables.namespaces import Eviction, Namespace, Share
+from raftcache.statemachine.tables.namespaces import Eviction, Namespace, QuotaShare
 from tests.framework.statemachine.shard import TERM, Shard, slot_for
 
 KEYS = [b"{t}a", b"{t}b", b"{t}c"]
@@ -58,7 +58,7 @@ class LeasingShard(Shard):
     def sweep(self) -> None:
         """One entry of the leader's for each namespace."""
         now_ms, index = self.machine.clock_ms, self.machine.expiries
-        for namespace in index.due(now_ms):
+        for namespace in index.namespaces_due(now_ms):
             self.one(Expire(TERM, index.of(namespace).first(now_ms, 64), namespace))
 
 
@@ -246,10 +246,10 @@ def test_keys_of_a_lease_and_work_of_an_entry_are_bounded() -> None:
 def test_a_leased_key_outlasts_eviction_and_the_default_ttl() -> None:
     """In a namespace beyond its share. A lease may have keys in several, also in one that is dropped."""
     shard, cache = LeasingShard(), Namespace(16, "cache", keys_max=9, eviction=Eviction.LRU, default_ttl_ms=5)
-    shard.allot(Share(cache, keys_max=9))
+    shard.allot(QuotaShare(cache, keys_max=9))
     lease = shard.ask(Lock(b"t", 100)).claim
     shard.run(Put(b"t", b"", lease=lease), Put(b"t", b"", lease=lease, namespace=16), Put(b"u", b"", namespace=16))
-    shard.allot(Share(cache, keys_max=0))
+    shard.allot(QuotaShare(cache, keys_max=0))
     shard.ask(Evict(TERM, [b"t", b"u"], 16, shard.machine.revision))
     shard.pass_time(50)
     assert (1, [b"t", b"t"]) == (shard.machine.keys_in(16), shard.ask(GetLease(lease)).keys)

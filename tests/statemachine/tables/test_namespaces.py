@@ -30,7 +30,7 @@ from raftcache.statemachine.operations import (
     TtlKind,
     WriteResult,
 )
-from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, Share
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from tests.framework.statemachine.shard import TERM, Shard
 
@@ -39,9 +39,9 @@ KEYS = st.sampled_from([b"{t}a", b"{t}b", b"{t}c", b"{t}d"])
 VALUES = st.sampled_from([b"", bytes(40), bytes(300), bytes(2500)])
 
 
-def whole(bytes_max: int = UNLIMITED, keys_max: int = UNLIMITED, **others: object) -> Share:
+def whole(bytes_max: int = UNLIMITED, keys_max: int = UNLIMITED, **others: object) -> QuotaShare:
     """The only shard's share."""
-    return Share(Namespace(OURS, "ours", bytes_max, keys_max, **others), bytes_max, keys_max)
+    return QuotaShare(Namespace(OURS, "ours", bytes_max, keys_max, **others), bytes_max, keys_max)
 
 
 def size_of(values: dict[bytes, bytes]) -> int:
@@ -76,7 +76,7 @@ class Quotas(RuleBasedStateMachine):
     @rule(bytes_max=st.sampled_from([0, 300, 700, 5000, UNLIMITED]), keys_max=st.sampled_from([0, 1, 3, UNLIMITED]))
     def limit(self, bytes_max: int, keys_max: int) -> None:
         self.bytes_max, self.keys_max = bytes_max, keys_max
-        self.shard.allot(Share(Namespace(OURS, "ours"), bytes_max, keys_max))
+        self.shard.allot(QuotaShare(Namespace(OURS, "ours"), bytes_max, keys_max))
 
     @rule(key=KEYS, value=VALUES, ttl_ms=st.sampled_from([0, 1000]))
     def put(self, key: bytes, value: bytes, ttl_ms: int) -> None:
@@ -190,11 +190,11 @@ def test_a_dropped_namespace_refuses_everything_and_only_it_is_purged() -> None:
 def test_an_allotment_replaces_only_the_one_before_it(stamp: tuple[int, int], epoch: int, taken: bool) -> None:
     """Neither a deposed leader of the catalog, nor an old report, nor an old directory changes a shard."""
     shard = Shard()
-    first = replace(shard.machine.namespaces.allotment, stamp=(5, 1), epoch=3)
+    first = replace(shard.machine.namespaces.allocation, stamp=(5, 1), epoch=3)
     second = SetNamespaces(replace(first, stamp=stamp, epoch=epoch, shares=(*first.shares, whole(7, 8))))
     assert second == decode_operation(encode_operation(second))
     shard.run(SetNamespaces(first), second)
-    assert (second.allotment if taken else first) == shard.machine.namespaces.allotment
+    assert (second.allotment if taken else first) == shard.machine.namespaces.allocation
 
 
 @given(st.integers(1, 506))

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine import machine as machine_module
-from raftcache.statemachine.codec import encode_batch, run_of
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.codec import encode_batch, put_run_of
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import seal
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, first_revision
@@ -304,7 +304,7 @@ def test_session_limits_are_part_of_the_state() -> None:
     shard = Shard(limits=KvLimits(session_window=2))
     session = shard.open()
     shard.machine.flush()
-    shard.machine = Machine(shard.records, KvLimits(session_window=1000))
+    shard.machine = StateMachine(shard.records, KvLimits(session_window=1000))
     assert "SESSION_WINDOW" == shard.refused(Put(b"k", b""), SessionStamp(session, 3, 1)).reason
 
 
@@ -323,7 +323,7 @@ def test_damaged_or_missing_sessions_stop_the_start(shard: Shard) -> None:
         else:
             records.put(key, bad)
         with pytest.raises(Corruption):
-            Machine(records, KvLimits())
+            StateMachine(records, KvLimits())
         assert not verify(records).ok
 
 
@@ -334,7 +334,7 @@ def test_a_session_of_a_newer_release_stops_the_start(shard: Shard) -> None:
     record = shard.records.get(key) or b""
     shard.records.put(key, seal(key, bytes([SESSION_VERSION + 1]) + record[1:-8]))
     with pytest.raises(UnsupportedVersion, match=f"version {SESSION_VERSION + 1}"):
-        Machine(shard.records, KvLimits())
+        StateMachine(shard.records, KvLimits())
 
 
 def test_a_session_is_written_again_after_each_flush(shard: Shard) -> None:
@@ -447,7 +447,7 @@ def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: s
         assert isinstance(expected[-1], SessionResult)
         assert len(puts) == one_by_one.machine._sessions._sessions[expected[-1].session].used_position
         assert expected == spread(found)
-        run = run_of(PutMany([put.key for put in puts], [put.value for put in puts]), stamps[0])
+        run = put_run_of(PutMany([put.key for put in puts], [put.value for put in puts]), stamps[0])
         assert expected == spread(by_column.apply(encode_batch([run, opening], proposed_ms=0)))
     contents = [dict(shard.records.scan(b"", None)) for shard in shards]
     assert contents[0] == contents[1] == contents[2]

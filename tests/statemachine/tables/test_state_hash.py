@@ -28,7 +28,7 @@ def test_loaded_pages_are_withdrawn_until_the_next_flush() -> None:
     hashes.touch(SLOT).add(RECORD)
     hashes.flush(records)
     loaded = StateHash.load(records)
-    loaded.withdraw(records)
+    loaded.delete_stored_pages(records)
     assert records.get(page_key(1)) is None
     loaded.flush(records)
     assert (1, HASH) == StateHash.load(records).of(SLOT)

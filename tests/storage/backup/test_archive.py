@@ -15,8 +15,8 @@ from raftcache.statemachine.operations import Put
 from raftcache.storage.backup import archive as backup_archive
 from raftcache.storage.backup import manifest as backup_manifest
 from raftcache.storage.backup import stream
-from raftcache.storage.backup.archive import Archive, ArchiveError
-from raftcache.storage.backup.manifest import Manifest, Source
+from raftcache.storage.backup.archive import ArchiveError, BackupArchive
+from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords
 from tests.framework.statemachine.shard import Shard
@@ -32,13 +32,13 @@ def shard(monkeypatch: pytest.MonkeyPatch) -> Shard:
     return shard
 
 
-def saved(location: object, records: Records) -> Archive:
-    archive = Archive(str(location), "one")
+def saved(location: object, records: Records) -> BackupArchive:
+    archive = BackupArchive(str(location), "one")
     archive.save_states([records], cluster=1, settings={}, now_ms=0)
     return archive
 
 
-def read(archive: Archive) -> list[tuple[bytes, bytes]]:
+def read(archive: BackupArchive) -> list[tuple[bytes, bytes]]:
     (shard,) = archive.manifest().shards.values()
     return [pair for columns in archive.read_shard(shard) for pair in zip(*columns, strict=True)]
 
@@ -47,9 +47,9 @@ def read(archive: Archive) -> list[tuple[bytes, bytes]]:
 def test_records_come_back_from_compressed_parts(shard: Shard, tmp_path: Path, protocol: str) -> None:
     """From a directory, and from another store of fsspec."""
     saved(f"{protocol}{tmp_path}/a/b", shard.records)
-    (archive,) = Archive.all_in(f"{protocol}{tmp_path}/a/b")
+    (archive,) = BackupArchive.all_in(f"{protocol}{tmp_path}/a/b")
     assert list(shard.records.scan(b"D", b"E")) == read(archive)
-    assert [read(archive)] == list(map(read, Archive.all_in(f"{archive.url}/")))
+    assert [read(archive)] == list(map(read, BackupArchive.all_in(f"{archive.url}/")))
     parts = archive.manifest().parts
     assert len(parts) > 2
     assert 2 * sum(part.stored_bytes for part in parts) < sum(part.plain_bytes for part in parts)
@@ -81,7 +81,7 @@ def test_a_damaged_state_gives_no_complete_backup(shard: Shard, tmp_path: Path, 
         records.put(key, stale if damage == "stale" else records.get(key).replace(b"new", b"nev"))
     with pytest.raises(Corruption):
         saved(tmp_path, records)
-    assert not Archive(str(tmp_path), "one").manifest().complete
+    assert not BackupArchive(str(tmp_path), "one").manifest().complete
 
 
 def test_a_backup_is_never_overwritten(shard: Shard, tmp_path: Path) -> None:
@@ -91,13 +91,13 @@ def test_a_backup_is_never_overwritten(shard: Shard, tmp_path: Path) -> None:
         saved(tmp_path, shard.records)
 
 
-def store(archive: Archive, manifest: Manifest, shard: Shard) -> None:
-    archive.save_shard(manifest, Source(1, 1, 0), stream.blocks_of(stream.pack(shard.records)))
+def store(archive: BackupArchive, manifest: BackupManifest, shard: Shard) -> None:
+    archive.save_shard(manifest, BackupSource(1, 1, 0), stream.blocks_of(stream.pack(shard.records)))
 
 
 def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_path: Path) -> None:
     """Somebody resumes a save that only seems dead. Each would remove the parts of the other."""
-    archive = Archive(str(tmp_path), "one")
+    archive = BackupArchive(str(tmp_path), "one")
     store(archive, slow := archive.begin(cluster=1, settings={}, now_ms=0), shard)
     shard.one(Put(b"k0", b"new"))
     store(archive, resumed := archive.manifest(), shard)
@@ -114,7 +114,7 @@ def test_a_backup_that_has_lost_a_part_is_not_completed(
     shard: Shard, tmp_path: Path, lose: Callable[[Path], object]
 ) -> None:
     """Somebody made room before the save was resumed."""
-    archive = Archive(str(tmp_path), "one")
+    archive = BackupArchive(str(tmp_path), "one")
     store(archive, manifest := archive.begin(cluster=1, settings={}, now_ms=0), shard)
     lose(tmp_path / "one" / manifest.parts[0].file)
     with pytest.raises(Corruption, match=manifest.parts[0].file):

@@ -10,7 +10,7 @@ import lmdb
 import pytest
 
 from raftcache.storage.lmdb import open_envs
-from raftcache.storage.lmdb.open_envs import FILES_PER_STATE, OpenStates
+from raftcache.storage.lmdb.open_envs import FILES_PER_STATE, OpenEnvironments
 from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords
 from raftcache.storage.state.engine import StateLost
 
@@ -18,7 +18,7 @@ from raftcache.storage.state.engine import StateLost
 @pytest.fixture
 def states(tmp_path: Path) -> Iterator[list[LmdbRecords]]:
     """Four, each with a write that is not flushed; the last two are open."""
-    config = LmdbConfig(map_bytes=1 << 20, open_states=OpenStates(2))
+    config = LmdbConfig(map_bytes=1 << 20, open_states=OpenEnvironments(2))
     made = []
     for number in range(4):
         made.append(LmdbRecords(tmp_path / str(number), config))

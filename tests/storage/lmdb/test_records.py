@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.machine import Machine
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
 from raftcache.statemachine.verification import verify
-from raftcache.storage.lmdb.records import DATA_FILE, KEY_BYTES_MAX, ClosedFile, LmdbConfig, LmdbRecords
-from raftcache.storage.state.engine import Damaged, StateLost
+from raftcache.storage.lmdb.records import DATA_FILE, KEY_BYTES_MAX, LmdbConfig, LmdbRecords, ReadOnlyRecords
+from raftcache.storage.state.engine import StateDamaged, StateLost
 
 SMALL = LmdbConfig(map_bytes=1 << 20)
 LARGE = LmdbConfig(map_bytes=1 << 30)
@@ -157,7 +157,7 @@ def test_pinned_copy_is_the_last_flush_whatever_the_writer_does(tmp_path: Path) 
     copy.release()
     records.close(synced=False)
 
-    closed = ClosedFile(str(tmp_path / "copy"))
+    closed = ReadOnlyRecords(str(tmp_path / "copy"))
     assert dict(closed.scan(b"", None)) == expected
     assert closed.check_lookups() == len(expected)
     closed.close()
@@ -186,7 +186,7 @@ def test_key_hidden_by_a_damaged_separator_is_found_missing(tmp_path: Path) -> N
             transaction.put(b"key%06d" % number, b"v" * 20)
     environment.close()
     data = bytearray(path.read_bytes())
-    closed = ClosedFile(str(path))
+    closed = ReadOnlyRecords(str(path))
     records = list(closed.scan(b"", None))
     assert closed.check_lookups() == 3000
     closed.close()
@@ -196,9 +196,9 @@ def test_key_hidden_by_a_damaged_separator_is_found_missing(tmp_path: Path) -> N
     data[at + 3] = ord("9")
     path.write_bytes(data)
 
-    closed = ClosedFile(str(path))
+    closed = ReadOnlyRecords(str(path))
     assert list(closed.scan(b"", None)) == records
-    with pytest.raises(Damaged, match="cannot be looked up"):
+    with pytest.raises(StateDamaged, match="cannot be looked up"):
         closed.check_lookups()
     closed.close()
 
@@ -219,11 +219,11 @@ def test_file_that_is_none_of_lmdb_is_damage(tmp_path: Path) -> None:
     """It is named as what it is, and not met as an error of the engine that nobody expects."""
     path = tmp_path / "file"
     path.write_bytes(b"no database" * 1000)
-    with pytest.raises(Damaged, match="LMDB cannot open"):
-        ClosedFile(str(path))
+    with pytest.raises(StateDamaged, match="LMDB cannot open"):
+        ReadOnlyRecords(str(path))
 
 
-def store(machine: Machine) -> None:
+def store(machine: StateMachine) -> None:
     """Stores the recent records, without what a checkpoint needs beside them."""
     machine.begin_storing()
     while machine.storing:
@@ -234,7 +234,7 @@ def store(machine: Machine) -> None:
 def test_ascending_keys_fill_their_pages_after_a_checkpoint_too(tmp_path: Path) -> None:
     """The large records that a checkpoint needs behind the data are not there when the next keys come."""
     records = LmdbRecords(tmp_path, LARGE)
-    Machine.create(
+    StateMachine.create(
         records,
         shard=ShardId(1),
         ranges=((Slot(0), Slot(SLOT_COUNT)),),
@@ -243,7 +243,7 @@ def test_ascending_keys_fill_their_pages_after_a_checkpoint_too(tmp_path: Path) 
         term=Term(1),
         configuration=b"",
     )
-    machine = Machine(records, KvLimits())
+    machine = StateMachine(records, KvLimits())
     grown = []
     for whole in (True, False):
         before = records.live_bytes()

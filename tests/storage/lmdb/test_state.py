@@ -15,13 +15,13 @@ from raftcache.ids import Index, Term
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Command, Delete
-from raftcache.storage.fs.background import Job
+from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb.records import LmdbConfig
-from raftcache.storage.lmdb.state import ChildVerifier, LmdbLive
+from raftcache.storage.lmdb.state import LmdbEngine, SubprocessVerifier
 from raftcache.storage.lmdb.verify_checkpoint import check_size, verify
 from raftcache.storage.state.checkpoint_file import LOGICAL_FORMAT, STREAM_LENGTH
-from raftcache.storage.state.engine import Damaged
+from raftcache.storage.state.engine import StateDamaged
 from raftcache.storage.state.store import (
     CheckpointDamaged,
     CheckpointFailed,
@@ -94,13 +94,13 @@ def test_truncated_file_is_refused_before_it_is_mapped(home: Home) -> None:
     size = os.stat(path).st_size
     for left in (size - 1, size // 2):
         os.truncate(path, left)
-        with pytest.raises(Damaged, match="claims"):
+        with pytest.raises(StateDamaged, match="claims"):
             check_size(path)
-    with pytest.raises(Damaged, match="claims"):
-        ChildVerifier().verify(path, Job())
+    with pytest.raises(StateDamaged, match="claims"):
+        SubprocessVerifier().verify(path, BackgroundTask())
     os.truncate(path, 0)
-    with pytest.raises(Damaged, match="not an LMDB file"):
-        ChildVerifier().verify(path, Job())
+    with pytest.raises(StateDamaged, match="not an LMDB file"):
+        SubprocessVerifier().verify(path, BackgroundTask())
 
 
 def test_verified_file_is_forgotten_by_the_page_cache(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,7 +123,7 @@ def test_verified_file_is_forgotten_by_the_page_cache(home: Home, monkeypatch: p
     verify(str(path))
     assert [expected] == forgotten
     flip_in_place(path, b"precious")
-    with pytest.raises(Damaged):
+    with pytest.raises(StateDamaged):
         verify(str(path))
     assert [expected, expected] == forgotten
     replica.store.discard_live()
@@ -149,7 +149,7 @@ def test_full_map_loses_the_state_and_a_larger_one_rebuilds_it(home: Home) -> No
 
 def test_first_state_begins_without_what_an_interrupted_one_left(tmp_path: Path) -> None:
     """A group that is begun once more finds no record of the first attempt, whatever that had got to."""
-    live = LmdbLive(str(tmp_path), LMDB, OsDisk())
+    live = LmdbEngine(str(tmp_path), LMDB, OsDisk())
     for _ in range(2):
         records = live.create()
         assert [] == list(records.scan(b"", None))
@@ -181,7 +181,7 @@ def test_deleted_records_make_room_at_once(home: Home) -> None:
 
 def test_state_rewritten_during_its_checkpoint_is_not_lost(tmp_path: Path) -> None:
     """Its pages are pinned, and the file grows past the limit for records; a copy that would cost the state gives way."""
-    live = LmdbLive(str(tmp_path), LmdbConfig(map_bytes=8 << 20), OsDisk())
+    live = LmdbEngine(str(tmp_path), LmdbConfig(map_bytes=8 << 20), OsDisk())
     records = live.create()
 
     def rewrite(count: int = 1_700) -> None:
@@ -195,7 +195,7 @@ def test_state_rewritten_during_its_checkpoint_is_not_lost(tmp_path: Path) -> No
     copy = live.copy()
     rewrite()
     with pytest.raises(StorageFull, match="gave way"):
-        copy.draw(lambda block: rewrite(100))
+        copy.stream_to(lambda block: rewrite(100))
     copy.release()
     for _ in range(50):
         rewrite(100)
@@ -277,9 +277,9 @@ def test_snapshot_of_a_foreign_format_is_refused_by_its_name(home: Home) -> None
 @pytest.mark.parametrize(
     ("script", "error"),
     [
-        ("kill -BUS $$", Damaged),
-        ("kill -SEGV $$", Damaged),
-        ("kill -XCPU $$", Damaged),
+        ("kill -BUS $$", StateDamaged),
+        ("kill -SEGV $$", StateDamaged),
+        ("kill -XCPU $$", StateDamaged),
         ("kill -KILL $$", Unavailable),
         ("echo broken >&2; exit 3", Unavailable),
     ],
@@ -296,7 +296,7 @@ def test_verifier_that_dies_says_as_much_as_its_death_does(
     monkeypatch.setattr(sys, "executable", str(fake))
     result = replica.checkpoint()
 
-    if error is Damaged:
+    if error is StateDamaged:
         assert isinstance(result, CheckpointDamaged)
     else:
         assert isinstance(result, CheckpointFailed)
@@ -344,7 +344,7 @@ def test_checkpoint_without_room_is_not_begun(home: Home, monkeypatch: pytest.Mo
     replica.put(b"key", b"value")
     with monkeypatch.context() as patch:
         patch.setattr(OsDisk, "free_bytes", lambda self, path: 500_000)
-        patch.setattr(LmdbLive, "copy", lambda self: pytest.fail("it was begun"))
+        patch.setattr(LmdbEngine, "copy", lambda self: pytest.fail("it was begun"))
         result = replica.checkpoint()
     assert isinstance(result, CheckpointFailed)
     assert isinstance(result.error, StorageFull)
@@ -430,7 +430,7 @@ def test_kept_marker_still_vouches_after_a_checkpoint(home: Home) -> None:
     store = replica.store
     store.close_clean()
     store.open(keep_marker=True)
-    assert store.keep_resumed(replace(FIRST, index=Index(2)))
+    assert store.checkpoint_resumed(replace(FIRST, index=Index(2)))
     store.discard_live()
     store.open()
     assert store.resumed

@@ -21,7 +21,7 @@ from raftcache.storage.state.checkpoint_file import (
     directory_name,
     parse_directory_name,
 )
-from raftcache.storage.state.checkpoints import StreamParser
+from raftcache.storage.state.checkpoints import CheckpointStreamParser
 
 NUMBERS = st.integers(0, 2**64 - 1)
 MEMBERS = st.lists(st.integers(1, 2**63).map(ReplicaId), max_size=9, unique=True).map(lambda ids: tuple(sorted(ids)))
@@ -119,7 +119,7 @@ def test_stream_parser_separates_header_and_state_at_any_chunking(data: bytes, c
     header = CheckpointHeader("f", HEADER.meta, 5, 99, len(data), digest_of(data))
     encoded = header.encode()
     stream = STREAM_LENGTH.pack(len(encoded)) + encoded + data
-    parser = StreamParser(len(stream))
+    parser = CheckpointStreamParser(len(stream))
     bounds = sorted({0, len(stream), *(int(cut * len(stream)) for cut in cuts)})
     state = b"".join(parser.feed(stream[lo:hi]) for lo, hi in pairwise(bounds))
 
@@ -130,7 +130,7 @@ def test_stream_parser_separates_header_and_state_at_any_chunking(data: bytes, c
 def test_stream_with_an_oversized_header_is_refused_before_it_is_buffered() -> None:
     """A peer cannot make us hold more than a header's worth."""
     with pytest.raises(Corruption, match="header of"):
-        StreamParser(1 << 40).feed(STREAM_LENGTH.pack(HEADER_BYTES_MAX + 1))
+        CheckpointStreamParser(1 << 40).feed(STREAM_LENGTH.pack(HEADER_BYTES_MAX + 1))
 
 
 def test_stream_that_goes_on_behind_its_end_is_refused_at_once() -> None:
@@ -138,7 +138,7 @@ def test_stream_that_goes_on_behind_its_end_is_refused_at_once() -> None:
     header = CheckpointHeader("f", HEADER.meta, 5, 99, 3, digest_of(b"abc"))
     encoded = header.encode()
     stream = STREAM_LENGTH.pack(len(encoded)) + encoded + b"abc"
-    parser = StreamParser(len(stream))
+    parser = CheckpointStreamParser(len(stream))
     assert b"abc" == parser.feed(stream)
     with pytest.raises(Corruption, match="has at least"):
         parser.feed(b"d")

@@ -10,7 +10,7 @@ from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import Configuration, SnapshotMeta
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.state.checkpoint_file import CheckpointHeader, directory_name
-from raftcache.storage.state.checkpoints import Checkpoints
+from raftcache.storage.state.checkpoints import CheckpointTable
 from tests.framework.fakes.disk import SimulatedDisk
 
 CONFIGURATION = Configuration((ReplicaId(1),))
@@ -21,7 +21,7 @@ class Table:
 
     def __init__(self, disk: Disk, directory: str = "checkpoints") -> None:
         self.disk = disk
-        self.checkpoints = Checkpoints(disk, directory)
+        self.checkpoints = CheckpointTable(disk, directory)
         self.checkpoints.sweep()
 
     def publish(self, index: int) -> CheckpointHeader:
@@ -61,7 +61,7 @@ def test_the_newest_supersedes_what_is_older_and_what_was_refused(table: Table) 
     table.checkpoints.refuse(damaged, "a flipped bit")
     assert ["a flipped bit"] == list(table.checkpoints.refused.values())
     newest = table.publish(6)
-    removed = table.checkpoints.superseded()
+    removed = table.checkpoints.retire_superseded()
     assert {f"checkpoints/{name}" for name in table.names()} == {*removed, f"checkpoints/{directory_name(newest.meta)}"}
     assert 2 == len(removed)
     assert {} == table.checkpoints.refused
@@ -71,9 +71,9 @@ def test_what_nobody_removed_is_named_again(table: Table) -> None:
     """A removal that failed half-way is repeated with the next one, and not only after a restart."""
     table.publish(5)
     table.publish(6)
-    left = table.checkpoints.superseded()
+    left = table.checkpoints.retire_superseded()
     assert 1 == len(left)
-    assert left == table.checkpoints.superseded()
+    assert left == table.checkpoints.retire_superseded()
 
 
 def test_a_checkpoint_that_was_sent_is_held_open_no_longer(tmp_path: Path) -> None:

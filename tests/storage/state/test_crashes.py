@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftcache.errors import Corruption
 from raftcache.storage.fs.disk import Disk
 from raftcache.storage.state import store
-from raftcache.storage.state.checkpoints import Draft
+from raftcache.storage.state.checkpoints import CheckpointDraft
 from raftcache.storage.state.clean_marker import consume_marker
 from raftcache.storage.state.store import OutgoingCheckpoint
 from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
@@ -183,11 +183,11 @@ def test_crash_during_recovery_loses_nothing_either(operation: int, later: list[
 
 
 def without_directory_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Draft, "_sync_directory", lambda draft, path: None)
+    monkeypatch.setattr(CheckpointDraft, "_sync_directory", lambda draft, path: None)
 
 
 def without_file_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Draft, "_sync", lambda draft, file: None)
+    monkeypatch.setattr(CheckpointDraft, "_sync", lambda draft, file: None)
 
 
 def with_marker_left_to_chance(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -48,7 +48,7 @@ def test_kept_state_supersedes_the_checkpoint_before_it(home: Home) -> None:
     replica = Replica(home).bootstrap()
     big(replica)
     replica.machine.flush()
-    assert replica.store.keep_resumed(replica.meta)
+    assert replica.store.checkpoint_resumed(replica.meta)
     assert "1-1" not in disk_of(home).listdir(f"{home.directory(1)}/checkpoints")
 
 

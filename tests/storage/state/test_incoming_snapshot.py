@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.storage.state import incoming_snapshot
-from raftcache.storage.state.checkpoints import Draft
+from raftcache.storage.state.checkpoints import CheckpointDraft
 from raftcache.storage.state.store import CheckpointFailed, CheckpointResult
 from tests.framework.processes.cluster import wait_until
 from tests.framework.storage.state_driver import FIRST, PATIENCE_SECONDS, UNPACED, Home, Replica, transfer, verified
@@ -47,14 +47,14 @@ def test_snapshot_that_the_receivers_disk_damages_is_refused(
     follow_bytes_min: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It arrived intact, so only reading it back can tell."""
-    home, seal = Home.lmdb(tmp_path), Draft.seal
+    home, seal = Home.lmdb(tmp_path), CheckpointDraft.seal
     sender, receiver = pair(home, follow_bytes_min)
 
-    def damaging(draft: Draft) -> None:
+    def damaging(draft: CheckpointDraft) -> None:
         draft.file.pwrite(b"rot", 5000)
         seal(draft)
 
-    monkeypatch.setattr(Draft, "seal", damaging)
+    monkeypatch.setattr(CheckpointDraft, "seal", damaging)
     assert isinstance(transfer(sender.store, receiver.store, home.loop), CheckpointFailed)
     assert receiver.store.newest() is None
     sender.store.discard_live()
@@ -65,7 +65,7 @@ def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monk
     home, answers = Home.lmdb(tmp_path), threading.Event()
     sender, receiver = pair(home)
     in_time: list[bool] = []
-    monkeypatch.setattr(Draft, "_sync", lambda *_: in_time.append(answers.wait(PATIENCE_SECONDS)))
+    monkeypatch.setattr(CheckpointDraft, "_sync", lambda *_: in_time.append(answers.wait(PATIENCE_SECONDS)))
     monkeypatch.setattr(incoming_snapshot, "SYNC_EVERY_BYTES", 1000)
     monkeypatch.setattr(incoming_snapshot, "UNSYNCED_BYTES_MAX", 2000)
     source = sender.store.open_checkpoint_for_read(FIRST)

@@ -95,7 +95,7 @@ def test_resumed_state_can_become_a_checkpoint_at_once(home: Home) -> None:
     replica.put(b"a", b"1")
     replica.close_clean()
     replica.reopen()
-    assert replica.store.keep_resumed(replica.meta)
+    assert replica.store.checkpoint_resumed(replica.meta)
     replica.store.discard_live()
 
     assert Index(2) == replica.reopen()
@@ -314,7 +314,7 @@ def test_own_checkpoint_does_not_prune_a_snapshot_that_was_just_received(home: H
 def test_install_never_takes_what_another_checkpoint_prepared(monkeypatch: pytest.MonkeyPatch) -> None:
     """A received snapshot is made ready, then a checkpoint of the grown state makes itself ready in the same place."""
     home = Home.memory()
-    monkeypatch.setattr(MemoryLive, "grown", lambda _: True)
+    monkeypatch.setattr(MemoryLive, "is_fragmented", lambda _: True)
     sender = Replica(home, 1).bootstrap()
     for number in range(5):
         sender.put(b"a", b"%d" % number)

@@ -82,7 +82,7 @@ def test_an_io_error_while_deleting_segments_is_fatal(operation: str) -> None:
     wal.write([write(1, [], compact_to=Index(59))])
     disk_of(machine).inject(operation, errno.EIO)
     with pytest.raises(Fatal):
-        wal.collect()
+        wal.delete_unneeded_segments()
 
 
 def test_a_full_disk_refuses_to_allocate_ahead_and_the_log_goes_on_in_its_room() -> None:
@@ -141,7 +141,7 @@ def test_a_full_disk_can_be_freed() -> None:
     with pytest.raises(StorageFull):
         fill()
     wal.remove(R1)
-    wal.collect()
+    wal.delete_unneeded_segments()
     assert wal.stats.segments_deleted >= 4
     wal.preallocate()
     assert not wal.full
@@ -150,7 +150,7 @@ def test_a_full_disk_can_be_freed() -> None:
 
 
 def test_housekeeping_on_a_full_disk_waits_without_an_error() -> None:
-    """Entries that hold old segments cannot be moved without room; `loosen` leaves them and says `full`."""
+    """Entries that hold old segments cannot be moved without room; `relocate_oldest` leaves them and says `full`."""
     machine = simulated_machine()
     wal = started(machine)
     wal.create(ReplicaId(2), ShardId(1), None)
@@ -161,14 +161,14 @@ def test_housekeeping_on_a_full_disk_waits_without_an_error() -> None:
     disk.capacity_bytes = disk.used_bytes()
     with pytest.raises(StorageFull):
         wal.write([write(1, entries(201, 260, 1, 500))])
-    wal.write([write(1, entries(201, 202, 1, wal.room_bytes - 200))], last_room=True)
+    wal.write([write(1, entries(201, 202, 1, wal.free_bytes - 200))], use_reserve=True)
     wal.sync()
-    wal.collect()
-    wal.loosen()
+    wal.delete_unneeded_segments()
+    wal.relocate_oldest()
     assert wal.full
     assert wal.stats.moved_bytes == 0
     disk.capacity_bytes = None
-    wal.loosen()
+    wal.relocate_oldest()
     assert wal.stats.moved_bytes > 0
     assert not wal.full
 

@@ -5,13 +5,13 @@ from crc32c import crc32c
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.wal.format import (
-    BatchBuilder,
-    Compact,
-    Create,
-    Position,
-    Remove,
-    Renounce,
-    Snapshot,
+    CompactRecord,
+    CreateRecord,
+    ReleaseRecord,
+    RemoveRecord,
+    SnapshotRecord,
+    WalBatchBuilder,
+    WalPosition,
     decode_records,
     encode_segment_header,
     is_segment_header_valid,
@@ -26,23 +26,29 @@ SEED = 12345
 def test_every_kind_of_record_may_be_followed_by_any_other() -> None:
     """A batch may hold them in any order: none is taken for the last."""
     meta = SnapshotMeta(Index(9), Term(3), THREE)
-    records = [Create(R1, ShardId(4)), Snapshot(R1, meta), Compact(R1, Index(10), Term(3)), Remove(R1), Renounce(7)]
+    records = [
+        CreateRecord(R1, ShardId(4)),
+        SnapshotRecord(R1, meta),
+        CompactRecord(R1, Index(10), Term(3)),
+        RemoveRecord(R1),
+        ReleaseRecord(7),
+    ]
     for shift in range(len(records)):
-        builder = BatchBuilder()
+        builder = WalBatchBuilder()
         expected = records[shift:] + records[:shift]
         for record in expected:
             match record:
-                case Create():
+                case CreateRecord():
                     builder.create(record.replica, record.shard)
-                case Snapshot():
+                case SnapshotRecord():
                     builder.snapshot(record.replica, record.meta)
-                case Compact():
+                case CompactRecord():
                     builder.compact(record.replica, record.index, record.term)
-                case Remove():
+                case RemoveRecord():
                     builder.remove(record.replica)
-                case Renounce():
-                    builder.renounce(record.first_segment)
-        framed, _ = builder.frame(seed=SEED, offset=0, previous_crc=1, sequence=2, synced_upto=Position(3))
+                case ReleaseRecord():
+                    builder.release(record.first_segment)
+        framed, _ = builder.frame(seed=SEED, offset=0, previous_crc=1, sequence=2, synced_upto=WalPosition(3))
         content = bytes(framed)
         batch = read_batch(content, 0, SEED)
         assert batch is not None

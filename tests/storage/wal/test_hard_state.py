@@ -11,7 +11,7 @@ from raftcache.errors import Corruption, IdentityMismatch, StorageFull, Unsuppor
 from raftcache.ids import ClusterId, NodeId, ReplicaId, Term
 from raftcache.raft.messages import HardState
 from raftcache.storage.fs.disk import Disk, OsDisk
-from raftcache.storage.wal.format import Position
+from raftcache.storage.wal.format import WalPosition
 from raftcache.storage.wal.hard_state import RESERVE_BYTES, HardStateFiles, hard_state_paths
 from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
 from tests.framework.storage.log_model import CLUSTER, NODE, fatal
@@ -62,7 +62,7 @@ def test_what_was_saved_is_there_after_a_restart(disk_and_directory: tuple[Disk,
     files.set(R2, HardState(Term(3), R1))
     files.drop(R2)
     assert files.changed
-    files.save(Position(77))
+    files.save(WalPosition(77))
     assert not files.changed
     files = open_files(disk, directory)
     assert (files.get(R1), files.get(R2), files.watermark) == (VOTED, HardState(), 77)
@@ -77,7 +77,7 @@ def test_one_damaged_copy_is_repaired_from_the_other(copy: int, offset: int, bit
     disk, directory = simulated()
     files = create(disk, directory)
     files.set(R1, VOTED)
-    files.save(Position(9))
+    files.save(WalPosition(9))
     path = hard_state_paths(directory)[copy]
     flip(disk, path, offset, bit)
     files = open_files(disk, directory)
@@ -107,7 +107,7 @@ def test_one_copy_put_in_place_of_the_other_does_not_pass(disk_and_directory: tu
     disk, directory = disk_and_directory
     files = create(disk, directory)
     files.set(R1, VOTED)
-    files.save(Position(1))
+    files.save(WalPosition(1))
     first, second = hard_state_paths(directory)
     source, target = disk.open(first), disk.open(second)
     target.pwrite(source.pread(source.size(), 0), 0)
@@ -125,13 +125,13 @@ def test_a_crash_at_any_operation_of_a_save_leaves_the_old_or_the_new_state(seed
         old = {ReplicaId(replica): HardState(Term(1), R1) for replica in range(1, 400)}
         for replica, state in old.items():
             files.set(replica, state)
-        files.save(Position(1))
+        files.save(WalPosition(1))
         for replica in old:
             files.set(replica, HardState(Term(2), R2))
         disk.crash_at = disk.operations + crash_at
         finished = False
         try:
-            files.save(Position(2))
+            files.save(WalPosition(2))
             finished = True
         except SimulatedCrash:
             pass
@@ -150,7 +150,7 @@ def test_both_copies_are_synced_when_save_returns() -> None:
         disk, directory = simulated()
         files = create(disk, directory)
         files.set(R1, VOTED)
-        files.save(Position(1))
+        files.save(WalPosition(1))
         disk.crash(Random(1), power_cut=True)
         disk.unlink(hard_state_paths(directory)[lost])
         assert open_files(disk, directory).get(R1) == VOTED
@@ -172,12 +172,12 @@ def test_a_replica_that_was_dropped_is_gone_with_the_next_save() -> None:
     disk, directory = simulated()
     files = create(disk, directory)
     files.set(R1, VOTED)
-    files.save(Position(1))
+    files.save(WalPosition(1))
     files.drop(R2)
     assert not files.changed
     files.drop(R1)
     assert files.changed
-    files.save(Position(1))
+    files.save(WalPosition(1))
     assert [] == open_files(disk, directory).replicas()
 
 
@@ -202,9 +202,9 @@ def test_a_pair_that_contradicts_itself_is_refused() -> None:
     other, other_directory = simulated()
     theirs = create(other, other_directory)
     files.set(R1, VOTED)
-    files.save(Position(1))
+    files.save(WalPosition(1))
     theirs.set(R1, HardState(Term(9), R1))
-    theirs.save(Position(1))
+    theirs.save(WalPosition(1))
     path = hard_state_paths(directory)[0]
     disk.open(path).pwrite(other.open(path).pread(RESERVE_BYTES, 0), 0)
     with pytest.raises(Corruption, match="replaced by hand"):
@@ -223,5 +223,5 @@ def test_room_is_reserved_before_it_is_needed(replicas: int) -> None:
         files.reserve(replicas + RESERVE_BYTES)
     for replica in range(1, replicas + 1):
         files.set(ReplicaId(replica), VOTED)
-    files.save(Position(1))
+    files.save(WalPosition(1))
     assert open_files(disk, directory).get(ReplicaId(replicas)) == VOTED

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.ids import Index, Term
 from raftcache.raft.log_repair import OPEN_END
-from raftcache.storage.wal.format import SECTOR_BYTES, BatchBuilder, Position, is_damaged_batch, read_batch
+from raftcache.storage.wal.format import SECTOR_BYTES, WalBatchBuilder, WalPosition, is_damaged_batch, read_batch
 from tests.framework.storage.log_model import disk_of, entries, entry, write
 from tests.storage.wal.test_damage import used_bytes
 from tests.storage.wal.test_salvage import BUSY, IDLE, append, damaged_files, logged, place, shape, vacate
@@ -23,9 +23,9 @@ OFFSETS = [64, *range(SECTOR_BYTES - 48, SECTOR_BYTES + 8, 8)]
 
 def segment_with(value: bytes, offset: int) -> tuple[bytes, int]:
     """The content of a segment with one batch at `offset`, and the end of that batch."""
-    builder = BatchBuilder()
+    builder = WalBatchBuilder()
     builder.entries(BUSY, [entry(1, data=value)], previous_term=Term(0))
-    framed, _ = builder.frame(seed=0, offset=offset, previous_crc=1, sequence=2, synced_upto=Position(0))
+    framed, _ = builder.frame(seed=0, offset=offset, previous_crc=1, sequence=2, synced_upto=WalPosition(0))
     return (bytes(offset) + framed).ljust(6 * SECTOR_BYTES, b"\0"), offset + len(framed)
 
 

@@ -10,11 +10,11 @@ import pytest
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import OPEN_END
-from raftcache.raft.messages import Entry, HardState
+from raftcache.raft.messages import HardState, LogEntry
 from raftcache.storage.fs.disk import write_file_atomically
 from raftcache.storage.wal.hard_state import hard_state_paths
-from raftcache.storage.wal.inspection import survey
-from raftcache.storage.wal.segment import Damage
+from raftcache.storage.wal.inspection import inspect_wal
+from raftcache.storage.wal.segment import WalDamage
 from raftcache.storage.wal.wal import MOVED_BATCH_BYTES_MAX, ReplicaLog, Wal, WalConfig
 from tests.framework.fakes.disk import SimulatedCrash
 from tests.framework.storage.log_model import CLUSTER, NODE, Machine, disk_of, entries, simulated_machine, write
@@ -45,7 +45,7 @@ def place(machine: Machine, index: int, term: int = 1) -> tuple[str, int]:
     return next((path, at) for path in machine.segment_paths() if (at := machine.read(path).find(data)) >= 0)
 
 
-def held(log: ReplicaLog) -> list[Entry]:
+def held(log: ReplicaLog) -> list[LogEntry]:
     return log.entries(log.first_index(), Index(log.last_index() + 1), 1 << 30)
 
 
@@ -56,22 +56,22 @@ def shape(wal: Wal) -> object:
 
 def vacate(wal: Wal) -> None:
     for _ in range(100):
-        if wal.vacating:
+        if wal.evacuating:
             wal.preallocate()
-            wal.vacate()
-            wal.collect()
-    assert not wal.vacating
+            wal.evacuate()
+            wal.delete_unneeded_segments()
+    assert not wal.evacuating
 
 
 def damaged_files(machine: Machine) -> set[str]:
-    found = survey(machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE)
+    found = inspect_wal(machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE)
     found.close()
     return {damage.path for damage in found.damage}
 
 
 def checked(wal: Wal) -> list[str]:
     """The files in which the checks of a running log find damage."""
-    checks = wal.checks()
+    checks = wal.segment_checks()
     for check in checks:
         while not check.done:
             check.step(700)
@@ -112,7 +112,7 @@ def test_entries_behind_a_lost_truncation_do_not_join_the_dead_branch() -> None:
     append(wal, 4, 8, term=2)
     machine.flip(*place(machine, 4, term=2))
     wal = machine.open()
-    wal.rejoin(BUSY)
+    wal.reattach_remnants(BUSY)
     assert ([[1, 2, 3, 4], [5, 6, 7]], (2, 7)) == shape(wal)
 
 
@@ -165,7 +165,7 @@ def test_a_flipped_bit_in_moved_entries_costs_few_of_them() -> None:
     wal = machine.open()
     wal.create(BUSY, ShardId(1), None)
     wal.write([write(BUSY, entries(1, 151, 1, 500))])
-    wal.condemn(1, Damage(machine.segment_paths()[0], 0, "a scrub has found damage"))
+    wal.mark_damaged(1, WalDamage(machine.segment_paths()[0], 0, "a scrub has found damage"))
     vacate(wal)
     machine.flip(*place(machine, 70))
     wal = machine.open()
@@ -224,7 +224,7 @@ def test_entries_that_a_running_log_gave_up_may_come_back() -> None:
     vacate(wal)
     machine.flip(*where)
     wal = machine.open()
-    wal.rejoin(BUSY)
+    wal.reattach_remnants(BUSY)
     assert entries(1, 10, 1, 500) == held(wal.log(BUSY))
 
 
@@ -264,7 +264,7 @@ def test_a_survey_reads_past_damage_and_changes_nothing() -> None:
     for copy in copies:
         machine.disk.unlink(copy)
     before = machine.disk.listdir(machine.log_directory), machine.read(path)
-    found = survey(machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE)
+    found = inspect_wal(machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE)
     assert {path, *copies} == {damage.path for damage in found.damage}
     assert entries(3, 4, 1, 500) == list(found.entries_after(BUSY, Index(2), Term(1)))
     assert entries(5, 10, 1, 500) == list(found.entries_after(BUSY, Index(4), Term(1)))
@@ -279,9 +279,9 @@ def test_a_running_log_replaces_a_deleted_and_an_old_copy_of_its_hard_state() ->
     wal.mark_synced()
     machine.disk.unlink(first)
     machine.overwrite(second, old)
-    assert [first, second] == wal.mend_hard_state()
+    assert [first, second] == wal.repair_hard_state()
     wal.mark_synced(anyway=True)
-    assert [] == wal.mend_hard_state()
+    assert [] == wal.repair_hard_state()
 
 
 def write_at_random(wal: Wal, dice: Random, terms: "count[int]") -> None:
@@ -293,7 +293,7 @@ def write_at_random(wal: Wal, dice: Random, terms: "count[int]") -> None:
         wal.write([write(log.replica, new[:2], hard_state=HardState(Term(term))), write(log.replica, new[2:])])
         if dice.random() < 0.1:
             wal.write([write(log.replica, [], compact_to=dice.randint(log.start_index, log.last_index()))])
-            wal.collect()
+            wal.delete_unneeded_segments()
         wal.sync()
 
 
@@ -377,13 +377,13 @@ def test_segment_that_comes_back_is_used_again(fault: str, index: int) -> None:
     disk_of(machine).clear_faults()
     if fault != "unreadable":
         write_file_atomically(machine.disk, path, content)
-    found = survey(machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE)
+    found = inspect_wal(machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE)
     assert entries(1, 61, 1, 500) == list(found.entries_after(BUSY, Index(0), Term(0)))
     wal = machine.open()
-    wal.rejoin(BUSY)
+    wal.reattach_remnants(BUSY)
     for replica in wal.replicas():
         wal.set_floor(replica, None)
     vacate(wal)
-    wal.collect()
+    wal.delete_unneeded_segments()
     assert not machine.disk.exists(path)
     assert ([list(range(1, 61))], None) == shape(machine.open())

@@ -14,7 +14,7 @@ from raftcache.errors import Corruption
 from raftcache.ids import ClusterId, Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import EntryKind, HardState, SnapshotMeta
-from raftcache.storage.wal.commit_hints import MARKS_FILE, save_marks
+from raftcache.storage.wal.commit_hints import COMMIT_HINTS_FILE, save_commit_hints
 from raftcache.storage.wal.hard_state import HardStateFiles
 from raftcache.storage.wal.wal import Wal, WalConfig
 from tests.framework.storage.log_model import (
@@ -182,7 +182,7 @@ def test_removed_replicas_stay_removed(make_machine: MakeMachine) -> None:
         wal.write([write(2, entries(last + 1, last + 30, 1, 500))])
         wal.write([write(2, [], compact_to=Index(last + 20))])
         wal.sync()
-        wal.collect()
+        wal.delete_unneeded_segments()
         if round_ % 2:
             wal = machine.open()
     with pytest.raises(AssertionError):
@@ -228,11 +228,11 @@ def test_segments_are_deleted_once_no_replica_needs_them(make_machine: MakeMachi
         wal.write([write(1, entries(lo, lo + 10, 1, 500))])
         wal.sync()
     wal.write([write(1, [], compact_to=Index(195))])
-    wal.collect()
+    wal.delete_unneeded_segments()
     assert wal.stats.segments_deleted == 0
     assert wal.pinned_by() == R2
     wal.write([write(2, [], compact_to=Index(1))])
-    wal.collect()
+    wal.delete_unneeded_segments()
     assert wal.stats.segments_deleted >= 5
     assert len(machine.segment_paths()) <= 3
     expected = state_of(wal)
@@ -251,8 +251,8 @@ def test_a_slow_replica_does_not_pin_the_log_for_ever(make_machine: MakeMachine)
     for lo in range(1, 1000, 10):
         wal.write([write(1, entries(lo, lo + 10, 1, 500), compact_to=Index(max(1, lo - 20)))])
         wal.sync()
-        wal.collect()
-        wal.loosen()
+        wal.delete_unneeded_segments()
+        wal.relocate_oldest()
         size_max = max(size_max, wal.log_bytes)
     assert size_max <= SMALL.pinned_bytes_max + 4 * SMALL.segment_bytes
     assert wal.stats.moved_bytes > 0
@@ -393,8 +393,8 @@ def test_a_configuration_that_was_moved_is_one_after_a_restart() -> None:
     for lo in range(1, 400, 10):
         wal.write([write(1, entries(lo, lo + 10, 1, 500), compact_to=Index(lo))])
         wal.sync()
-        wal.collect()
-        wal.loosen()
+        wal.delete_unneeded_segments()
+        wal.relocate_oldest()
     assert wal.stats.moved_bytes > 0
     wal.close()
     log = machine.open().log(R2)
@@ -430,7 +430,7 @@ def test_deleted_segments_are_held_open_no_longer(tmp_path: Path) -> None:
     machine = os_machine(str(tmp_path))
     wal = filled_and_compacted(machine)
     others = len(os.listdir("/proc/self/fd")) - len(machine.segment_paths())
-    wal.collect()
+    wal.delete_unneeded_segments()
     assert wal.stats.segments_deleted > 3
     assert len(machine.segment_paths()) == len(os.listdir("/proc/self/fd")) - others
 
@@ -521,11 +521,11 @@ def test_what_was_committed_is_remembered_where_the_log_bears_it_out() -> None:
     wal.log(R1).committed = Index(7)
     wal.close()
     assert machine.open().log(R1).committed == 7
-    path = f"{machine.log_directory}/{MARKS_FILE}"
-    save_marks(machine.disk, machine.log_directory, CLUSTER, {R1: (Index(7), Term(2))})
+    path = f"{machine.log_directory}/{COMMIT_HINTS_FILE}"
+    save_commit_hints(machine.disk, machine.log_directory, CLUSTER, {R1: (Index(7), Term(2))})
     assert machine.open().log(R1).committed == 0
-    save_marks(machine.disk, machine.log_directory, ClusterId(CLUSTER + 1), {R1: (Index(7), Term(1))})
+    save_commit_hints(machine.disk, machine.log_directory, ClusterId(CLUSTER + 1), {R1: (Index(7), Term(1))})
     assert machine.open().log(R1).committed == 0
-    save_marks(machine.disk, machine.log_directory, CLUSTER, {R1: (Index(7), Term(1))})
+    save_commit_hints(machine.disk, machine.log_directory, CLUSTER, {R1: (Index(7), Term(1))})
     machine.disk.open(path).pwrite(b"?", 20)
     assert machine.open().log(R1).committed == 0

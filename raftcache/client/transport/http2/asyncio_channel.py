@@ -20,26 +20,26 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.client.flows.failure import closed, never_sent, overdue
+from raftcache.client.flows.failure import attempt_timed_out, client_closed, never_sent
 from raftcache.client.model.options import Tls
-from raftcache.client.transport.channels import FAREWELL_SECONDS
+from raftcache.client.transport.channels import GRACEFUL_CLOSE_SECONDS
 from raftcache.client.transport.http2 import reconnect
-from raftcache.client.transport.http2.asyncio_connection import NodeConnection
+from raftcache.client.transport.http2.asyncio_connection import AsyncioConnection
 from raftcache.client.transport.http2.asyncio_stream import Http2ByteStream
 from raftcache.client.transport.http2.exchange import Exchange
-from raftcache.client.transport.http2.tls import OfFiles, client_context
+from raftcache.client.transport.http2.tls import ReloadableTls, client_context
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock, SystemClock
-from raftcache.net.dial import connected_socket
-from raftcache.net.tls_alerts import telling_why
+from raftcache.net.dial import dial
+from raftcache.net.tls_alerts import sending_alert
 
 CONNECTIONS_MAX: Final = 4
 """To one endpoint. The node takes 20,000 calls at a time by default, of all clients."""
 TURNS_TO_ABORT: Final = 3
-TICK_NS: Final = 8 * NS_PER_MS
+BUCKET_NS: Final = 8 * NS_PER_MS
 """Resolution of deadlines: a call may end this much late."""
 
 
-class Deadlines:
+class DeadlineTimer:
     """When calls are overdue."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
@@ -52,21 +52,21 @@ class Deadlines:
 
     def add(self, call: Exchange) -> None:
         """Watches a call, from now on."""
-        if call.seconds is None:
+        if call.timeout is None:
             return
         now_ns = self._clock.monotonic_ns()
-        call.tick = tick = int(now_ns + call.seconds * NS_PER_SECOND) // TICK_NS + 1
-        bucket = self._buckets.get(tick)
+        call.deadline_bucket = bucket_index = int(now_ns + call.timeout * NS_PER_SECOND) // BUCKET_NS + 1
+        bucket = self._buckets.get(bucket_index)
         if bucket is not None:
             bucket.add(call)
             return
-        self._buckets[tick] = {call}
-        if self._timer is None or tick < self._first:
-            self._set(tick, now_ns)
+        self._buckets[bucket_index] = {call}
+        if self._timer is None or bucket_index < self._first:
+            self._set_timer(bucket_index, now_ns)
 
     def discard(self, call: Exchange) -> None:
         """The call is over."""
-        bucket = self._buckets.get(call.tick)
+        bucket = self._buckets.get(call.deadline_bucket)
         if bucket is not None:
             bucket.discard(call)
 
@@ -77,30 +77,32 @@ class Deadlines:
             self._timer.cancel()
             self._timer = None
 
-    def _set(self, tick: int, now_ns: int) -> None:
+    def _set_timer(self, bucket_index: int, now_ns: int) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._first = tick
-        self._timer = self._loop.call_later(max(tick * TICK_NS - now_ns, 0) / NS_PER_SECOND, self._on_timer)
+        self._first = bucket_index
+        self._timer = self._loop.call_later(max(bucket_index * BUCKET_NS - now_ns, 0) / NS_PER_SECOND, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         now_ns = self._clock.monotonic_ns()
-        for tick in sorted(tick for tick in self._buckets if tick * TICK_NS <= now_ns):
-            for call in self._buckets.pop(tick):
-                if not call.over:
+        for bucket_index in sorted(
+            bucket_index for bucket_index in self._buckets if bucket_index * BUCKET_NS <= now_ns
+        ):
+            for call in self._buckets.pop(bucket_index):
+                if not call.done:
                     _expire(call)
         if self._buckets and self._timer is None:
-            self._set(min(self._buckets), now_ns)
+            self._set_timer(min(self._buckets), now_ns)
 
 
 def _expire(call: Exchange) -> None:
     # On a connection counts as sent, even if it still waits to be written: it will be, followed by its reset, and the node may be
     # faster than that.
-    call.give_up(overdue(call.endpoint, sent=call.connection is not None))
+    call.give_up(attempt_timed_out(call.endpoint, sent=call.connection is not None))
 
 
-class Channel:
+class Http2Channel:
     """All connections to one endpoint."""
 
     def __init__(
@@ -108,8 +110,8 @@ class Channel:
         endpoint: str,
         loop: asyncio.AbstractEventLoop,
         clock: Clock,
-        deadlines: Deadlines,
-        tls: OfFiles[ssl.SSLContext] | None,
+        deadlines: DeadlineTimer,
+        tls: ReloadableTls[ssl.SSLContext] | None,
         on_silent: Callable[[], None],
     ) -> None:
         """Creates the channel without connecting. `on_silent` is called when one of its connections fails to answer a
@@ -125,34 +127,34 @@ class Channel:
         # Nodes announce their addresses, and may be wrong: an invalid port fails when it is dialled.
         self._host, self._port = host.removeprefix("[").removesuffix("]"), port
         self._tls = tls
-        self._connections: list[NodeConnection] = []
+        self._connections: list[AsyncioConnection] = []
         """Those that take calls, perhaps once another call has ended."""
-        self._open: set[NodeConnection] = set()
+        self._open: set[AsyncioConnection] = set()
         """Those, and others that are still being set up or only finish their calls."""
         self._waiting: deque[Exchange] = deque()
         """Calls for which no connection has room; some may be over."""
         self._dialling: asyncio.Task[None] | None = None
         self._history = reconnect.DialHistory()
-        self._head_start: asyncio.TimerHandle | None = None
+        self._failover_timer: asyncio.TimerHandle | None = None
         """Runs while the first connection is being made."""
 
     def start(self, call: Exchange) -> None:
         """Sends a call, now or when there is a connection for it."""
-        if call.seconds is not None and call.seconds <= 0:
-            call.fail(overdue(call.endpoint, sent=False))
+        if call.timeout is not None and call.timeout <= 0:
+            call.fail(attempt_timed_out(call.endpoint, sent=False))
             return
-        while self._waiting and self._waiting[0].over:
+        while self._waiting and self._waiting[0].done:
             self._waiting.popleft()
         if not self._waiting:
             for connection in self._connections:
-                if connection.http2.room > 0:
+                if connection.http2.streams_available > 0:
                     self.deadlines.add(call)
-                    connection.begin(call)
+                    connection.start_call(call)
                     return
         if not self._connections and self._dialling is None and not self._history.may_dial(self.clock.monotonic_ns()):
-            call.fail(never_sent(call.endpoint, self._history.why))
+            call.fail(never_sent(call.endpoint, self._history.last_error))
             return
-        if self._history.unresponsive and call.hurried and not self._connections:
+        if self._history.unresponsive and call.can_fail_over and not self._connections:
             call.fail(never_sent(call.endpoint, reconnect.UNRESPONSIVE))
             self._dial()
             return
@@ -163,7 +165,7 @@ class Channel:
     def close_idle(self) -> None:
         """Closes the connections that have no calls on them."""
         for connection in [each for each in self._connections if not each.http2.streams]:
-            connection.leave()
+            connection.close()
 
     async def close(self) -> None:
         """Ends everything."""
@@ -172,9 +174,9 @@ class Channel:
         self._fail_waiting(None)
         connections = list(self._open)
         for connection in connections:
-            connection.leave()
+            connection.close()
         if connections:
-            await asyncio.wait([connection.gone for connection in connections], timeout=FAREWELL_SECONDS)
+            await asyncio.wait([connection.disconnected for connection in connections], timeout=GRACEFUL_CLOSE_SECONDS)
         for connection in connections:
             connection.abort()
         if self._dialling is not None:
@@ -185,36 +187,36 @@ class Channel:
 
     # --- Called by connections ----------------------------------------------------------------------------------------
 
-    def on_open(self, connection: NodeConnection) -> None:
+    def on_open(self, connection: AsyncioConnection) -> None:
         """A connection is open, and not yet ready for calls."""
         self._open.add(connection)
 
-    def on_room(self, connection: NodeConnection) -> None:
+    def dispatch_waiting(self, connection: AsyncioConnection) -> None:
         """Something arrived on a connection, perhaps the end of a call."""
         waiting = self._waiting
-        while waiting and connection.http2.room > 0 and connection in self._connections:
+        while waiting and connection.http2.streams_available > 0 and connection in self._connections:
             call = waiting.popleft()
-            if not call.over:
-                connection.begin(call)
+            if not call.done:
+                connection.start_call(call)
 
-    def on_leaving(self, connection: NodeConnection) -> None:
+    def on_draining(self, connection: AsyncioConnection) -> None:
         """A connection takes no more calls."""
         if connection in self._connections:
             self._connections.remove(connection)
             if self._waiting:
                 self._dial()
 
-    def on_silent(self, connection: NodeConnection) -> None:
+    def on_silent(self, connection: AsyncioConnection) -> None:
         """Marks the endpoint as unresponsive because `connection` has not answered a PING, and stops using that
         connection.
         """
         self._history.unresponsive = True
-        self.on_leaving(connection)
+        self.on_draining(connection)
         self._report_silence()
 
-    def on_gone(self, connection: NodeConnection) -> None:
+    def on_closed(self, connection: AsyncioConnection) -> None:
         """A connection is closed."""
-        self.on_leaving(connection)
+        self.on_draining(connection)
         self._open.discard(connection)
 
     # --- Dialling -----------------------------------------------------------------------------------------------------
@@ -224,48 +226,46 @@ class Channel:
             # Not in a TaskGroup: no coroutine lives as long as the channel does. It is named, held here, and ends in time.
             self._dialling = self.loop.create_task(self._connect(), name=f"raftcache-dial {self.authority}")
             if not self._connections:
-                self._head_start = self.loop.call_later(reconnect.HEAD_START_SECONDS, self._on_head_start_over)
+                self._failover_timer = self.loop.call_later(reconnect.FAILOVER_DELAY_SECONDS, self._on_failover_timer)
 
-    def _on_head_start_over(self) -> None:
+    def _on_failover_timer(self) -> None:
         if not self._connections:
             self._history.unresponsive = True
-            self._fail_waiting(reconnect.UNRESPONSIVE, hurried_only=True)
+            self._fail_waiting(reconnect.UNRESPONSIVE, failover_only=True)
 
     async def _connect(self) -> None:
-        connection: NodeConnection | None = None
+        connection: AsyncioConnection | None = None
         try:
             async with asyncio.timeout(reconnect.CONNECT_SECONDS):
-                connected = await connected_socket(
-                    self.loop, self._host, int(self._port), failed_before=self._history.failures
-                )
+                connected = await dial(self.loop, self._host, int(self._port), failed_before=self._history.failures)
                 if self._tls is not None:
-                    self._tls.renew()
-                with telling_why(connected):
+                    self._tls.reload()
+                with sending_alert(connected):
                     _, connection = await self.loop.create_connection(
-                        lambda: NodeConnection(self),
+                        lambda: AsyncioConnection(self),
                         sock=connected,
-                        ssl=None if self._tls is None else self._tls.made,
+                        ssl=None if self._tls is None else self._tls.current,
                         server_hostname=None if self._tls is None else self._host,
                     )
-                await connection.hello
+                await connection.ready
         except (OSError, ValueError, OverflowError) as error:
             # `TimeoutError`, `ssl.SSLError` and failures to resolve a name are all `OSError`s; the others are about addresses that
             # are none.
-            why = reconnect.why_not_dialled(error, connected=connection is not None)
+            why = reconnect.describe_dial_error(error, connected=connection is not None)
             self._on_failed(why, timed_out=isinstance(error, TimeoutError))
             return
         finally:
             self._dialling = None
-            if self._head_start is not None:
-                self._head_start.cancel()
-            if connection is not None and (not connection.hello.done() or connection.hello.exception() is not None):
+            if self._failover_timer is not None:
+                self._failover_timer.cancel()
+            if connection is not None and (not connection.ready.done() or connection.ready.exception() is not None):
                 connection.abort()
-        if connection.gone.done() or connection.http2.leaving:
+        if connection.disconnected.done() or connection.http2.draining:
             self._on_failed("it said goodbye at once")
             return
         self._history.on_connected()
         self._connections.append(connection)
-        self.on_room(connection)
+        self.dispatch_waiting(connection)
         if self._waiting:
             self._dial()
 
@@ -275,13 +275,13 @@ class Channel:
         if not self._connections:
             self._fail_waiting(why)
 
-    def _fail_waiting(self, why: str | None, *, hurried_only: bool = False) -> None:
+    def _fail_waiting(self, why: str | None, *, failover_only: bool = False) -> None:
         waiting, self._waiting = self._waiting, deque()
         for call in waiting:
-            if hurried_only and not call.hurried:
+            if failover_only and not call.can_fail_over:
                 self._waiting.append(call)
-            elif not call.over:
-                call.fail(closed(sent=False) if why is None else never_sent(call.endpoint, why))
+            elif not call.done:
+                call.fail(client_closed(sent=False) if why is None else never_sent(call.endpoint, why))
 
 
 class Http2Channels:
@@ -290,18 +290,18 @@ class Http2Channels:
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._clock = SystemClock()
-        self._tls = None if tls is None else OfFiles(tls, client_context)
-        self._channels: dict[str, Channel] = {}
-        self._deadlines = Deadlines(loop, self._clock)
+        self._tls = None if tls is None else ReloadableTls(tls, client_context)
+        self._channels: dict[str, Http2Channel] = {}
+        self._deadlines = DeadlineTimer(loop, self._clock)
         self._closed = False
 
     def start(self, call: Exchange) -> None:
         channel = self._channels.get(call.endpoint)
         if channel is None:
             if self._closed:
-                call.fail(closed(sent=False))
+                call.fail(client_closed(sent=False))
                 return
-            channel = self._channels[call.endpoint] = Channel(
+            channel = self._channels[call.endpoint] = Http2Channel(
                 call.endpoint, self._loop, self._clock, self._deadlines, self._tls, self._close_idle
             )
         channel.start(call)

@@ -1,7 +1,7 @@
 """One client connection on an event loop. It passes bytes between asyncio's transport and `ConnectionState`.
 
 Rules of this file:
-- calls of one turn of the loop leave in one write, or in one for each `PIECES_MAX` of them;
+- calls of one turn of the loop leave in one write, or in one for each `CALLS_PER_WRITE_MAX` of them;
 - one timer serves the checks for silence and the keepalive.
 """
 
@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Final
 from raftcache.client.model.options import PING_AFTER_SECONDS
 from raftcache.client.transport.http2.connection_state import ConnectionState
 from raftcache.client.transport.http2.exchange import Exchange
-from raftcache.client.transport.http2.tls import reason_of
+from raftcache.client.transport.http2.tls import describe_connection_error
 from raftcache.clock import NS_PER_SECOND
 
 if TYPE_CHECKING:
-    from raftcache.client.transport.http2.asyncio_channel import Channel
+    from raftcache.client.transport.http2.asyncio_channel import Http2Channel
 
 KEEPALIVE_SECONDS: Final = 20.0
 """An idle connection is pinged after this time. NAT and load balancers drop idle connections silently after some minutes, or less."""
@@ -27,21 +27,21 @@ CHECK_DELAY_SECONDS: Final = 0.01
 to a PING may be waiting there if the loop was blocked."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """Bytes that asyncio's transport may hold before it pushes back: some ms of a gigabit link."""
-PIECES_MAX: Final = 32
+CALLS_PER_WRITE_MAX: Final = 32
 """Maximum calls in one write. With more, client and node take turns, one idle while the other works through hundreds of calls: at 64
 outstanding reads that cost more than a third of the throughput."""
 
 
-class NodeConnection(ConnectionState, asyncio.Protocol):
+class AsyncioConnection(ConnectionState, asyncio.Protocol):
     """One connection; made by its channel."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: Http2Channel) -> None:
         super().__init__(channel.scheme, channel.authority, channel.clock)
         self.channel = channel
         self._loop = channel.loop
-        self.hello: asyncio.Future[None] = channel.loop.create_future()
+        self.ready: asyncio.Future[None] = channel.loop.create_future()
         """Done when the node's first SETTINGS have arrived; `OSError` if the other end speaks something else, or hangs up."""
-        self.gone: asyncio.Future[None] = channel.loop.create_future()
+        self.disconnected: asyncio.Future[None] = channel.loop.create_future()
         self._transport: asyncio.Transport | None = None
         self._flushing = False
         """A flush is scheduled."""
@@ -51,32 +51,32 @@ class NodeConnection(ConnectionState, asyncio.Protocol):
 
     # --- Calls --------------------------------------------------------------------------------------------------------
 
-    def begin(self, call: Exchange) -> None:
+    def start_call(self, call: Exchange) -> None:
         """Sends a call. There must be room for it."""
         self.open(call)
         if self._idle:
             self._set_timer(PING_AFTER_SECONDS, idle=False)
-        if self.http2.leaving:
-            self.channel.on_leaving(self)
+        if self.http2.draining:
+            self.channel.on_draining(self)
         if not self._flushing:
             self._flushing = True
             self._loop.call_soon(self.flush)
-        elif len(self.http2.sender.out) >= PIECES_MAX:
+        elif len(self.http2.sender.out) >= CALLS_PER_WRITE_MAX:
             self._write()
 
-    def touch(self) -> None:
+    def schedule_write(self) -> None:
         """Schedules one write for all that is queued in this iteration of the event loop."""
         if not self._flushing:
             self._flushing = True
             self._loop.call_soon(self.flush)
 
-    def forget(self, call: Exchange) -> None:
-        ConnectionState.forget(self, call)
+    def detach(self, call: Exchange) -> None:
+        ConnectionState.detach(self, call)
         self.channel.deadlines.discard(call)
 
     def abandon(self, call: Exchange) -> None:
         super().abandon(call)
-        self.channel.on_room(self)
+        self.channel.dispatch_waiting(self)
 
     # --- The transport ------------------------------------------------------------------------------------------------
 
@@ -98,10 +98,10 @@ class NodeConnection(ConnectionState, asyncio.Protocol):
         if self.ended:
             return
         self.receive(data)
-        if not self.hello.done() and self.http2.settled:
-            self.hello.set_result(None)
-        self.channel.on_room(self)
-        if self.http2.sender.out or self.http2.sender.unsent or self.http2.leaving:
+        if not self.ready.done() and self.http2.settings_received:
+            self.ready.set_result(None)
+        self.channel.dispatch_waiting(self)
+        if self.http2.sender.out or self.http2.sender.unsent or self.http2.draining:
             self.flush()
 
     def pause_writing(self) -> None:
@@ -115,12 +115,12 @@ class NodeConnection(ConnectionState, asyncio.Protocol):
         self._transport = None
         if self._timer is not None:
             self._timer.cancel()
-        self.end((reason_of(exc) if exc is not None else "") or "the connection was closed")
-        if not self.hello.done():
-            self.hello.set_exception(ConnectionError(self.ended))
-            self.hello.exception()  # read, whether or not anybody waits
-        self.gone.set_result(None)
-        self.channel.on_gone(self)
+        self.end((describe_connection_error(exc) if exc is not None else "") or "the connection was closed")
+        if not self.ready.done():
+            self.ready.set_exception(ConnectionError(self.ended))
+            self.ready.exception()  # read, whether or not anybody waits
+        self.disconnected.set_result(None)
+        self.channel.on_closed(self)
 
     def flush(self) -> None:
         """Writes what there is, as one piece."""
@@ -133,19 +133,19 @@ class NodeConnection(ConnectionState, asyncio.Protocol):
             return
         while data := self.data_to_send():
             transport.write(data)
-        if self.ended or (self.http2.leaving and not self.http2.streams):
-            self._hang_up(transport)
+        if self.ended or (self.http2.draining and not self.http2.streams):
+            self._close_transport(transport)
 
     def _is_usable(self) -> bool:
         # A transport that is closing drops what is written to it: such calls were never sent.
         return self._transport is not None and not self._transport.is_closing()
 
-    def leave(self) -> None:
+    def close(self) -> None:
         """Closes the connection with a GOAWAY; calls on it are lost."""
         self.end("the client was closed")
         self.flush()
 
-    def _hang_up(self, transport: asyncio.Transport) -> None:
+    def _close_transport(self, transport: asyncio.Transport) -> None:
         if self.channel.scheme == "http" and not self.silent:
             transport.close()
         else:
@@ -158,14 +158,14 @@ class NodeConnection(ConnectionState, asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _on_leaving(self) -> None:
-        self.channel.on_leaving(self)
+    def _on_draining(self) -> None:
+        self.channel.on_draining(self)
 
     # --- Silence ------------------------------------------------------------------------------------------------------
 
     def _on_silent(self) -> None:
         self.channel.on_silent(self)
-        self.touch()
+        self.schedule_write()
 
     def _set_timer(self, seconds: float, *, idle: bool) -> None:
         if self._timer is not None:
@@ -178,7 +178,7 @@ class NodeConnection(ConnectionState, asyncio.Protocol):
 
     def _check(self) -> None:
         now_ns = self._clock.monotonic_ns()
-        until_keepalive = KEEPALIVE_SECONDS - (now_ns - self.heard_ns) / NS_PER_SECOND
+        until_keepalive = KEEPALIVE_SECONDS - (now_ns - self.last_received_ns) / NS_PER_SECOND
         if until_keepalive <= 0:
             self.ping(now_ns)
         seconds = self.check_silence(now_ns)

@@ -8,7 +8,7 @@ from raftcache.client.transport.http2.stream_state import StreamState
 
 
 class Http2ByteStream(StreamState):
-    """A `ByteStream` over HTTP/2. One task may write and one may read, both on the event loop of its connection."""
+    """A `AsyncByteStream` over HTTP/2. One task may write and one may read, both on the event loop of its connection."""
 
     __slots__ = ("_reading", "_writing")
 
@@ -22,14 +22,14 @@ class Http2ByteStream(StreamState):
         while not self.is_drained():
             self._writing = asyncio.get_running_loop().create_future()
             await self._writing
-        return not self.over
+        return not self.done
 
     async def read(self) -> bytes | None:
         while not self.is_readable():
             self._reading = asyncio.get_running_loop().create_future()
             await self._reading
         message = self.take()
-        self.let_in()
+        self.extend_window()
         return message
 
     def on_sent(self) -> None:

@@ -2,7 +2,7 @@
 
 Rules of this file:
 - a connection is used by one thread at a time; `blocking_pool` sees to that. Only `interrupt` may be called by any thread;
-- a thread blocks only in `wait_for`, which is `poll`. gevent replaces `poll`, so a greenlet blocks nobody else;
+- a thread blocks only in `poll_sockets`, which is `poll`. gevent replaces `poll`, so a greenlet blocks nobody else;
 - a connection belongs to the process that made it. In a forked child it fails without touching the socket.
 """
 
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.client.transport.http2.connection_state import ConnectionState
 from raftcache.clock import NS_PER_SECOND, Clock
-from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, by_turns
+from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, interleave_families
 
 if TYPE_CHECKING:
     import ssl
@@ -116,9 +116,9 @@ class BlockingConnection(ConnectionState):
                 socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
 
     def _fail(self, error: OSError) -> None:
-        from raftcache.client.transport.http2.tls import reason_of
+        from raftcache.client.transport.http2.tls import describe_connection_error
 
-        self.close(reason_of(error) or "the connection was closed")
+        self.close(describe_connection_error(error) or "the connection was closed")
 
     def _is_usable(self) -> bool:
         return not self.closed and self._process_id == os.getpid()
@@ -127,7 +127,7 @@ class BlockingConnection(ConnectionState):
         self._report_silence(self)
 
 
-def wait_for(readable: Sequence[socket.socket], writable: Sequence[socket.socket], seconds: float) -> list[int]:
+def poll_sockets(readable: Sequence[socket.socket], writable: Sequence[socket.socket], seconds: float) -> list[int]:
     """Blocks for at most `seconds` until a socket is ready or has failed. Returns the file descriptors of all such
     sockets.
     """
@@ -162,7 +162,9 @@ def connected_socket(
     host = host.removeprefix("[").removesuffix("]")
     # For a name that is given as text, Python imports the tables of international names.
     addresses = deque(
-        by_turns(socket.getaddrinfo(host.encode() if host.isascii() else host, int(port), type=socket.SOCK_STREAM))
+        interleave_families(
+            socket.getaddrinfo(host.encode() if host.isascii() else host, int(port), type=socket.SOCK_STREAM)
+        )
     )
     addresses.rotate(-failed_before)
     connected = _first_to_connect(deque((each[0], each[4]) for each in addresses), seconds_left)
@@ -184,8 +186,8 @@ def connected_socket(
 def await_settings(connection: BlockingConnection, seconds_left: Callable[[], float]) -> None:
     """Sends the client's preface and waits for the node's first SETTINGS. Raises: `OSError`."""
     connection.write()
-    while not (connection.http2.settled or connection.closed):
-        wait_for([connection.socket], (), seconds_left())
+    while not (connection.http2.settings_received or connection.closed):
+        poll_sockets([connection.socket], (), seconds_left())
         connection.read()
     if connection.closed:
         raise ConnectionError(connection.ended)
@@ -222,7 +224,7 @@ def _first_to_connect(waiting: deque[tuple[int, object]], seconds_left: Callable
                     continue
                 running[started.fileno()] = started
             seconds = min(seconds_left(), ATTEMPT_DELAY_SECONDS) if waiting else seconds_left()
-            for descriptor in wait_for((), list(running.values()), seconds):
+            for descriptor in poll_sockets((), list(running.values()), seconds):
                 done = running.pop(descriptor)
                 code = done.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
                 if not code:

@@ -3,11 +3,11 @@
     idle ──lend──► lent       one caller writes and reads the socket in its own thread, without a lock
       └──submit──► shared     many calls and streams; a background thread serves the socket until the last one has ended
 
-A call normally borrows an idle connection. It shares one if `LENT_MAX` are lent or none is idle, and a stream always does. So the pool
+A call normally borrows an idle connection. It shares one if `CHECKED_OUT_MAX` are lent or none is idle, and a stream always does. So the pool
 is bounded, and yet no call waits behind calls that take long, such as those of threads that wait for a lock.
 
 Rules of this file:
-- `Pool.lock` guards the pool and its shared connections, and nobody waits for the network while holding it;
+- `BlockingPool.lock` guards the pool and its shared connections, and nobody waits for the network while holding it;
 - connections are made by background threads, under the rules of `redial`. A call whose timeout is shorter than a handshake fails, and
   the next one finds the connection;
 - a connection that falls silent discredits the idle ones to all endpoints: a firewall that dropped one has dropped them all.
@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftcache.client.flows.failure import closed, never_sent
+from raftcache.client.flows.failure import client_closed, never_sent
 from raftcache.client.model.options import PING_AFTER_SECONDS
 from raftcache.client.transport.http2 import reconnect
 from raftcache.client.transport.http2.blocking_connection import (
@@ -31,7 +31,7 @@ from raftcache.client.transport.http2.blocking_connection import (
     await_settings,
     connected_socket,
     countdown,
-    wait_for,
+    poll_sockets,
 )
 from raftcache.client.transport.http2.exchange import Exchange
 from raftcache.clock import NS_PER_SECOND, Clock
@@ -39,12 +39,12 @@ from raftcache.clock import NS_PER_SECOND, Clock
 if TYPE_CHECKING:
     import ssl
 
-    from raftcache.client.transport.http2.tls import OfFiles
+    from raftcache.client.transport.http2.tls import ReloadableTls
 
-LENT_MAX: Final = 4
+CHECKED_OUT_MAX: Final = 4
 """Connections that callers read themselves at one time. More calls than that are cheaper on one connection, where one read brings many
 answers."""
-CONNECTIONS_MAX: Final = LENT_MAX + 4
+CONNECTIONS_MAX: Final = CHECKED_OUT_MAX + 4
 """Connections to one endpoint that take calls. Each shared one carries up to 1,000 calls; further calls wait."""
 IDLE_SECONDS_MAX: Final = 60.0
 """An idle connection is not used again after this time. It answers no PING, so the node closes it 20 s later."""
@@ -56,13 +56,13 @@ class PoolContext:
     """The state that all connection pools of one client share."""
 
     clock: Clock
-    tls: OfFiles[ssl.SSLContext] | None
+    tls: ReloadableTls[ssl.SSLContext] | None
     silence_ns: int = 0
     """When a connection last turned out to be silent. Idle connections that have heard nothing since then are not used again."""
     closed: bool = False
 
 
-class Pool:
+class BlockingPool:
     """A thread-safe pool of connections to one endpoint."""
 
     def __init__(self, endpoint: str, context: PoolContext) -> None:
@@ -73,7 +73,7 @@ class Pool:
         self.lock = threading.RLock()
         self._idle: list[BlockingConnection] = []
         """The connections without calls, with the most recently used one last."""
-        self._lent: set[BlockingConnection] = set()
+        self._checked_out: set[BlockingConnection] = set()
         self._shared: dict[BlockingConnection, socket.socket] = {}
         """The connections that several callers share. Each maps to a socket that wakes its thread when a byte is
         written to it."""
@@ -87,32 +87,32 @@ class Pool:
 
     # --- Lent connections ---------------------------------------------------------------------------------------------
 
-    def lend(self) -> BlockingConnection | None:
-        """Lends an idle connection to the calling thread, which must return it with `give_back`.
+    def checkout(self) -> BlockingConnection | None:
+        """Lends an idle connection to the calling thread, which must return it with `checkin`.
 
         Returns None if no connection is idle or too many are lent. The caller then uses `submit`.
         """
         while True:
             with self.lock:
-                if not self._idle or len(self._lent) >= LENT_MAX:
+                if not self._idle or len(self._checked_out) >= CHECKED_OUT_MAX:
                     return None
                 connection = self._idle.pop()
-                self._lent.add(connection)
+                self._checked_out.add(connection)
             usable = False
             try:
                 usable = self._is_usable(connection)
             finally:
                 if not usable:
                     connection.close("the connection was closed")
-                    self.give_back(connection)
+                    self.checkin(connection)
             if usable:
                 return connection
 
-    def give_back(self, connection: BlockingConnection) -> None:
+    def checkin(self, connection: BlockingConnection) -> None:
         """Takes back a lent connection, which has no calls on it and may be closed."""
         with self.lock:
-            self._lent.discard(connection)
-            self._keep(connection)
+            self._checked_out.discard(connection)
+            self._make_idle(connection)
 
     # --- Shared connections -------------------------------------------------------------------------------------------
 
@@ -125,7 +125,7 @@ class Pool:
         with self.lock:
             self._waiting.append(call)
             self._dispatch()
-            if call.seconds is not None and not self._idle and len(self._lent) < LENT_MAX:
+            if call.timeout is not None and not self._idle and len(self._checked_out) < CHECKED_OUT_MAX:
                 self._maybe_dial()  # The next call can borrow this connection.
 
     def check_waiting(self) -> None:
@@ -133,14 +133,14 @@ class Pool:
         with self.lock:
             self._dispatch()
 
-    def change(self, call: Exchange, change: Callable[[], None]) -> None:
-        """Calls `change`, which modifies the submitted `call`, under the pool's lock. Any HTTP/2 frames that it queues
+    def update_call(self, call: Exchange, change: Callable[[], None]) -> None:
+        """Calls `update_call`, which modifies the submitted `call`, under the pool's lock. Any HTTP/2 frames that it queues
         are then sent.
         """
         with self.lock:
             connection = call.connection
             if isinstance(connection, BlockingConnection) and connection in self._shared:
-                self._on_shared(connection, change)
+                self._update_shared(connection, change)
             else:
                 change()
 
@@ -149,7 +149,7 @@ class Pool:
         with self.lock:
             while self._idle:
                 self._idle.pop().close(_CLIENT_CLOSED)
-            for connection in (*self._lent, *self._shared):
+            for connection in (*self._checked_out, *self._shared):
                 connection.interrupt(_CLIENT_CLOSED)
             self._fail_waiting(None)
 
@@ -161,28 +161,30 @@ class Pool:
             self._fail_waiting(None)
         waiting = self._waiting
         while waiting:
-            if waiting[0].over:
+            if waiting[0].done:
                 waiting.popleft()
                 continue
-            connection = next((each for each in self._shared if each.http2.room > 0), None) or self._share_idle()
+            connection = (
+                next((each for each in self._shared if each.http2.streams_available > 0), None) or self._share_idle()
+            )
             if connection is None:
                 break
-            self._on_shared(connection, lambda: connection.open(waiting.popleft()))  # noqa: B023 - called at once
+            self._update_shared(connection, lambda: connection.open(waiting.popleft()))  # noqa: B023 - called at once
         if not self._waiting:
             return
         self._maybe_dial()
-        if self._taking_calls():
+        if self._open_connections():
             return  # One of them will have room.
         if self._dialling_ns is None:
-            self._fail_waiting(self._history.why)
+            self._fail_waiting(self._history.last_error)
         elif self._history.unresponsive:
-            self._fail_waiting(reconnect.UNRESPONSIVE, hurried_only=True)
+            self._fail_waiting(reconnect.UNRESPONSIVE, failover_only=True)
 
-    def _on_shared(self, connection: BlockingConnection, change: Callable[[], None]) -> None:
-        """Calls `change`, which modifies a shared connection, and wakes the connection's thread to send the queued
+    def _update_shared(self, connection: BlockingConnection, change: Callable[[], None]) -> None:
+        """Calls `update_call`, which modifies a shared connection, and wakes the connection's thread to send the queued
         frames.
 
-        The calls of many threads thus leave in one write. If `change` raises, the connection is closed.
+        The calls of many threads thus leave in one write. If `update_call` raises, the connection is closed.
         """
         try:
             change()
@@ -237,15 +239,15 @@ class Pool:
                     connection.write()
                     self._woken.discard(connection)
                     # While no connection can be lent, the next call will soon need this one.
-                    wanted = len(self._lent) >= LENT_MAX and connection.http2.room > 0
+                    wanted = len(self._checked_out) >= CHECKED_OUT_MAX and connection.http2.streams_available > 0
                     if not (connection.http2.streams or wanted):
                         self._unshare(connection, woken)
-                        self._keep(connection)
+                        self._make_idle(connection)
                         return
                     writable = [connection.socket] if connection.unsent else []
                     connection.polled = True
                 seconds = PING_AFTER_SECONDS if seconds is None else min(seconds, PING_AFTER_SECONDS)
-                if woken.fileno() in wait_for([connection.socket, woken], writable, seconds):
+                if woken.fileno() in poll_sockets([connection.socket, woken], writable, seconds):
                     with suppress(BlockingIOError):  # A greenlet in a forked child has read it.
                         woken.recv(4096)
         except BaseException:
@@ -263,12 +265,12 @@ class Pool:
 
     # --- Idle connections ---------------------------------------------------------------------------------------------
 
-    def _keep(self, connection: BlockingConnection) -> None:
+    def _make_idle(self, connection: BlockingConnection) -> None:
         """Returns a connection without calls to the idle list, or closes it if it cannot be used again."""
-        if self._context.closed or not connection.http2.room:
+        if self._context.closed or not connection.http2.streams_available:
             connection.close(_CLIENT_CLOSED)
         else:
-            if connection.waiting_ns is not None:
+            if connection.waiting_since_ns is not None:
                 # Its last call got no answer. The next user finds out from this PING whether the connection is dead.
                 connection.ping(self._clock.monotonic_ns())
                 connection.write()
@@ -281,20 +283,22 @@ class Pool:
         closed it.
         """
         now_ns = self._clock.monotonic_ns()
-        if connection.heard_ns < max(self._context.silence_ns, now_ns - IDLE_SECONDS_MAX * NS_PER_SECOND):
+        if connection.last_received_ns < max(self._context.silence_ns, now_ns - IDLE_SECONDS_MAX * NS_PER_SECOND):
             return False
         while connection.read():
             pass
         connection.check_silence(now_ns)
-        return connection.http2.room > 0
+        return connection.http2.streams_available > 0
 
     def _on_silent(self, connection: BlockingConnection) -> None:
         self._context.silence_ns = self._clock.monotonic_ns()
         self._history.unresponsive = True
 
-    def _taking_calls(self) -> int:
+    def _open_connections(self) -> int:
         """Returns the number of connections that are neither closed nor shutting down, including busy ones."""
-        return sum(not (each.http2.leaving or each.closed) for each in (*self._idle, *self._lent, *self._shared))
+        return sum(
+            not (each.http2.draining or each.closed) for each in (*self._idle, *self._checked_out, *self._shared)
+        )
 
     # --- Connecting ---------------------------------------------------------------------------------------------------
 
@@ -305,12 +309,12 @@ class Pool:
         history, now_ns = self._history, self._clock.monotonic_ns()
         if self._dialling_ns is not None:
             seconds = (now_ns - self._dialling_ns) / NS_PER_SECOND
-            history.unresponsive = history.unresponsive or seconds >= reconnect.HEAD_START_SECONDS
+            history.unresponsive = history.unresponsive or seconds >= reconnect.FAILOVER_DELAY_SECONDS
             if seconds >= 2 * reconnect.CONNECT_SECONDS:
                 # The thread keeps its own time, except in the resolver, which can hang for half a minute.
                 self._dialling_ns = None
                 history.on_failed("the name is not resolved in time", now_ns, timed_out=True)
-        elif history.may_dial(now_ns) and not self._context.closed and self._taking_calls() < CONNECTIONS_MAX:
+        elif history.may_dial(now_ns) and not self._context.closed and self._open_connections() < CONNECTIONS_MAX:
             self._dialling_ns = now_ns
             if not self._start_thread(lambda: self._dial(now_ns)):
                 self._dialling_ns = None
@@ -324,15 +328,15 @@ class Pool:
         files, connection, why, timed_out = self._context.tls, None, "", False
         try:
             if files is not None:
-                files.renew()
-            tls = None if files is None else files.made
+                files.reload()
+            tls = None if files is None else files.current
             connected = connected_socket(self._endpoint, tls, seconds_left, failed_before=self._history.failures)
             connection = BlockingConnection(self._endpoint, connected, self._clock, self._on_silent, tls=bool(files))
             await_settings(connection, seconds_left)
-            if not connection.http2.room:
+            if not connection.http2.streams_available:
                 why = "it said goodbye at once"
         except (OSError, ValueError, OverflowError) as error:
-            why = reconnect.why_not_dialled(error, connected=connection is not None)
+            why = reconnect.describe_dial_error(error, connected=connection is not None)
             timed_out = isinstance(error, TimeoutError)
         with self.lock:
             current = self._dialling_ns == began_ns
@@ -348,7 +352,7 @@ class Pool:
             else:
                 assert connection is not None, "the attempt has succeeded"
                 self._history.on_connected()
-                self._keep(connection)
+                self._make_idle(connection)
 
     def _start_thread(self, work: Callable[[], None]) -> bool:
         """Runs `work` in a new daemon thread. Returns False if the system has no thread left, or the interpreter is
@@ -360,17 +364,17 @@ class Pool:
             return False
         return True
 
-    def _fail_waiting(self, why: str | None, *, hurried_only: bool = False) -> None:
+    def _fail_waiting(self, why: str | None, *, failover_only: bool = False) -> None:
         """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if `why` is None.
 
-        With `hurried_only`, it fails only the calls that can go to another endpoint.
+        With `failover_only`, it fails only the calls that can go to another endpoint.
         """
         calls = list(self._waiting)
         self._waiting.clear()
         for call in calls:
-            if call.over:
+            if call.done:
                 continue
-            if hurried_only and not call.hurried:
+            if failover_only and not call.can_fail_over:
                 self._waiting.append(call)
             else:
-                call.fail(closed(sent=False) if why is None else never_sent(call.endpoint, why))
+                call.fail(client_closed(sent=False) if why is None else never_sent(call.endpoint, why))

@@ -15,13 +15,13 @@ import threading
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from raftcache.client.flows.failure import overdue
+from raftcache.client.flows.failure import attempt_timed_out
 from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
 from raftcache.client.model.errors import ClientClosed
-from raftcache.client.model.options import PING_AFTER_SECONDS, Options
-from raftcache.client.transport.http2.blocking_connection import BlockingConnection, wait_for
-from raftcache.client.transport.http2.blocking_pool import Pool, PoolContext
-from raftcache.client.transport.http2.exchange import Outcome, PendingCall, answer_of
+from raftcache.client.model.options import PING_AFTER_SECONDS, ClientOptions
+from raftcache.client.transport.http2.blocking_connection import BlockingConnection, poll_sockets
+from raftcache.client.transport.http2.blocking_pool import BlockingPool, PoolContext
+from raftcache.client.transport.http2.exchange import CallOutcome, PendingCall, parse_response
 from raftcache.client.transport.http2.stream_state import StreamState
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
@@ -37,38 +37,38 @@ WAITING_CHECK_SECONDS: Final = 0.1
 class BlockingTransport:
     """The thread-safe `SyncTransport` that holds one client's HTTP/2 connection pools in one process."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: ClientOptions) -> None:
         self._tls = options.tls
         self._clock = SystemClock()
         self._process_id = os.getpid()
         self._context = PoolContext(self._clock, None)
-        self._pools: dict[str, Pool] = {}
+        self._pools: dict[str, BlockingPool] = {}
         weakref.finalize(self, _disconnect, self._pools, self._process_id)
 
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
-        return self.together([call], run)[0]
+        return self.call_all([call], run)[0]
 
-    def together(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
+    def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
         now_ns = self._clock.monotonic_ns()
-        started = [_Call(call, self._pool(call.endpoint), now_ns) for call in calls]
-        lent: dict[Pool, BlockingConnection] = {}
+        started = [_BlockingCall(call, self._pool(call.endpoint), now_ns) for call in calls]
+        checked_out: dict[BlockingPool, BlockingConnection] = {}
         try:
             for one in started:
-                _start(one, lent)
+                _start(one, checked_out)
             waiting = started
             while waiting := [one for one in waiting if one.outcome is None]:
-                self._wait(waiting, lent, run)
+                self._wait(waiting, checked_out, run)
         except BaseException:
             # A signal handler or a gevent timeout has raised, perhaps in the middle of a frame.
-            for connection in lent.values():
+            for connection in checked_out.values():
                 connection.close("the caller was interrupted")
             for one in started:
-                one.pool.change(one, one.abandon)
+                one.pool.update_call(one, one.abandon)
             raise
         finally:
-            for pool, connection in lent.items():
-                pool.give_back(connection)
-        return [answer_of(one.call, one.outcome) for one in started if one.outcome is not None]
+            for pool, connection in checked_out.items():
+                pool.checkin(connection)
+        return [parse_response(one.call, one.outcome) for one in started if one.outcome is not None]
 
     def open_stream(self, endpoint: str, path: str, cluster: str) -> BlockingStream:
         pool = self._pool(endpoint)
@@ -80,7 +80,7 @@ class BlockingTransport:
         self._context.closed = True
         _disconnect(self._pools, self._process_id)
 
-    def _pool(self, endpoint: str) -> Pool:
+    def _pool(self, endpoint: str) -> BlockingPool:
         """Returns the connection pool of `endpoint`, and creates it on first use.
 
         Raises: `ConfigError` if the TLS files cannot be loaded; `ClientClosed` in a forked child.
@@ -91,13 +91,15 @@ class BlockingTransport:
         pool = self._pools.get(endpoint)
         if pool is None:
             if self._tls is not None and self._context.tls is None:
-                from raftcache.client.transport.http2.tls import OfFiles, client_context
+                from raftcache.client.transport.http2.tls import ReloadableTls, client_context
 
-                self._context.tls = OfFiles(self._tls, client_context)
-            pool = self._pools.setdefault(endpoint, Pool(endpoint, self._context))
+                self._context.tls = ReloadableTls(self._tls, client_context)
+            pool = self._pools.setdefault(endpoint, BlockingPool(endpoint, self._context))
         return pool
 
-    def _wait(self, waiting: list[_Call], lent: dict[Pool, BlockingConnection], run: RunFlow | None) -> None:
+    def _wait(
+        self, waiting: list[_BlockingCall], checked_out: dict[BlockingPool, BlockingConnection], run: RunFlow | None
+    ) -> None:
         """Blocks until there is network activity or a timer of one of the `waiting` calls is due, then ends those that
         are overdue.
         """
@@ -107,14 +109,14 @@ class BlockingTransport:
             seconds = min(seconds, (one.due_ns - now_ns) / NS_PER_SECOND)
             if one.connection is None:
                 seconds = min(seconds, WAITING_CHECK_SECONDS)
-        busy = [connection for connection in lent.values() if connection.http2.streams]
+        busy = [connection for connection in checked_out.values() if connection.http2.streams]
         if busy:
             self._exchange(busy, seconds)
         else:
             waiting[0].settled.acquire(timeout=max(seconds, 0.0))
         for one in waiting:
             if one.outcome is None:
-                self._check(one, run)
+                self._check_timeout(one, run)
 
     def _exchange(self, connections: list[BlockingConnection], seconds: float) -> None:
         """Sends the queued bytes of connections that this thread has borrowed, waits at most `seconds`, and processes
@@ -128,9 +130,9 @@ class BlockingTransport:
             readable.append(connection.socket)
             if connection.unsent:
                 writable.append(connection.socket)
-            if connection.overdue_ns is not None and not connection.silent:
-                seconds = min(seconds, (connection.overdue_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
-        if wait_for(readable, writable, seconds) and len(connections) == 1 and connections[0].read():
+            if connection.ping_deadline_ns is not None and not connection.silent:
+                seconds = min(seconds, (connection.ping_deadline_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
+        if poll_sockets(readable, writable, seconds) and len(connections) == 1 and connections[0].read():
             return
         for connection in connections:
             # The time is taken before the read, so that a pause of this thread is not taken for silence of the node.
@@ -138,7 +140,7 @@ class BlockingTransport:
             if not connection.read():
                 connection.check_silence(now_ns)
 
-    def _check(self, one: _Call, run: RunFlow | None) -> None:
+    def _check_timeout(self, one: _BlockingCall, run: RunFlow | None) -> None:
         """Fails an unanswered call as overdue if its deadline has passed, or if its `recheck` is due and returns
         False.
         """
@@ -151,55 +153,55 @@ class BlockingTransport:
         if now_ns < one.deadline_ns and (recheck is None or run is None or run(recheck(one.call))):
             one.due_ns = min(one.deadline_ns, self._clock.monotonic_ns() + int(RECHECK_EVERY_SECONDS * NS_PER_SECOND))
         else:
-            one.pool.change(one, one.expire)
+            one.pool.update_call(one, one.expire)
 
 
-def _start(one: _Call, lent: dict[Pool, BlockingConnection]) -> None:
-    if one.call.seconds <= 0:
+def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnection]) -> None:
+    if one.call.timeout <= 0:
         one.expire()
         return
-    connection = lent.get(one.pool)
-    if connection is None and (connection := one.pool.lend()) is not None:
-        lent[one.pool] = connection
-    if connection is not None and connection.http2.room > 0:
+    connection = checked_out.get(one.pool)
+    if connection is None and (connection := one.pool.checkout()) is not None:
+        checked_out[one.pool] = connection
+    if connection is not None and connection.http2.streams_available > 0:
         connection.open(one)
     else:
         one.pool.submit(one)
 
 
-def _disconnect(pools: dict[str, Pool], process_id: int) -> None:
+def _disconnect(pools: dict[str, BlockingPool], process_id: int) -> None:
     # In a forked child, the lock of a pool may be held by a thread that does not exist there.
     if process_id == os.getpid():
         for pool in list(pools.values()):
             pool.disconnect()
 
 
-class _Call(PendingCall):
+class _BlockingCall(PendingCall):
     """A call that a thread waits for."""
 
     __slots__ = ("call", "deadline_ns", "due_ns", "outcome", "pool", "settled")
 
-    def __init__(self, call: ClientCall, pool: Pool, now_ns: int) -> None:
+    def __init__(self, call: ClientCall, pool: BlockingPool, now_ns: int) -> None:
         super().__init__(call)
         self.call = call
         self.pool = pool
-        self.deadline_ns = self.due_ns = now_ns + int(call.seconds * NS_PER_SECOND)
+        self.deadline_ns = self.due_ns = now_ns + int(call.timeout * NS_PER_SECOND)
         """`due_ns` is the time of the next recheck, or else the deadline."""
         if call.recheck is not None:
             self.due_ns = min(self.due_ns, now_ns + int(RECHECK_AFTER_SECONDS * NS_PER_SECOND))
-        self.outcome: Outcome | None = None
+        self.outcome: CallOutcome | None = None
         self.settled = threading.Lock()
         """A lock that is released when the call has an outcome, so that the caller can wait for it."""
         self.settled.acquire()
 
-    def settle(self, outcome: Outcome) -> None:
+    def settle(self, outcome: CallOutcome) -> None:
         self.outcome = outcome
         self.settled.release()
 
     def expire(self) -> None:
         """Fails the call as overdue, unless it has already ended."""
-        if not self.over:
-            self.give_up(overdue(self.endpoint, sent=self.connection is not None))
+        if not self.done:
+            self.give_up(attempt_timed_out(self.endpoint, sent=self.connection is not None))
 
 
 class BlockingStream(StreamState):
@@ -207,7 +209,7 @@ class BlockingStream(StreamState):
 
     __slots__ = ("_changed", "_clock", "_pool", "_process_id")
 
-    def __init__(self, pool: Pool, endpoint: str, path: str, cluster: str) -> None:
+    def __init__(self, pool: BlockingPool, endpoint: str, path: str, cluster: str) -> None:
         super().__init__(endpoint, path, cluster)
         self._pool = pool
         self._changed = threading.Condition(pool.lock)
@@ -220,7 +222,7 @@ class BlockingStream(StreamState):
     def drain(self) -> bool:
         with self._changed:
             self._wait_until(self.is_drained, None)
-        return not self.over
+        return not self.done
 
     def end(self) -> None:
         self._change(super().end)
@@ -231,7 +233,7 @@ class BlockingStream(StreamState):
         with self._changed:
             self._wait_until(self.is_readable, seconds)
             message = self.take()
-            self._pool.change(self, self.let_in)
+            self._pool.update_call(self, self.extend_window)
             return message
 
     def cancel(self, why: str) -> None:
@@ -245,7 +247,7 @@ class BlockingStream(StreamState):
 
     def _change(self, change: Callable[[], None]) -> None:
         if self._process_id == os.getpid():
-            self._pool.change(self, change)
+            self._pool.update_call(self, change)
 
     def _wait_until(self, condition: Callable[[], bool], seconds: float | None) -> None:
         """Blocks until `condition()` is true. The caller holds the pool's lock. Raises: `TimeoutError` after `seconds`,

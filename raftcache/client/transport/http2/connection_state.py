@@ -15,21 +15,21 @@ from __future__ import annotations
 
 from typing import Final, assert_never
 
-from raftcache.client.flows.failure import lost, never_sent, refused
+from raftcache.client.flows.failure import never_sent, response_lost, stream_refused
 from raftcache.client.model.options import PING_AFTER_SECONDS, PING_TIMEOUT_SECONDS
 from raftcache.client.transport.http2.exchange import STREAM_WINDOW, Exchange, request_shape
 from raftcache.clock import NS_PER_SECOND, Clock
-from raftcache.net.http2.client import ClientConnection
+from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import CANCEL, NO_ERROR
 from raftcache.net.http2.grpc_client import timeout_ms
-from raftcache.net.http2.sender import SHAPES_KEPT_MAX, RequestShape
+from raftcache.net.http2.sender import TEMPLATES_KEPT_MAX, RequestTemplate
 from raftcache.net.http2.stream import (
     ConnectionEnded,
     DataReceived,
-    Event,
+    GoawayReceived,
     HeadersReceived,
-    PeerLeaving,
+    Http2Event,
     PingAcknowledged,
     StreamRefused,
     StreamReset,
@@ -40,7 +40,7 @@ CONNECTION_WINDOW: Final = 16 << 20
 SLOW_LINK_BYTES_PER_SECOND: Final = 1 << 20
 """A PING queues behind the requests that were written before it. Its timeout grows by the time that they need at this rate, and by
 one second at most."""
-_ALIVE: Final = b"alive?  "
+_PING_PAYLOAD: Final = b"alive?  "
 
 
 class ConnectionState:
@@ -50,21 +50,21 @@ class ConnectionState:
         self._scheme = scheme
         self._authority = authority
         self._clock = clock
-        self.heard_ns = now_ns = clock.monotonic_ns()
+        self.last_received_ns = now_ns = clock.monotonic_ns()
         """When the last bytes arrived."""
-        self.http2 = ClientConnection(
+        self.http2 = Http2ClientConnection(
             Http2Limits(stream_window=STREAM_WINDOW, connection_window=CONNECTION_WINDOW), now_ns
         )
         self.ended = ""
         """Why the connection is over; empty while it is not."""
         self.silent = False
         """A PING was not answered in time, so the connection takes no more calls."""
-        self._handed_id = 0
+        self._last_written_stream_id = 0
         """The last stream of which something was handed to the socket."""
-        self._shapes: dict[tuple[str, int | None, str], RequestShape] = {}
-        self.waiting_ns: int | None = None
+        self._shapes: dict[tuple[str, int | None, str], RequestTemplate] = {}
+        self.waiting_since_ns: int | None = None
         """Since when bytes from the node are expected and none have arrived; None: none are expected."""
-        self.overdue_ns: int | None = None
+        self.ping_deadline_ns: int | None = None
         """When the PING that is under way is overdue; None: none is under way."""
         self._next_ping_ns = now_ns
         """The earliest time of the next PING. Servers close connections that ping too often."""
@@ -73,14 +73,14 @@ class ConnectionState:
 
     # --- What a subclass provides -------------------------------------------------------------------------------------
 
-    def touch(self) -> None:
+    def schedule_write(self) -> None:
         """Tells the subclass that new bytes are queued, so that it can schedule a write."""
 
     def _is_usable(self) -> bool:
         """Whether bytes that wait to be written may still reach the node."""
         raise NotImplementedError
 
-    def _on_leaving(self) -> None:
+    def _on_draining(self) -> None:
         """Tells the subclass that the connection takes no more calls."""
 
     def _on_silent(self) -> None:
@@ -97,33 +97,33 @@ class ConnectionState:
         stream.call = call
         call.connection, call.stream = self, stream
         call.send(self, stream)
-        if self.waiting_ns is None:
-            self.waiting_ns = self._clock.monotonic_ns()
+        if self.waiting_since_ns is None:
+            self.waiting_since_ns = self._clock.monotonic_ns()
 
-    def shape(self, path: str, seconds: float | None, cluster: str) -> RequestShape:
+    def request_headers(self, path: str, seconds: float | None, cluster: str) -> RequestTemplate:
         """Returns the encoded headers of a request for the gRPC method `path`, with a timeout of `seconds` and the
         cluster id `cluster`.
         """
         key = (path, None if seconds is None else timeout_ms(seconds), cluster)
         shape = self._shapes.get(key)
         if shape is None:
-            if len(self._shapes) >= SHAPES_KEPT_MAX:
+            if len(self._shapes) >= TEMPLATES_KEPT_MAX:
                 self._shapes.clear()
             shape = self._shapes[key] = request_shape(self._scheme, self._authority, *key)
         return shape
 
-    def forget(self, call: Exchange) -> None:
+    def detach(self, call: Exchange) -> None:
         """Marks a call as ended and detaches it from its HTTP/2 stream, which has closed."""
-        call.over = True
+        call.done = True
         assert call.stream is not None, "it was sent on this connection"
         call.stream.call = None
 
     def abandon(self, call: Exchange) -> None:
         """Resets the stream of a call for which nobody waits any more."""
-        self.forget(call)
+        self.detach(call)
         assert call.stream is not None, "it was sent on this connection"
         self.http2.reset(call.stream, CANCEL)
-        self.touch()
+        self.schedule_write()
 
     def end(self, why: str) -> None:
         """Queues a GOAWAY and fails all calls. `why` is their reason, unless the connection had ended before."""
@@ -134,13 +134,13 @@ class ConnectionState:
 
     def receive(self, data: bytes) -> None:
         """Processes bytes from the node, and settles the calls that they answer."""
-        if not self.http2.settled and data.startswith(b"HTTP/"):
+        if not self.http2.settings_received and data.startswith(b"HTTP/"):
             self.end("it speaks HTTP/1")
             return
-        self.heard_ns = now_ns = self._clock.monotonic_ns()
-        self.overdue_ns, self._unconfirmed_bytes = None, 0
+        self.last_received_ns = now_ns = self._clock.monotonic_ns()
+        self.ping_deadline_ns, self._unconfirmed_bytes = None, 0
         self._on_events(self.http2.receive(data, now_ns))
-        self.waiting_ns = now_ns if self.http2.streams else None
+        self.waiting_since_ns = now_ns if self.http2.streams else None
 
     def data_to_send(self) -> bytes:
         """Removes and returns the next bytes for the socket, or `b""` if there are none. Their requests count as sent
@@ -149,7 +149,7 @@ class ConnectionState:
         sender = self.http2.sender
         data = sender.data_to_send()
         if data:
-            self._handed_id = self.http2.last_stream_id
+            self._last_written_stream_id = self.http2.last_stream_id
             self._unconfirmed_bytes += len(data)
         if sender.taken:
             reported, sender.taken = sender.taken, []
@@ -167,41 +167,41 @@ class ConnectionState:
 
         Returns the seconds until the next check, or None if nothing is expected from the node.
         """
-        if self.waiting_ns is None:
+        if self.waiting_since_ns is None:
             return None
-        if self.overdue_ns is None:
-            due_ns = max(self.waiting_ns + int(PING_AFTER_SECONDS * NS_PER_SECOND), self._next_ping_ns)
+        if self.ping_deadline_ns is None:
+            due_ns = max(self.waiting_since_ns + int(PING_AFTER_SECONDS * NS_PER_SECOND), self._next_ping_ns)
             if now_ns < due_ns:
                 return (due_ns - now_ns) / NS_PER_SECOND
             self.ping(now_ns)
-        assert self.overdue_ns is not None, "a PING is under way"
-        late = (now_ns - self.overdue_ns) / NS_PER_SECOND
+        assert self.ping_deadline_ns is not None, "a PING is under way"
+        late = (now_ns - self.ping_deadline_ns) / NS_PER_SECOND
         if late < 0:
             return -late
         if not self.silent:
-            self.silent = self.http2.leaving = True
+            self.silent = self.http2.draining = True
             self._on_silent()
         calls: list[Exchange] = [stream.call for stream in self.http2.streams.values() if stream.call is not None]
         for call in calls:
-            if call.grace_seconds <= late and not call.over:
-                call.give_up(lost(call.endpoint, "no sign of life"))
-        return min((call.grace_seconds - late for call in calls if not call.over), default=None)
+            if call.grace_seconds <= late and not call.done:
+                call.give_up(response_lost(call.endpoint, "no sign of life"))
+        return min((call.grace_seconds - late for call in calls if not call.done), default=None)
 
     def ping(self, now_ns: int) -> None:
         """Queues a PING, unless one is under way or was sent a moment ago."""
-        if self.overdue_ns is not None or now_ns < self._next_ping_ns:
+        if self.ping_deadline_ns is not None or now_ns < self._next_ping_ns:
             return
-        if self.waiting_ns is None:
-            self.waiting_ns = now_ns
+        if self.waiting_since_ns is None:
+            self.waiting_since_ns = now_ns
         self._next_ping_ns = now_ns + int(PING_AFTER_SECONDS * NS_PER_SECOND)
         seconds = PING_TIMEOUT_SECONDS + min(1.0, self._unconfirmed_bytes / SLOW_LINK_BYTES_PER_SECOND)
-        self.overdue_ns = now_ns + int(seconds * NS_PER_SECOND)
-        self.http2.ping(_ALIVE)
-        self.touch()
+        self.ping_deadline_ns = now_ns + int(seconds * NS_PER_SECOND)
+        self.http2.ping(_PING_PAYLOAD)
+        self.schedule_write()
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
-    def _on_events(self, events: list[Event]) -> None:
+    def _on_events(self, events: list[Http2Event]) -> None:
         if events and type(last := events[-1]) is ConnectionEnded:
             # Calls that are lost are told why.
             self.ended = self.ended or f"the other end broke HTTP/2: {last.reason}"
@@ -221,10 +221,10 @@ class ConnectionState:
                         self._lose(call, self.ended or f"the stream was reset, error {event.code} of HTTP/2")
                 case StreamRefused():
                     if (call := event.stream.call) is not None:
-                        self.forget(call)
-                        call.settle(refused(call.endpoint))
-                case PeerLeaving() | ConnectionEnded():
-                    self._on_leaving()
+                        self.detach(call)
+                        call.settle(stream_refused(call.endpoint))
+                case GoawayReceived() | ConnectionEnded():
+                    self._on_draining()
                 case PingAcknowledged():
                     pass
                 case _:
@@ -233,6 +233,6 @@ class ConnectionState:
     def _lose(self, call: Exchange, why: str) -> None:
         assert call.stream is not None, "it was opened on this connection"
         # A request that still waits to be written leaves with the next write, even after its stream has ended.
-        may_leave = call.stream.id <= self._handed_id or self._is_usable()
-        self.forget(call)
-        call.settle(lost(call.endpoint, why) if may_leave else never_sent(call.endpoint, why))
+        may_leave = call.stream.id <= self._last_written_stream_id or self._is_usable()
+        self.detach(call)
+        call.settle(response_lost(call.endpoint, why) if may_leave else never_sent(call.endpoint, why))

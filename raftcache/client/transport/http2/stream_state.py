@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from raftcache.client.flows.failure import CallFailure, lost, never_sent
-from raftcache.client.transport.http2.exchange import STREAM_WINDOW, Exchange, Outcome, failure_of
-from raftcache.net.http2.grpc_wire import WireError, framed
+from raftcache.client.flows.failure import CallFailure, never_sent, response_lost
+from raftcache.client.transport.http2.exchange import STREAM_WINDOW, CallOutcome, Exchange, failure_from_refusal
+from raftcache.net.http2.grpc_wire import WireError, frame_message
 
 if TYPE_CHECKING:
     from raftcache.client.transport.http2.connection_state import ConnectionState
     from raftcache.net.http2.hpack import HeaderList
-    from raftcache.net.http2.stream import HeadersReceived, Stream
+    from raftcache.net.http2.stream import HeadersReceived, Http2Stream
 
 UNREAD_BYTES_MAX: Final = 4 << 20
 """Of messages that nobody has read yet."""
@@ -26,7 +26,7 @@ STREAM_GRACE_SECONDS: Final = 1.0
 class StreamState(Exchange):
     """The messages of one stream, in both directions."""
 
-    __slots__ = ("_early", "_ended", "_ending", "_messages", "_unread", "failure")
+    __slots__ = ("_ended", "_ending", "_messages", "_queued_before_connect", "_unread", "failure")
 
     def __init__(self, endpoint: str, path: str, cluster: str) -> None:
         super().__init__(endpoint, path, None, cluster)
@@ -37,7 +37,7 @@ class StreamState(Exchange):
         """Their bytes."""
         self._ended = False
         """There will be no more messages."""
-        self._early: list[bytes] = []
+        self._queued_before_connect: list[bytes] = []
         """Messages that were queued before the stream had a connection."""
         self._ending = False
         """The user has no more to send."""
@@ -50,26 +50,26 @@ class StreamState(Exchange):
 
     def queue(self, message: bytes) -> None:
         """Queues a message for sending. Does nothing once the stream is over or `end` was called."""
-        if self.over or self._ending:
+        if self.done or self._ending:
             return
         if self.connection is None or self.stream is None:
-            self._early.append(framed(message))
+            self._queued_before_connect.append(frame_message(message))
         else:
-            self.connection.http2.sender.send_data(self.stream, [framed(message)])
-            self.connection.touch()
+            self.connection.http2.sender.send_data(self.stream, [frame_message(message)])
+            self.connection.schedule_write()
 
     def is_drained(self) -> bool:
         """Returns whether all queued messages have been sent, or the stream has ended."""
-        return self.over or (self.stream is not None and not self.stream.queue)
+        return self.done or (self.stream is not None and not self.stream.queue)
 
     def end(self) -> None:
         """Tells the node that there is no more to send."""
-        if self.over or self._ending:
+        if self.done or self._ending:
             return
         self._ending = True
         if self.connection is not None and self.stream is not None:
             self.connection.http2.sender.end(self.stream, ())
-            self.connection.touch()
+            self.connection.schedule_write()
 
     def is_readable(self) -> bool:
         """Whether there is a message, or the stream has ended."""
@@ -77,7 +77,7 @@ class StreamState(Exchange):
 
     def take(self) -> bytes | None:
         """Removes and returns the next received message, or returns None if there is none. The caller must call
-        `let_in` afterwards.
+        `extend_window` afterwards.
         """
         if not self._messages:
             return None
@@ -85,46 +85,46 @@ class StreamState(Exchange):
         self._unread -= len(message)
         return message
 
-    def let_in(self) -> None:
+    def extend_window(self) -> None:
         """Extends the stream's flow-control window so that the node can send more, unless too many bytes are unread."""
-        if not self.over and self._unread < UNREAD_BYTES_MAX and self.connection is not None:
+        if not self.done and self._unread < UNREAD_BYTES_MAX and self.connection is not None:
             assert self.stream is not None, "what was read came on a stream"
             missing = self.reader.missing if self.reader is not None else 0
-            self.connection.http2.allow(self.stream, max(missing, STREAM_WINDOW))
-            self.connection.touch()
+            self.connection.http2.open_window(self.stream, max(missing, STREAM_WINDOW))
+            self.connection.schedule_write()
 
     def cancel(self, why: str) -> None:
         """Ends the stream, unless it has ended."""
-        if not self.over:
-            meant = never_sent if self.connection is None else lost
+        if not self.done:
+            meant = never_sent if self.connection is None else response_lost
             self.give_up(meant(self.endpoint, why))
 
     # --- What the connection does -------------------------------------------------------------------------------------
 
-    def send(self, connection: ConnectionState, stream: Stream) -> None:
+    def send(self, connection: ConnectionState, stream: Http2Stream) -> None:
         sender = connection.http2.sender
-        sender.send_headers(stream, connection.shape(self.path, self.seconds, self.cluster).head)
-        early, self._early = self._early, []
+        sender.send_headers(stream, connection.request_headers(self.path, self.timeout, self.cluster).head)
+        early, self._queued_before_connect = self._queued_before_connect, []
         if early:
             sender.send_data(stream, early)
         if self._ending:
             sender.end(stream, ())
         self.on_sent()
 
-    def settle(self, outcome: Outcome) -> None:
+    def settle(self, outcome: CallOutcome) -> None:
         self.failure = outcome if isinstance(outcome, CallFailure) else None
         self._ended = True
         self.on_readable()
         self.on_sent()
 
     def on_head(self, event: HeadersReceived) -> None:
-        head = self.take_head(event.headers)
-        if head.refusal is not None and not event.ended:
-            self.give_up(failure_of(self.endpoint, head.refusal))
+        head = self.parse_head(event.headers)
+        if head.error_status is not None and not event.ended:
+            self.give_up(failure_from_refusal(self.endpoint, head.error_status))
             return
         if event.data:
             self.on_data(event.data, False)
-        if event.ended and not self.over:
+        if event.ended and not self.done:
             self.on_trailers(event.trailers or event.headers)
 
     def on_data(self, data: bytes, ended: bool) -> None:
@@ -134,19 +134,19 @@ class StreamState(Exchange):
                 self._messages.append(message)
                 self._unread += len(message)
         except WireError as error:
-            self.give_up(lost(self.endpoint, str(error)))
+            self.give_up(response_lost(self.endpoint, str(error)))
             return
         if ended:
-            self.give_up(lost(self.endpoint, "the stream ends without trailers"))
+            self.give_up(response_lost(self.endpoint, "the stream ends without trailers"))
             return
-        self.let_in()
+        self.extend_window()
         self.on_readable()
 
     def on_trailers(self, trailers: HeaderList) -> None:
         refusal = self.status(trailers)
         if refusal is not None:
-            self.finish(failure_of(self.endpoint, refusal))
+            self.finish(failure_from_refusal(self.endpoint, refusal))
         elif self.reader is not None and self.reader.buffered:
-            self.finish(lost(self.endpoint, "the stream ends inside of a message"))
+            self.finish(response_lost(self.endpoint, "the stream ends inside of a message"))
         else:
             self.finish(b"")

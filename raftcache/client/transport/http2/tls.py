@@ -11,36 +11,36 @@ from typing import Generic, TypeVar
 
 from raftcache.client.model.options import Tls
 from raftcache.errors import ConfigError
-from raftcache.net.tls_alerts import TellingContext, why_not_connected
+from raftcache.net.tls_alerts import AlertKeepingContext, describe_dial_error
 
 T = TypeVar("T")
 
 
-class OfFiles(Generic[T]):
+class ReloadableTls(Generic[T]):
     """An object made from the files of `Tls`, and made again when they change."""
 
     def __init__(self, tls: Tls, make: Callable[[Tls], T]) -> None:
         """Raises: `ConfigError`, as `make` does."""
         self._tls = tls
         self._make = make
-        self._seen = self._look()
-        self.made = make(tls)
+        self._loaded_versions = self._file_versions()
+        self.current = make(tls)
 
-    def renew(self) -> bool:
+    def reload(self) -> bool:
         """Makes it again if the files have changed; returns whether it did. While they do not fit together, the old one stays: they are
         replaced one after the other."""
-        seen = self._look()
-        if seen == self._seen:
+        seen = self._file_versions()
+        if seen == self._loaded_versions:
             return False
         try:
-            self.made = self._make(self._tls)
+            self.current = self._make(self._tls)
         except ConfigError:
             return False
-        self._seen = seen
+        self._loaded_versions = seen
         return True
 
-    def _look(self) -> list[tuple[int, int, int] | None]:
-        return [_state_of(path) for path in (self._tls.ca, self._tls.cert, self._tls.key) if path is not None]
+    def _file_versions(self) -> list[tuple[int, int, int] | None]:
+        return [_file_version(path) for path in (self._tls.ca, self._tls.cert, self._tls.key) if path is not None]
 
 
 def client_context(tls: Tls) -> ssl.SSLContext:
@@ -48,7 +48,7 @@ def client_context(tls: Tls) -> ssl.SSLContext:
 
     Raises: `ConfigError` for a file that cannot be read, or is not what it should be.
     """
-    context = TellingContext(ssl.PROTOCOL_TLS_CLIENT)
+    context = AlertKeepingContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["h2"])
     for path in (tls.ca, tls.cert, tls.key):
@@ -71,12 +71,12 @@ def client_context(tls: Tls) -> ssl.SSLContext:
     return context
 
 
-def reason_of(error: BaseException) -> str:
+def describe_connection_error(error: BaseException) -> str:
     """Why there is no connection; of certificates, whose it was."""
-    return why_not_connected(error, us="this client", them="the node")
+    return describe_dial_error(error, us="this client", them="the node")
 
 
-def _state_of(path: str) -> tuple[int, int, int] | None:
+def _file_version(path: str) -> tuple[int, int, int] | None:
     """What differs once a file was replaced or written anew."""
     try:
         found = Path(path).expanduser().stat()

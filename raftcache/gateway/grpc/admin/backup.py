@@ -3,7 +3,7 @@
 from crc32c import crc32c
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.catalog.restore import Stage
+from raftcache.catalog.restore import RestoreStage
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.model import Administration
 from raftcache.statemachine.operations.internal.restore import SavedKey
@@ -36,7 +36,7 @@ class BackupService:
         begun = await self._administration.backups.begin_restore(
             request.backup, revision=request.revision, saved_ms=request.saved_ms
         )
-        return admin_pb2.BeginRestoreResponse(revision=begun.revision, loaded=begun.stage is not Stage.LOADING)
+        return admin_pb2.BeginRestoreResponse(revision=begun.revision, loaded=begun.stage is not RestoreStage.LOADING)
 
     async def restore(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
         keys = [SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms) for of in request.keys]

@@ -7,14 +7,14 @@ from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.ids import NodeId
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import Administration
-from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, Event, EventFilter
-from raftcache.telemetry.names import Level
+from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, EventFilter, JournalEvent
+from raftcache.telemetry.names import EventLevel
 
 NAMES_MAX = 100
-_LEVELS = {"": Level.INFO, "info": Level.INFO, "warning": Level.WARNING, "error": Level.ERROR}
+_LEVELS = {"": EventLevel.INFO, "info": EventLevel.INFO, "warning": EventLevel.WARNING, "error": EventLevel.ERROR}
 
 
-class DiagnosisService:
+class DiagnosticsService:
     """See the module."""
 
     def __init__(self, administration: Administration) -> None:
@@ -35,18 +35,18 @@ class DiagnosisService:
             shard=request.shard if request.HasField("shard") else None,
             limit=request.limit or LIMIT_DEFAULT,
         )
-        events, silent = await self._administration.diagnosis.events(wanted)
+        events, silent = await self._administration.diagnostics.events(wanted)
         return events_message(events, silent)
 
     async def examine(self, request: admin_pb2.ExamineNodeRequest) -> admin_pb2.ExamineNodeResponse:
         try:
-            answer = await self._administration.diagnosis.examine(NodeId(request.node), metrics=request.metrics)
+            response = await self._administration.diagnostics.examine(NodeId(request.node), metrics=request.metrics)
         except RaftCacheError as error:
             return admin_pb2.ExamineNodeResponse(error=error.message)
-        return admin_pb2.ExamineNodeResponse(facts=json.dumps(answer["facts"]), metrics=answer["metrics"])
+        return admin_pb2.ExamineNodeResponse(facts=json.dumps(response["facts"]), metrics=response["metrics"])
 
 
-def events_message(events: list[Event], silent: list[str]) -> admin_pb2.ListEventsResponse:
+def events_message(events: list[JournalEvent], silent: list[str]) -> admin_pb2.ListEventsResponse:
     """What `Diagnosis.events` returns, as a message."""
     response = admin_pb2.ListEventsResponse(silent_nodes=silent)
     for event in events:

@@ -25,11 +25,11 @@ class NamespaceService:
         self._administration = administration
 
     async def create(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
-        description = await self._administration.namespaces.create(request.name, _change(request.settings))
+        description = await self._administration.namespaces.create(request.name, _to_change(request.settings))
         return admin_pb2.CreateNamespaceResponse(description=description)
 
     async def change(self, request: admin_pb2.ChangeNamespaceRequest) -> admin_pb2.ChangeNamespaceResponse:
-        description = await self._administration.namespaces.change(request.name, _change(request.settings))
+        description = await self._administration.namespaces.change(request.name, _to_change(request.settings))
         return admin_pb2.ChangeNamespaceResponse(description=description)
 
     async def drop(self, request: admin_pb2.DropNamespaceRequest) -> admin_pb2.DropNamespaceResponse:
@@ -38,10 +38,10 @@ class NamespaceService:
 
     async def describe(self, request: admin_pb2.ListNamespacesRequest) -> admin_pb2.ListNamespacesResponse:
         found = await self._administration.namespaces.describe(request.name)
-        return admin_pb2.ListNamespacesResponse(namespaces=[_message(info) for info in found])
+        return admin_pb2.ListNamespacesResponse(namespaces=[_namespace_message(info) for info in found])
 
 
-def _change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
+def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
     if settings.eviction not in _EVICTIONS:
         raise InvalidRequest(
             f"the eviction {settings.eviction} is not known to this release", metadata={"field": "eviction"}
@@ -54,7 +54,7 @@ def _change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
     )
 
 
-def _message(info: NamespaceInfo) -> admin_pb2.Namespace:
+def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
     namespace = info.namespace
     message = admin_pb2.Namespace(
         name=namespace.name,

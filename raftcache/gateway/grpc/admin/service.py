@@ -12,16 +12,16 @@ from typing import Generic, TypeVar
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.catalog.jobs import Origin, Replicas
+from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.backup import BackupService
-from raftcache.gateway.grpc.admin.diagnostics import DiagnosisService, finding_message
-from raftcache.gateway.grpc.admin.jobs import OpService, op_id_of, op_message
+from raftcache.gateway.grpc.admin.diagnostics import DiagnosticsService, finding_message
+from raftcache.gateway.grpc.admin.jobs import JobService, job_id_of, job_message
 from raftcache.gateway.grpc.admin.namespaces import NamespaceService
-from raftcache.gateway.grpc.server.handlers import AwaitedMethod, Call, Refusal
+from raftcache.gateway.grpc.server.handlers import AwaitedMethod, ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
-from raftcache.gateway.grpc.server.status import refusal_of
+from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.model import Administration, ClusterInfo, ShardInfo
 
@@ -44,7 +44,7 @@ _ACTIONS = {
 AnyRequest = TypeVar("AnyRequest", bound=Message)
 
 
-class _Method(Generic[AnyRequest]):
+class _AdminMethod(Generic[AnyRequest]):
     """An `AwaitedMethod` that parses an admin request, runs its handler and serializes the response.
 
     Calls beyond `CALLS_AT_ONCE_MAX` wait in the order of their arrival.
@@ -59,9 +59,9 @@ class _Method(Generic[AnyRequest]):
         self._gateway = gateway
         self._from_string = from_string
         self._run = run
-        self._places = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+        self._call_slots = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 
-    async def __call__(self, call: Call) -> bytes | Refusal:
+    async def __call__(self, call: GrpcCall) -> bytes | ErrorStatus:
         try:
             self._gateway.check_cluster(call.peer.cluster)
             self._gateway.authorizer.authorize(call.peer, call.method, ())
@@ -69,12 +69,12 @@ class _Method(Generic[AnyRequest]):
                 raise InvalidRequest(
                     f"the request has {len(call.message)} bytes; at most {REQUEST_BYTES_MAX} are allowed"
                 )
-            return await self._answer(call.message)
+            return await self._respond(call.message)
         except RaftCacheError as error:
-            return refusal_of(error)
+            return error_status_of(error)
 
-    async def _answer(self, message: bytes) -> bytes:
-        await self._places.acquire()
+    async def _respond(self, message: bytes) -> bytes:
+        await self._call_slots.acquire()
         try:
             # A call that never waits would give its place to the next one within the same turn of the event loop.
             await asyncio.sleep(0)
@@ -83,102 +83,110 @@ class _Method(Generic[AnyRequest]):
             response = await self._run(parse(self._from_string, message))
             return response.SerializeToString()
         finally:
-            self._places.release()
+            self._call_slots.release()
 
 
 class AdminService:
     """The service."""
 
     def __init__(self, administration: Administration, gateway: Gateway) -> None:
-        self._administration = administration
+        self._admin = administration
         self._gateway = gateway
 
     def methods(self) -> dict[str, AwaitedMethod]:
         """All methods by their full names."""
-        diagnosis = DiagnosisService(self._administration)
-        gateway, namespaces = self._gateway, NamespaceService(self._administration)
-        backups, ops = BackupService(self._administration), OpService(self._administration)
+        diagnosis = DiagnosticsService(self._admin)
+        gateway, namespaces = self._gateway, NamespaceService(self._admin)
+        backups, jobs = BackupService(self._admin), JobService(self._admin)
         return {
-            f"/{SERVICE}/GetCluster": _Method(gateway, admin_pb2.GetClusterRequest.FromString, self._get_cluster),
-            f"/{SERVICE}/ListEvents": _Method(gateway, admin_pb2.ListEventsRequest.FromString, diagnosis.events),
-            f"/{SERVICE}/ExamineNode": _Method(gateway, admin_pb2.ExamineNodeRequest.FromString, diagnosis.examine),
-            f"/{SERVICE}/Init": _Method(gateway, admin_pb2.InitRequest.FromString, self._init),
-            f"/{SERVICE}/JoinNode": _Method(gateway, admin_pb2.JoinNodeRequest.FromString, self._join_node),
-            f"/{SERVICE}/ReplaceNode": _Method(gateway, admin_pb2.ReplaceNodeRequest.FromString, self._replace_node),
-            f"/{SERVICE}/RemoveNode": _Method(gateway, admin_pb2.RemoveNodeRequest.FromString, self._remove_node),
-            f"/{SERVICE}/ChangeReplicas": _Method(
+            f"/{SERVICE}/GetCluster": _AdminMethod(gateway, admin_pb2.GetClusterRequest.FromString, self._get_cluster),
+            f"/{SERVICE}/ListEvents": _AdminMethod(gateway, admin_pb2.ListEventsRequest.FromString, diagnosis.events),
+            f"/{SERVICE}/ExamineNode": _AdminMethod(
+                gateway, admin_pb2.ExamineNodeRequest.FromString, diagnosis.examine
+            ),
+            f"/{SERVICE}/Init": _AdminMethod(gateway, admin_pb2.InitRequest.FromString, self._init),
+            f"/{SERVICE}/JoinNode": _AdminMethod(gateway, admin_pb2.JoinNodeRequest.FromString, self._join_node),
+            f"/{SERVICE}/ReplaceNode": _AdminMethod(
+                gateway, admin_pb2.ReplaceNodeRequest.FromString, self._replace_node
+            ),
+            f"/{SERVICE}/RemoveNode": _AdminMethod(gateway, admin_pb2.RemoveNodeRequest.FromString, self._remove_node),
+            f"/{SERVICE}/ChangeReplicas": _AdminMethod(
                 gateway, admin_pb2.ChangeReplicasRequest.FromString, self._change_replicas
             ),
-            f"/{SERVICE}/ChangeNodes": _Method(gateway, admin_pb2.ChangeNodesRequest.FromString, ops.change_nodes),
-            f"/{SERVICE}/ListOps": _Method(gateway, admin_pb2.ListOpsRequest.FromString, ops.listed),
-            f"/{SERVICE}/GetOp": _Method(gateway, admin_pb2.GetOpRequest.FromString, ops.get),
-            f"/{SERVICE}/RecordRoll": _Method(gateway, admin_pb2.RecordRollRequest.FromString, ops.record_roll),
-            f"/{SERVICE}/CancelOp": _Method(gateway, admin_pb2.CancelOpRequest.FromString, ops.cancel),
-            f"/{SERVICE}/TransferLeader": _Method(
+            f"/{SERVICE}/ChangeNodes": _AdminMethod(
+                gateway, admin_pb2.ChangeNodesRequest.FromString, jobs.change_nodes
+            ),
+            f"/{SERVICE}/ListOps": _AdminMethod(gateway, admin_pb2.ListOpsRequest.FromString, jobs.list_jobs),
+            f"/{SERVICE}/GetOp": _AdminMethod(gateway, admin_pb2.GetOpRequest.FromString, jobs.get),
+            f"/{SERVICE}/RecordRoll": _AdminMethod(
+                gateway, admin_pb2.RecordRollRequest.FromString, jobs.record_rolling_restart
+            ),
+            f"/{SERVICE}/CancelOp": _AdminMethod(gateway, admin_pb2.CancelOpRequest.FromString, jobs.cancel),
+            f"/{SERVICE}/TransferLeader": _AdminMethod(
                 gateway, admin_pb2.TransferLeaderRequest.FromString, self._transfer_leader
             ),
-            f"/{SERVICE}/RaiseFeatureLevel": _Method(
+            f"/{SERVICE}/RaiseFeatureLevel": _AdminMethod(
                 gateway, admin_pb2.RaiseFeatureLevelRequest.FromString, self._raise_feature_level
             ),
-            f"/{SERVICE}/ChangeSetting": _Method(
+            f"/{SERVICE}/ChangeSetting": _AdminMethod(
                 gateway, admin_pb2.ChangeSettingRequest.FromString, self._change_setting
             ),
-            f"/{SERVICE}/LocateKey": _Method(gateway, admin_pb2.LocateKeyRequest.FromString, self._locate_key),
-            f"/{SERVICE}/CreateNamespace": _Method(
+            f"/{SERVICE}/LocateKey": _AdminMethod(gateway, admin_pb2.LocateKeyRequest.FromString, self._locate_key),
+            f"/{SERVICE}/CreateNamespace": _AdminMethod(
                 gateway, admin_pb2.CreateNamespaceRequest.FromString, namespaces.create
             ),
-            f"/{SERVICE}/ChangeNamespace": _Method(
+            f"/{SERVICE}/ChangeNamespace": _AdminMethod(
                 gateway, admin_pb2.ChangeNamespaceRequest.FromString, namespaces.change
             ),
-            f"/{SERVICE}/DropNamespace": _Method(gateway, admin_pb2.DropNamespaceRequest.FromString, namespaces.drop),
-            f"/{SERVICE}/ListNamespaces": _Method(
+            f"/{SERVICE}/DropNamespace": _AdminMethod(
+                gateway, admin_pb2.DropNamespaceRequest.FromString, namespaces.drop
+            ),
+            f"/{SERVICE}/ListNamespaces": _AdminMethod(
                 gateway, admin_pb2.ListNamespacesRequest.FromString, namespaces.describe
             ),
-            f"/{SERVICE}/CopyShard": _Method(gateway, admin_pb2.CopyShardRequest.FromString, backups.copy),
-            f"/{SERVICE}/ReadCopy": _Method(gateway, admin_pb2.ReadCopyRequest.FromString, backups.read),
-            f"/{SERVICE}/ReleaseCopy": _Method(gateway, admin_pb2.ReleaseCopyRequest.FromString, backups.release),
-            f"/{SERVICE}/BeginRestore": _Method(
+            f"/{SERVICE}/CopyShard": _AdminMethod(gateway, admin_pb2.CopyShardRequest.FromString, backups.copy),
+            f"/{SERVICE}/ReadCopy": _AdminMethod(gateway, admin_pb2.ReadCopyRequest.FromString, backups.read),
+            f"/{SERVICE}/ReleaseCopy": _AdminMethod(gateway, admin_pb2.ReleaseCopyRequest.FromString, backups.release),
+            f"/{SERVICE}/BeginRestore": _AdminMethod(
                 gateway, admin_pb2.BeginRestoreRequest.FromString, backups.begin_restore
             ),
-            f"/{SERVICE}/RestoreKeys": _Method(gateway, admin_pb2.RestoreKeysRequest.FromString, backups.restore),
-            f"/{SERVICE}/FinishRestore": _Method(
+            f"/{SERVICE}/RestoreKeys": _AdminMethod(gateway, admin_pb2.RestoreKeysRequest.FromString, backups.restore),
+            f"/{SERVICE}/FinishRestore": _AdminMethod(
                 gateway, admin_pb2.FinishRestoreRequest.FromString, backups.finish_restore
             ),
         }
 
     async def _get_cluster(self, _: admin_pb2.GetClusterRequest) -> admin_pb2.GetClusterResponse:
-        message = cluster_message(await self._administration.cluster())
-        message.cluster = self._named(message.cluster)
+        message = cluster_message(await self._admin.cluster())
+        message.cluster = self._public_cluster_id(message.cluster)
         return message
 
     async def _init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
-        cluster = await self._administration.init(
-            list(request.peer_addresses), request.shards, for_restore=request.for_restore
-        )
-        return admin_pb2.InitResponse(cluster=self._named(cluster))
+        cluster = await self._admin.init(list(request.peer_addresses), request.shards, for_restore=request.for_restore)
+        return admin_pb2.InitResponse(cluster=self._public_cluster_id(cluster))
 
-    def _named(self, cluster: int) -> int:
+    def _public_cluster_id(self, cluster: int) -> int:
         """The id by which clients name the cluster: of another one, where it is in a realm."""
         return int(self._gateway.routes.cluster() or cluster)
 
     async def _join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
-        joined = await self._administration.node_join(request.peer_address)
+        joined = await self._admin.node_join(request.peer_address)
         return admin_pb2.JoinNodeResponse(node=joined.node, description=joined.description)
 
     async def _replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
-        origin = Origin(reason=request.reason, key=request.key)
-        filed = await self._administration.node_replace(
+        origin = JobOrigin(reason=request.reason, key=request.key)
+        submitted = await self._admin.node_replace(
             [NodeId(node) for node in request.nodes],
             request.peer_address,
             origin,
             dry_run=request.dry_run,
             force=request.force,
         )
-        ops = [each.op.id for each in filed if each.op is not None]
-        return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in filed), ops=ops)
+        jobs = [each.job.id for each in submitted if each.job is not None]
+        return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in submitted), ops=jobs)
 
     async def _remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
-        description = await self._administration.node_remove(NodeId(request.node), dry_run=request.dry_run)
+        description = await self._admin.node_remove(NodeId(request.node), dry_run=request.dry_run)
         return admin_pb2.RemoveNodeResponse(description=description)
 
     async def _change_replicas(self, request: admin_pb2.ChangeReplicasRequest) -> admin_pb2.ChangeReplicasResponse:
@@ -192,30 +200,30 @@ class AdminService:
             raise InvalidRequest(
                 "a move needs a target_node, and nothing else has one", metadata={"field": "target_node"}
             )
-        goal = Replicas(ShardId(request.shard), action, NodeId(request.node), target)
-        origin = Origin(reason=request.reason, key=request.key)
-        filed = await self._administration.change_replicas(goal, origin, dry_run=request.dry_run)
-        return admin_pb2.ChangeReplicasResponse(description=filed.description, op=op_id_of(filed))
+        spec = ReplicaChangeSpec(ShardId(request.shard), action, NodeId(request.node), target)
+        origin = JobOrigin(reason=request.reason, key=request.key)
+        submitted = await self._admin.change_replicas(spec, origin, dry_run=request.dry_run)
+        return admin_pb2.ChangeReplicasResponse(description=submitted.description, op=job_id_of(submitted))
 
     async def _transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
         target = NodeId(request.target_node) if request.HasField("target_node") else None
-        description = await self._administration.transfer_leader(ShardId(request.shard), target)
+        description = await self._admin.transfer_leader(ShardId(request.shard), target)
         return admin_pb2.TransferLeaderResponse(description=description)
 
     async def _raise_feature_level(
         self, request: admin_pb2.RaiseFeatureLevelRequest
     ) -> admin_pb2.RaiseFeatureLevelResponse:
-        description = await self._administration.raise_feature_level(dry_run=request.dry_run)
+        description = await self._admin.raise_feature_level(dry_run=request.dry_run)
         return admin_pb2.RaiseFeatureLevelResponse(description=description)
 
     async def _change_setting(self, request: admin_pb2.ChangeSettingRequest) -> admin_pb2.ChangeSettingResponse:
-        description = await self._administration.change_setting(request.name, request.value)
+        description = await self._admin.change_setting(request.name, request.value)
         return admin_pb2.ChangeSettingResponse(description=description)
 
     async def _locate_key(self, request: admin_pb2.LocateKeyRequest) -> admin_pb2.LocateKeyResponse:
         if not request.key:
             raise InvalidRequest("the key is empty; keys have at least one byte", metadata={"field": "key"})
-        slot, shard = self._administration.locate(request.key)
+        slot, shard = self._admin.locate(request.key)
         return admin_pb2.LocateKeyResponse(slot=slot, shard=shard)
 
 
@@ -224,7 +232,7 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
     response = admin_pb2.GetClusterResponse(
         cluster=info.cluster,
         epoch=info.epoch,
-        ops=[op_message(op) for op in info.ops],
+        ops=[job_message(job) for job in info.jobs],
         failure_tolerance=info.failure_tolerance,
         healthy=info.healthy,
         problems=info.problems,

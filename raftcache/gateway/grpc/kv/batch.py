@@ -14,20 +14,20 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.gateway import Gateway, too_much_unfinished
-from raftcache.gateway.grpc.kv.convert import decode, fill_result, translation_of
-from raftcache.gateway.grpc.kv.response_limit import SERIALISED_AT_ONCE_BYTES, fitted, left_out
-from raftcache.gateway.grpc.kv.sequencer import SlotOrder
+from raftcache.gateway.gateway import Gateway, in_flight_limit_error
+from raftcache.gateway.grpc.kv.convert import converter_of, decode, fill_result
+from raftcache.gateway.grpc.kv.response_limit import SERIALISED_AT_ONCE_BYTES, encode_within_limit, result_too_large
+from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.gateway.grpc.server.handlers import Peer
-from raftcache.gateway.grpc.server.parsing import SentOperation, parse
+from raftcache.gateway.grpc.server.parsing import LazyOperation, parse
 from raftcache.gateway.grpc.server.status import fill_detail
-from raftcache.gateway.routes import Hints
+from raftcache.gateway.routes import LeaderHints
 from raftcache.ids import Slot
 from raftcache.shard.request import Reply
 from raftcache.statemachine.operations import Operation, value_bytes
 from raftcache.v1 import kv_pb2
 
-RUNNER_SHARE: Final = 4
+RUNNER_MEMORY_DIVISOR: Final = 4
 """A stream or batch stops parsing while its operations in flight hold `limits.in_flight_bytes_max` divided by this
 number."""
 
@@ -35,7 +35,15 @@ number."""
 class Batch:
     """One batch in flight."""
 
-    __slots__ = ("bytes", "operations", "remaining", "reply_bytes", "reply_bytes_max", "response", "serialised")
+    __slots__ = (
+        "operation_count",
+        "remaining",
+        "request_bytes",
+        "response",
+        "response_bytes_max",
+        "serialised",
+        "value_bytes",
+    )
 
     def __init__(
         self,
@@ -48,18 +56,18 @@ class Batch:
         """Filled as results come; complete when `remaining` is 0."""
         self.serialised: dict[int, bytes] = {}
         """Results that are serialised already, by position; `response` has only a placeholder for them."""
-        self.operations = operations
+        self.operation_count = operations
         """How many it has."""
         self.remaining = 0
         """Operations without a result."""
-        self.bytes = size
+        self.request_bytes = size
         """Of the request."""
-        self.reply_bytes = 0
+        self.value_bytes = 0
         """Of the values in `response`."""
-        self.reply_bytes_max = reply_bytes_max
+        self.response_bytes_max = reply_bytes_max
         """The largest answer that the caller receives."""
 
-    def serialise_result(self, position: int, operation: Operation, reply: Reply, hints: Hints) -> None:
+    def serialise_result(self, position: int, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
         """Serialises the result of the batch's operation number `position`, and stores the bytes in `serialised`.
 
         Doing this as each result arrives spreads the work for a large response over several event loop iterations.
@@ -68,11 +76,11 @@ class Batch:
         fill_result(alone.results.add(), operation, reply, hints)
         self.serialised[position] = alone.SerializeToString()
         if alone.results[0].HasField("get"):
-            self.response.results[position].get.SetInParent()  # `fitted` tells reads from writes by it.
+            self.response.results[position].get.SetInParent()  # `encode_within_limit` tells reads from writes by it.
 
-    def encoded(self) -> bytes:
+    def encode(self) -> bytes:
         """Returns the complete, serialised answer."""
-        return fitted(self.response, self.serialised, self.reply_bytes_max)
+        return encode_within_limit(self.response, self.serialised, self.response_bytes_max)
 
 
 _Token = tuple[Batch, int, kv_pb2.OperationResult, Operation, Slot, int]
@@ -80,12 +88,12 @@ _Token = tuple[Batch, int, kv_pb2.OperationResult, Operation, Slot, int]
 that it is counted with."""
 
 
-class _Unread:
+class _QueuedBatch:
     """The operations of a batch that are not checked yet."""
 
     __slots__ = ("batch", "deadline_ns", "namespace", "operations")
 
-    def __init__(self, batch: Batch, operations: list[SentOperation], namespace: str, deadline_ns: int) -> None:
+    def __init__(self, batch: Batch, operations: list[LazyOperation], namespace: str, deadline_ns: int) -> None:
         self.batch = batch
         self.operations = deque(operations)
         self.namespace = namespace
@@ -99,9 +107,9 @@ class BatchRunner:
         self._gateway = gateway
         self._peer = peer
         self._on_complete = on_complete
-        self._order = SlotOrder()
+        self._sequencer = SlotSequencer()
         self._stopped = False
-        self._unread: deque[_Unread] = deque()
+        self._queued: deque[_QueuedBatch] = deque()
         self._deferred = False
         """Whether this runner waits in the queue of the gateway's time budget."""
         self._request_bytes = 0
@@ -109,65 +117,65 @@ class BatchRunner:
         self.unfinished_bytes = 0
         """Bytes of values in incomplete answers."""
 
-    def add(self, batch: Batch, operations: list[SentOperation], namespace: str, deadline_ns: int) -> None:
+    def add(self, batch: Batch, operations: list[LazyOperation], namespace: str, deadline_ns: int) -> None:
         """Queues the operations of a batch, which `flush` then starts. Every operation will get a result.
 
         Raises: `Overloaded` if unfinished batches hold too much memory. Nothing is queued then.
         """
-        unfinished, bytes_max = self._gateway.unfinished, self._gateway.settings.unfinished_bytes_max
-        if unfinished.request_bytes and unfinished.request_bytes + batch.bytes > bytes_max:
-            raise too_much_unfinished("batch", bytes_max)
+        unfinished, bytes_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
+        if unfinished.request_bytes and unfinished.request_bytes + batch.request_bytes > bytes_max:
+            raise in_flight_limit_error("batch", bytes_max)
         if operations:
             batch.remaining = len(operations)
-            unfinished.request_bytes += batch.bytes
-            self._unread.append(_Unread(batch, operations, namespace, deadline_ns))
+            unfinished.request_bytes += batch.request_bytes
+            self._queued.append(_QueuedBatch(batch, operations, namespace, deadline_ns))
 
     def flush(self) -> None:
         """Checks queued operations and submits them to the node. Batches whose operations were all refused are reported
         as complete.
         """
-        self._go_on([])
+        self._advance([])
 
     def _resume(self) -> None:
         self._deferred = False
-        self._go_on([])
+        self._advance([])
 
-    def _go_on(self, complete: list[Batch]) -> None:
+    def _advance(self, complete: list[Batch]) -> None:
         gateway = self._gateway
-        share_bytes = gateway.settings.unfinished_bytes_max // RUNNER_SHARE
-        while self._unread and self._request_bytes <= share_bytes and not self._deferred:
+        share_bytes = gateway.settings.in_flight_bytes_max // RUNNER_MEMORY_DIVISOR
+        while self._queued and self._request_bytes <= share_bytes and not self._deferred:
             if gateway.budget.spent():
                 self._deferred = True
                 gateway.budget.defer(self._resume)
             else:
-                self._read_one(self._unread[0], complete)
-        ready = self._order.take_ready()
+                self._start_next_operation(self._queued[0], complete)
+        ready = self._sequencer.take_ready()
         if ready:
             gateway.node.submit(ready, self)
         if complete:
             self._on_complete(complete)
 
-    def _read_one(self, unread: _Unread, complete: list[Batch]) -> None:
+    def _start_next_operation(self, queued: _QueuedBatch, complete: list[Batch]) -> None:
         """Parses and checks the next operation of a batch, and queues its request for the node.
 
         If the operation is refused, the error becomes its result. The batch is appended to `complete` if that was its
         last missing result.
         """
-        gateway, batch, item = self._gateway, unread.batch, unread.operations.popleft()
-        unfinished, bytes_max = gateway.unfinished, gateway.settings.unfinished_bytes_max
-        if not unread.operations:
-            self._unread.popleft()
-            unfinished.request_bytes -= batch.bytes
-        position = batch.operations - len(unread.operations) - 1
+        gateway, batch, item = self._gateway, queued.batch, queued.operations.popleft()
+        unfinished, bytes_max = gateway.in_flight, gateway.settings.in_flight_bytes_max
+        if not queued.operations:
+            self._queued.popleft()
+            unfinished.request_bytes -= batch.request_bytes
+        position = batch.operation_count - len(queued.operations) - 1
         result = batch.response.results.add()
         try:
             if unfinished.request_bytes > 2 * bytes_max:
-                raise too_much_unfinished("operation", bytes_max)
-            translation, message = translation_of(
+                raise in_flight_limit_error("operation", bytes_max)
+            converter, message = converter_of(
                 parse(kv_pb2.Operation.FromString, item) if isinstance(item, bytes) else item
             )
-            decoded = decode(translation, message, gateway.routes, unread.namespace)
-            request = gateway.request(self._peer, translation.method, decoded, unread.deadline_ns)
+            decoded = decode(converter, message, gateway.routes, queued.namespace)
+            request = gateway.build_request(self._peer, converter.method, decoded, queued.deadline_ns)
         except RaftCacheError as error:
             fill_detail(result.error, error)
             self._count_result(batch, complete)
@@ -177,62 +185,64 @@ class BatchRunner:
         unfinished.request_bytes += request_bytes
         token: _Token = (batch, position, result, request.operation, request.slot, request_bytes)
         request.token = token
-        self._order.admit(request)
+        self._sequencer.admit(request)
 
     def deliver(self, replies: list[Reply]) -> None:
         """Takes the node's replies; tells the owner of batches that are complete by them."""
         if self._stopped:
             return
         complete: list[Batch] = []
-        answered, hints = self._order.answered, self._gateway.routes.hint
+        answered, hints = self._sequencer.on_reply, self._gateway.routes.leader_hint
         setting_max = self._gateway.settings.batch_reply_bytes_max
-        unfinished, unfinished_max = self._gateway.unfinished, self._gateway.settings.unfinished_bytes_max
+        unfinished, unfinished_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
         for reply in replies:
             batch, position, result, operation, slot, request_bytes = _token_of(reply)
             self._request_bytes -= request_bytes
             unfinished.request_bytes -= request_bytes
             size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
-            if size and batch.reply_bytes + size > min(setting_max, batch.reply_bytes_max):
-                by_setting = batch.reply_bytes + size > setting_max
-                too_large = left_out(
+            if size and batch.value_bytes + size > min(setting_max, batch.response_bytes_max):
+                by_setting = batch.value_bytes + size > setting_max
+                too_large = result_too_large(
                     reads=not operation.writes(),
-                    bytes_max=setting_max if by_setting else batch.reply_bytes_max,
+                    bytes_max=setting_max if by_setting else batch.response_bytes_max,
                     setting="limits.batch_reply_bytes_max" if by_setting else "",
                 )
                 fill_detail(result.error, too_large, reply.shard)
             elif size and unfinished.bytes + size > unfinished_max and not operation.writes():
-                fill_detail(result.error, too_much_unfinished("key", unfinished_max), reply.shard)
+                fill_detail(result.error, in_flight_limit_error("key", unfinished_max), reply.shard)
             elif size and unfinished.bytes + size > 2 * unfinished_max:
                 # The result of a write cannot simply be asked for again, so it gets more room.
-                dropped = left_out(reads=False, bytes_max=unfinished_max, setting="limits.in_flight_bytes_max")
+                dropped = result_too_large(reads=False, bytes_max=unfinished_max, setting="limits.in_flight_bytes_max")
                 fill_detail(result.error, dropped, reply.shard)
             else:
-                batch.reply_bytes += size
+                batch.value_bytes += size
                 unfinished.bytes += size
                 self.unfinished_bytes += size
-                if size and batch.reply_bytes > SERIALISED_AT_ONCE_BYTES:
+                if size and batch.value_bytes > SERIALISED_AT_ONCE_BYTES:
                     batch.serialise_result(position, operation, reply, hints)
                 else:
                     fill_result(result, operation, reply, hints)
             answered(slot)
             self._count_result(batch, complete)
-        self._go_on(complete)
+        self._advance(complete)
 
     def _count_result(self, batch: Batch, complete: list[Batch]) -> None:
         batch.remaining -= 1
         if not batch.remaining:
-            self._gateway.unfinished.bytes -= batch.reply_bytes
-            self.unfinished_bytes -= batch.reply_bytes
+            self._gateway.in_flight.bytes -= batch.value_bytes
+            self.unfinished_bytes -= batch.value_bytes
             complete.append(batch)
 
     def stop(self) -> None:
         """The caller is gone: waiting requests are dropped, and so are late replies."""
         self._stopped = True
-        self._gateway.unfinished.bytes -= self.unfinished_bytes
-        self._gateway.unfinished.request_bytes -= self._request_bytes + sum([each.batch.bytes for each in self._unread])
+        self._gateway.in_flight.bytes -= self.unfinished_bytes
+        self._gateway.in_flight.request_bytes -= self._request_bytes + sum(
+            [each.batch.request_bytes for each in self._queued]
+        )
         self.unfinished_bytes = self._request_bytes = 0
-        self._unread.clear()
-        self._order.forget_waiting()
+        self._queued.clear()
+        self._sequencer.drop_waiting()
 
 
 def _token_of(reply: Reply) -> _Token:

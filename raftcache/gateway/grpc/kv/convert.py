@@ -1,7 +1,7 @@
 """The operations in protobuf: what a call, or an item of a batch, asks for, and how its result is written.
 
 Rules of this file:
-- an operation stands in `TRANSLATIONS` once. Calls, batches, pipelines and transactions all read it from there;
+- an operation stands in `CONVERTERS` once. Calls, batches, pipelines and transactions all read it from there;
 - only shapes are translated. Limits, reserved fields and slots are checked by `Operation.check`, for every way in alike;
 - an enum value that this release does not know is refused, never taken for a default;
 - results are written into a message that exists already, so that a call and an item of a batch share the code;
@@ -11,14 +11,14 @@ Rules of this file:
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftcache.errors import InvalidRequest, RaftCacheError, error_of
-from raftcache.gateway.grpc.kv.convert_leases import LEASE_ROWS
-from raftcache.gateway.grpc.kv.fast_encode import plain_reply
+from raftcache.errors import InvalidRequest, RaftCacheError, error_from_reason
+from raftcache.gateway.grpc.kv.convert_leases import LEASE_CONVERSIONS
+from raftcache.gateway.grpc.kv.fast_encode import fast_encode_response
 from raftcache.gateway.grpc.server.status import fill_detail
-from raftcache.gateway.routes import Hints, Routes
+from raftcache.gateway.routes import LeaderHints, Routes
 from raftcache.shard.request import Consistency, Reply
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
-from raftcache.statemachine.model.ttl import bad_ttl
+from raftcache.statemachine.model.ttl import bad_ttl_error
 from raftcache.statemachine.operations import (
     DEFAULT_NAMESPACE,
     Append,
@@ -53,7 +53,9 @@ from raftcache.v1 import kv_pb2, lease_pb2, types_pb2
 
 SERVICE: Final = "raftcache.v1.KvService"
 
-_FIELDS = {field.message_type.name: field.name for field in kv_pb2.Operation.DESCRIPTOR.fields if field.message_type}
+_BATCH_FIELDS = {
+    field.message_type.name: field.name for field in kv_pb2.Operation.DESCRIPTOR.fields if field.message_type
+}
 
 _CONSISTENCIES = {
     types_pb2.CONSISTENCY_UNSPECIFIED: Consistency.LINEARIZABLE,
@@ -69,7 +71,7 @@ _COMPARISONS = {
     types_pb2.COMPARISON_LESS: Comparison.LESS,
 }
 
-_NUMBERS = {
+_NUMERIC_CONDITIONS = {
     "version": ConditionKind.VERSION,
     "mod_revision": ConditionKind.MOD_REVISION,
     "create_revision": ConditionKind.CREATE_REVISION,
@@ -84,7 +86,7 @@ _TTL_KINDS: Final = {
 }
 
 
-class Translation:
+class Converter:
     """One operation in protobuf. Its messages are found by its name: method `Get`, `GetRequest`, `GetResponse`."""
 
     def __init__(
@@ -96,7 +98,7 @@ class Translation:
         messages = lease_pb2 if issubclass(operation, LeaseOperation) else kv_pb2
         self.request = getattr(messages, f"{name}Request")
         self.response = getattr(messages, f"{name}Response")
-        self.field = _FIELDS.get(f"{name}Request", "")
+        self.field = _BATCH_FIELDS.get(f"{name}Request", "")
         """Its name in `Operation` and `OperationResult`; empty: it cannot stand in a batch."""
         self.has_namespace = "namespace" in self.request.DESCRIPTOR.fields_by_name
         self.decode = decode
@@ -119,7 +121,7 @@ def _ttl(message: Any) -> tuple[int, TtlKind]:
     if isinstance(given, bool):
         return 0, _TTL_KINDS[name] if given else TtlKind.FIXED
     if not given:
-        raise bad_ttl(0)
+        raise bad_ttl_error(0)
     return given, _TTL_KINDS[name]
 
 
@@ -168,8 +170,8 @@ def _touch(message: kv_pb2.TouchRequest) -> Touch:
 def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
     transaction = Transaction(
         _conditions(message.conditions, b""),
-        tuple([_inner(item, "then") for item in message.then]),
-        tuple([_inner(item, "otherwise") for item in message.otherwise]),
+        tuple([_transaction_operation(item, "then") for item in message.then]),
+        tuple([_transaction_operation(item, "otherwise") for item in message.otherwise]),
     )
     if message.HasField("guard") and (accesses := transaction.accesses()):
         transaction.conditions = _guard(message, accesses[0].lo) + transaction.conditions
@@ -182,12 +184,12 @@ def _guard(message: Any, key: bytes) -> tuple[Condition, ...]:
     return (Condition(key, ConditionKind.GUARD, number=message.guard.token, value=message.guard.lock),)
 
 
-def _inner(message: kv_pb2.Operation, branch: str) -> KeyOperation:
-    translation, item = translation_of(message)
-    operation = translation.decode(item)
-    field = f"{branch}.{translation.field}"
+def _transaction_operation(message: kv_pb2.Operation, branch: str) -> KeyOperation:
+    converter, item = converter_of(message)
+    operation = converter.decode(item)
+    field = f"{branch}.{converter.field}"
     if not isinstance(operation, KeyOperation):
-        raise InvalidRequest(f"a {translation.field} stands inside a transaction", metadata={"field": field})
+        raise InvalidRequest(f"a {converter.field} stands inside a transaction", metadata={"field": field})
     if item.namespace:
         raise InvalidRequest(
             "an operation inside a transaction has a namespace: name it in the transaction",
@@ -229,7 +231,7 @@ def _condition(message: types_pb2.Condition, own_key: bytes) -> Condition:
         return Condition(key, ConditionKind.EXISTS if message.exists else ConditionKind.ABSENT)
     if name == "value":
         return Condition(key, ConditionKind.VALUE, comparison, value=message.value)
-    return Condition(key, _NUMBERS[name], comparison, number=getattr(message, name))
+    return Condition(key, _NUMERIC_CONDITIONS[name], comparison, number=getattr(message, name))
 
 
 def consistency_of(number: types_pb2.Consistency.ValueType) -> Consistency:
@@ -310,10 +312,10 @@ def _fill_transaction(message: kv_pb2.TransactionResponse, operation: Transactio
 
 def add_result(message: kv_pb2.TransactionResponse, operation: Operation, result: Result) -> None:
     """Appends the result of one operation of a transaction."""
-    translation = _BY_KIND[type(operation)]
-    answer = getattr(message.results.add(), translation.field)
-    answer.SetInParent()  # An answer may be empty, and yet says which kind it is.
-    translation.fill(answer, operation, result)
+    converter = _BY_TYPE[type(operation)]
+    response = getattr(message.results.add(), converter.field)
+    response.SetInParent()  # An answer may be empty, and yet says which kind it is.
+    converter.fill(response, operation, result)
 
 
 def _fill_open_session(message: kv_pb2.OpenSessionResponse, _: OpenSession, result: Result) -> None:
@@ -327,28 +329,28 @@ def _fill_close_session(message: kv_pb2.CloseSessionResponse, _: CloseSession, r
 
 # --- The table ------------------------------------------------------------------------------------------------------
 
-PUT: Final = Translation(Put, _put, _fill_write)
-TRANSLATIONS: Final[tuple[Translation, ...]] = (
-    Translation(Get, _get, _fill_get),
+PUT: Final = Converter(Put, _put, _fill_write)
+CONVERTERS: Final[tuple[Converter, ...]] = (
+    Converter(Get, _get, _fill_get),
     PUT,
-    Translation(Delete, _delete, _fill_write),
-    Translation(CompareAndSwap, _compare_and_swap, _fill_write),
-    Translation(Increment, _increment, _fill_increment),
-    Translation(Append, _append, _fill_append),
-    Translation(Touch, _touch, _fill_touch),
-    Translation(TimeToLive, lambda message: TimeToLive(message.key), _fill_get),
-    Translation(Transaction, _transaction, _fill_transaction),
-    *[Translation(*row) for row in LEASE_ROWS],
-    Translation(OpenSession, lambda _: OpenSession(), _fill_open_session),
-    Translation(CloseSession, lambda message: CloseSession(message.session), _fill_close_session),
+    Converter(Delete, _delete, _fill_write),
+    Converter(CompareAndSwap, _compare_and_swap, _fill_write),
+    Converter(Increment, _increment, _fill_increment),
+    Converter(Append, _append, _fill_append),
+    Converter(Touch, _touch, _fill_touch),
+    Converter(TimeToLive, lambda message: TimeToLive(message.key), _fill_get),
+    Converter(Transaction, _transaction, _fill_transaction),
+    *[Converter(*row) for row in LEASE_CONVERSIONS],
+    Converter(OpenSession, lambda _: OpenSession(), _fill_open_session),
+    Converter(CloseSession, lambda message: CloseSession(message.session), _fill_close_session),
 )
 """Scans are missing: their pages are merged from those of all shards, in scan.py."""
 
-_BY_KIND: Final = {translation.operation: translation for translation in TRANSLATIONS}
-_BY_FIELD: Final = {translation.field: translation for translation in TRANSLATIONS if translation.field}
+_BY_TYPE: Final = {converter.operation: converter for converter in CONVERTERS}
+_BY_FIELD: Final = {converter.field: converter for converter in CONVERTERS if converter.field}
 
 
-def translation_of(message: kv_pb2.Operation) -> tuple[Translation, Any]:
+def converter_of(message: kv_pb2.Operation) -> tuple[Converter, Any]:
     """Of one of many operations: how it is translated, and the request that it holds. Raises: `InvalidRequest`."""
     field = message.WhichOneof("operation")
     if field is None:
@@ -361,14 +363,14 @@ def translation_of(message: kv_pb2.Operation) -> tuple[Translation, Any]:
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
 
 
-def decode(translation: Translation, message: Any, routes: Routes, namespace: str = "") -> Decoded:
+def decode(converter: Converter, message: Any, routes: Routes, namespace: str = "") -> Decoded:
     """A request's operation and what goes beside it: its stamp, or how fresh it wants to read. `namespace` is that of its batch.
 
     Raises: `InvalidRequest`, `NamespaceNotFound`.
     """
-    operation = translation.decode(message)
-    if translation.has_namespace and (name := message.namespace or namespace):
-        move(operation, routes.namespace(name))
+    operation = converter.decode(message)
+    if converter.has_namespace and (name := message.namespace or namespace):
+        set_namespace(operation, routes.namespace(name))
     if type(operation) is Get and operation.max_age_ms:
         if message.consistency == types_pb2.CONSISTENCY_LINEARIZABLE:
             raise InvalidRequest(
@@ -385,15 +387,15 @@ def decode(translation: Translation, message: Any, routes: Routes, namespace: st
     return operation, stamp, Consistency.LINEARIZABLE
 
 
-def move(operation: Any, namespace: int) -> None:
+def set_namespace(operation: Any, namespace: int) -> None:
     """Puts an operation that was just decoded into a namespace."""
     operation.namespace = namespace
     if type(operation) is Transaction:
         for inner in operation.then + operation.otherwise:
-            move(inner, namespace)
+            set_namespace(inner, namespace)
 
 
-def fill_header(header: types_pb2.ResponseHeader, reply: Reply, revision: int, hints: Hints) -> None:
+def fill_header(header: types_pb2.ResponseHeader, reply: Reply, revision: int, hints: LeaderHints) -> None:
     """Where the reply comes from."""
     header.shard = reply.shard
     header.index = reply.index
@@ -405,33 +407,33 @@ def fill_header(header: types_pb2.ResponseHeader, reply: Reply, revision: int, h
         header.leader_address, header.epoch = hint
 
 
-def fill_result(message: kv_pb2.OperationResult, operation: Operation, reply: Reply, hints: Hints) -> None:
+def fill_result(message: kv_pb2.OperationResult, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
     """The reply to one operation of a batch: its result with a header, or its error."""
     failure = failure_of(reply)
     if failure is not None:
         fill_detail(message.error, failure, reply.shard)
     else:
-        translation = _BY_KIND[type(operation)]
-        _fill(translation, getattr(message, translation.field), operation, reply, hints)
+        converter = _BY_TYPE[type(operation)]
+        _fill(converter, getattr(message, converter.field), operation, reply, hints)
 
 
-def encode_reply(operation: Operation, reply: Reply, hints: Hints) -> bytes:
+def encode_response(operation: Operation, reply: Reply, hints: LeaderHints) -> bytes:
     """The serialised reply of a unary call. The reply is no failure."""
-    plain = plain_reply(operation, reply, hints)
+    plain = fast_encode_response(operation, reply, hints)
     if plain is not None:
         return plain
-    translation = _BY_KIND[type(operation)]
-    message = translation.response()
-    _fill(translation, message, operation, reply, hints)
+    converter = _BY_TYPE[type(operation)]
+    message = converter.response()
+    _fill(converter, message, operation, reply, hints)
     data: bytes = message.SerializeToString()
     return data
 
 
-def _fill(translation: Translation, message: Any, operation: Operation, reply: Reply, hints: Hints) -> None:
+def _fill(converter: Converter, message: Any, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
     result = reply.result
     assert not isinstance(result, (RaftCacheError, Failure)), f"{result} is a failure: ask failure_of first"
     fill_header(message.header, reply, result.revision, hints)
-    translation.fill(message, operation, result)
+    converter.fill(message, operation, result)
 
 
 def failure_of(reply: Reply) -> RaftCacheError | None:
@@ -440,5 +442,5 @@ def failure_of(reply: Reply) -> RaftCacheError | None:
     if isinstance(result, RaftCacheError):
         return result
     if isinstance(result, Failure):
-        return error_of(result.reason, result.message)
+        return error_from_reason(result.reason, result.message)
     return None

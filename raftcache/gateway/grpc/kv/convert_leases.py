@@ -1,4 +1,4 @@
-"""Leases and locks in protobuf: the rows that `convert.TRANSLATIONS` has for them."""
+"""Leases and locks in protobuf: the rows that `convert.CONVERTERS` has for them."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -46,11 +46,19 @@ def _fill_lock(
             message.token = holder.token
 
 
-LEASE_ROWS: Final[list[tuple[type[Operation], Callable[[Any], Operation], Callable[[Any, Any, Any], None]]]] = [
-    (GrantLease, lambda asked: GrantLease(asked.key, asked.ttl_ms), _fill_grant),
-    (KeepAlive, lambda asked: KeepAlive(asked.lease), _fill_keep_alive),
-    (RevokeLease, lambda asked: RevokeLease(asked.lease), _fill_revoke),
-    (GetLease, lambda asked: GetLease(asked.lease), _fill_lease),
-    (Lock, lambda asked: Lock(asked.name, asked.ttl_ms, asked.value, asked.if_free), _fill_lock),
-    (ObserveLock, lambda asked: ObserveLock(asked.name, asked.lease, asked.wait_ms, asked.known_token), _fill_lock),
+LEASE_CONVERSIONS: Final[list[tuple[type[Operation], Callable[[Any], Operation], Callable[[Any, Any, Any], None]]]] = [
+    (GrantLease, lambda request: GrantLease(request.key, request.ttl_ms), _fill_grant),
+    (KeepAlive, lambda request: KeepAlive(request.lease), _fill_keep_alive),
+    (RevokeLease, lambda request: RevokeLease(request.lease), _fill_revoke),
+    (GetLease, lambda request: GetLease(request.lease), _fill_lease),
+    (
+        Lock,
+        lambda request: Lock(request.name, request.ttl_ms, request.value, request.if_free),
+        _fill_lock,
+    ),
+    (
+        ObserveLock,
+        lambda request: ObserveLock(request.name, request.lease, request.wait_ms, request.known_token),
+        _fill_lock,
+    ),
 ]

@@ -21,7 +21,7 @@ _PUT: Final = 0x12
 _NAMESPACE: Final = b"\x9a\x02"
 
 
-class Puts(NamedTuple):
+class PutColumns(NamedTuple):
     """The puts of a batch, by column. Numbers, not objects: of thousands of objects the garbage collector would want to know."""
 
     keys: list[bytes]
@@ -52,11 +52,11 @@ def split_namespace(data: bytes) -> tuple[bytes, str]:
     return data, ""
 
 
-def plain_key(data: bytes) -> bytes | None:
+def fast_decode_get(data: bytes) -> bytes | None:
     """The key of a `GetRequest` that has nothing else."""
     try:
         if data[0] == _KEY:
-            size, at = _number(data, 1)
+            size, at = _varint(data, 1)
             if size and at + size == len(data):
                 return data[at:]
     except IndexError:
@@ -64,7 +64,7 @@ def plain_key(data: bytes) -> bytes | None:
     return None
 
 
-def plain_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | None:
+def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | None:
     """Key, value, TTL and stamp of a `PutRequest` that has nothing else."""
     try:
         key_at, key_end, value_at, value_end = _put(data, 0, len(data))
@@ -82,7 +82,7 @@ def plain_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | No
         return None
 
 
-def plain_puts(data: bytes, puts_max: int = 1 << 30) -> Puts | None:
+def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | None:
     """Decodes a serialized `BatchRequest` that consists only of simple puts with one TTL, without the protobuf library.
 
     Returns None if the request holds anything else, or more than `puts_max` puts. The caller then uses the general
@@ -105,11 +105,11 @@ def plain_puts(data: bytes, puts_max: int = 1 << 30) -> Puts | None:
             if not (head and data[at : at + key_at] == head and data[at + key_end : at + value_at] == between):
                 if data[at] != _OPERATION:
                     return None
-                length, operation_at = _number(data, at + 1)
+                length, operation_at = _varint(data, at + 1)
                 size = operation_at + length - at
                 if data[operation_at] != _PUT:
                     return None
-                length, put_at = _number(data, operation_at + 1)
+                length, put_at = _varint(data, operation_at + 1)
                 if put_at + length != at + size or at + size > end:
                     return None
                 key_at, key_end, value_at, value_end = _put(data, put_at, at + size)
@@ -137,20 +137,20 @@ def plain_puts(data: bytes, puts_max: int = 1 << 30) -> Puts | None:
         return None
     if at != end or (sessions and len(sessions) != len(keys)):
         return None
-    return Puts(keys, values, sessions, sequences, first_unacked, ttl_ms)
+    return PutColumns(keys, values, sessions, sequences, first_unacked, ttl_ms)
 
 
 def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
     """Where key and value of the `PutRequest` in `data[at:end]` begin and end; -1 where it begins with anything else. What follows
     the value is for the caller to look at. Raises: `IndexError`."""
     if data[at] == _KEY:
-        size, key_at = _number(data, at + 1)
+        size, key_at = _varint(data, at + 1)
         key_end = key_at + size
         if size and key_end <= end:
             if key_end == end or data[key_end] == _STAMP:
                 return key_at, key_end, key_end, key_end
             if data[key_end] == _VALUE:
-                size, value_at = _number(data, key_end + 1)
+                size, value_at = _varint(data, key_end + 1)
                 if size and value_at + size <= end:
                     return key_at, key_end, value_at, value_at + size
     return -1, -1, -1, -1
@@ -159,7 +159,7 @@ def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
 def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
     """The `ttl_ms` that `data[at:end]` begins with, and where it ends; 0 and `at` where there is no valid one. Raises: `IndexError`."""
     if at < end and data[at] == _TTL:
-        ttl_ms, behind = _number(data, at + 1)
+        ttl_ms, behind = _varint(data, at + 1)
         if 0 < ttl_ms <= TTL_MS_MAX and behind <= end:
             return ttl_ms, behind
     return 0, at
@@ -168,19 +168,19 @@ def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
 def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
     """The numbers of the `stamp` in `data[at:end]`, tag included; a session of 0 where it is anything else. Raises: `IndexError`."""
     if data[at] == _STAMP:
-        size, at = _number(data, at + 1)
+        size, at = _varint(data, at + 1)
         if at + size == end and data[at] == 0x08:
-            session, at = _number(data, at + 1)
+            session, at = _varint(data, at + 1)
             if data[at] == 0x10:
-                sequence, at = _number(data, at + 1)
+                sequence, at = _varint(data, at + 1)
                 if data[at] == 0x18:
-                    first_unacked, at = _number(data, at + 1)
+                    first_unacked, at = _varint(data, at + 1)
                     if at == end:
                         return session, sequence, first_unacked
     return 0, 0, 0
 
 
-def _number(data: bytes, at: int) -> tuple[int, int]:
+def _varint(data: bytes, at: int) -> tuple[int, int]:
     """The number at `at`, and where it ends. Raises: `IndexError` where the data ends before, or the number is none of 64 bits."""
     number = data[at]
     if number < 0x80:

@@ -10,31 +10,31 @@ Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.
 from functools import lru_cache
 from typing import Final
 
-from raftcache.gateway.routes import Hint, Hints
+from raftcache.gateway.routes import LeaderHint, LeaderHints
 from raftcache.ids import Index, Revision, ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.operations import Get, GetResult, KeyEntry, Operation, Put, WriteResult
 
-_LAST: Final = tuple(bytes([number]) for number in range(0x80))
-_MORE: Final = tuple(bytes([number | 0x80]) for number in range(0x80))
+_VARINT_FINAL: Final = tuple(bytes([number]) for number in range(0x80))
+_VARINT_CONTINUED: Final = tuple(bytes([number | 0x80]) for number in range(0x80))
 
 
-def plain_reply(operation: Operation, reply: Reply, hints: Hints) -> bytes | None:
+def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints) -> bytes | None:
     """The serialised reply; None where it is not one of these two."""
     result = reply.result
     if type(result) is GetResult and type(operation) is Get:
-        header = _header_of_reads(reply.shard, reply.index, result.revision, reply.age_ms, hints(reply.shard))
-        return header if result.entry is None else header + _field(b"\x12", _entry(result.entry))
+        header = _cached_header(reply.shard, reply.index, result.revision, reply.age_ms, hints(reply.shard))
+        return header if result.entry is None else header + _bytes_field(b"\x12", _entry(result.entry))
     if type(result) is WriteResult and type(operation) is Put and result.previous is None and result.current is None:
         header = _header(reply.shard, reply.index, result.revision, reply.age_ms, hints(reply.shard))
         return header + b"\x10\x01" if result.succeeded else header
     return None
 
 
-def put_results(reply: Reply, revisions: range, hint: Hint | None) -> list[bytes]:
+def encode_put_results(reply: Reply, revisions: range, hint: LeaderHint | None) -> list[bytes]:
     """Of puts that went together, each one's `results` of a `BatchResponse`. They differ by their revision alone."""
-    before = _number(b"\x08", reply.shard) + _number(b"\x10", reply.index) + b"\x18"
-    behind = _number(b"\x20", reply.age_ms) + _hint(hint)
+    before = _number_field(b"\x08", reply.shard) + _number_field(b"\x10", reply.index) + b"\x18"
+    behind = _number_field(b"\x20", reply.age_ms) + _hint(hint)
     results: list[bytes] = []
     revision, end = revisions.start, revisions.stop
     while revision < end:
@@ -46,7 +46,7 @@ def put_results(reply: Reply, revisions: range, hint: Hint | None) -> list[bytes
         head = b"\x0a" + varint(len(before) + 1 + len(rest) + len(behind)) + before
         head = b"\x12" + varint(len(head) + 1 + len(tail)) + head
         head = b"\x0a" + varint(len(head) + 1 + len(tail)) + head
-        own = _MORE if higher else _LAST
+        own = _VARINT_CONTINUED if higher else _VARINT_FINAL
         results += [head + own[number & 0x7F] + tail for number in stretch]
         revision = stretch.stop
     return results
@@ -55,46 +55,55 @@ def put_results(reply: Reply, revisions: range, hint: Hint | None) -> list[bytes
 def varint(number: int) -> bytes:
     """An unsigned number, seven bits to a byte, the lowest first."""
     assert number >= 0, f"{number} is negative: no field of these is"
-    return _LAST[number] if number < 0x80 else _MORE[number & 0x7F] + varint(number >> 7)
+    return _VARINT_FINAL[number] if number < 0x80 else _VARINT_CONTINUED[number & 0x7F] + varint(number >> 7)
 
 
-def _header(shard: ShardId, index: Index, revision: Revision, age_ms: int, hint: Hint | None) -> bytes:
+def _header(shard: ShardId, index: Index, revision: Revision, age_ms: int, hint: LeaderHint | None) -> bytes:
     """The field `header` of either."""
-    fields = _number(b"\x08", shard) + _number(b"\x10", index) + _number(b"\x18", revision) + _number(b"\x20", age_ms)
-    return _field(b"\x0a", fields + _hint(hint))
+    fields = (
+        _number_field(b"\x08", shard)
+        + _number_field(b"\x10", index)
+        + _number_field(b"\x18", revision)
+        + _number_field(b"\x20", age_ms)
+    )
+    return _bytes_field(b"\x0a", fields + _hint(hint))
 
 
-def _hint(hint: Hint | None) -> bytes:
+def _hint(hint: LeaderHint | None) -> bytes:
     """The header's last fields."""
     if hint is None:
         return b""
     address, epoch = hint
-    return (_field(b"\x2a", address.encode()) if address else b"") + _number(b"\x30", epoch)
+    return (_bytes_field(b"\x2a", address.encode()) if address else b"") + _number_field(b"\x30", epoch)
 
 
-_header_of_reads = lru_cache(maxsize=64)(_header)
+_cached_header = lru_cache(maxsize=64)(_header)
 """Cached, because reads confirmed by one round have the same index and revision."""
 
 
 def _entry(entry: KeyEntry) -> bytes:
     """A KeyEntry's fields."""
-    fields = _field(b"\x0a", entry.key)
+    fields = _bytes_field(b"\x0a", entry.key)
     if entry.value:
-        fields += _field(b"\x12", entry.value)
+        fields += _bytes_field(b"\x12", entry.value)
     fields += (
-        _number(b"\x18", entry.version) + _number(b"\x20", entry.create_revision) + _number(b"\x28", entry.mod_revision)
+        _number_field(b"\x18", entry.version)
+        + _number_field(b"\x20", entry.create_revision)
+        + _number_field(b"\x28", entry.mod_revision)
     )
-    fields += _number(b"\x30", entry.lease)
+    fields += _number_field(b"\x30", entry.lease)
     if entry.expiry_ms:
         fields += (
-            _number(b"\x38", entry.expiry_ms) + _number(b"\x40", entry.ttl_ms) + _number(b"\x48", entry.sliding_ms)
+            _number_field(b"\x38", entry.expiry_ms)
+            + _number_field(b"\x40", entry.ttl_ms)
+            + _number_field(b"\x48", entry.sliding_ms)
         )
     return fields
 
 
-def _number(tag: bytes, number: int) -> bytes:
+def _number_field(tag: bytes, number: int) -> bytes:
     return tag + varint(number) if number else b""
 
 
-def _field(tag: bytes, data: bytes) -> bytes:
+def _bytes_field(tag: bytes, data: bytes) -> bytes:
     return tag + varint(len(data)) + data

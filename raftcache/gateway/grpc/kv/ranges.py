@@ -1,6 +1,6 @@
 """`DeleteRange` and `RandomKey`: calls that ask shards in several rounds.
 
-Each is a generator: it yields what to ask of which shards, is sent their results, and returns the answer. `RoundsCall` runs it.
+Each is a generator: it yields what to ask of which shards, is sent their results, and returns the answer. `FanoutCall` runs it.
 
 A range delete is many calls, joined by a token. The first notes the revision of each shard. Each further one lists the next keys of
 one shard, and proposes to remove those that existed at that revision. So a step may be repeated, at any node and however late: it
@@ -19,14 +19,22 @@ from raftcache.errors import InvalidRequest
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import failure_of
 from raftcache.gateway.grpc.kv.scan import all_shards, client_shard
-from raftcache.gateway.grpc.server.handlers import Call, Refusal
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
-from raftcache.gateway.grpc.server.status import refusal_of
+from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.ids import Revision, ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import Access, DeleteMany, IncrementResult, Operation, PickKey, Scan, ScanResult
+from raftcache.statemachine.operations import (
+    DeleteMany,
+    IncrementResult,
+    KeyAccess,
+    Operation,
+    PickKey,
+    Scan,
+    ScanResult,
+)
 from raftcache.v1 import kv_pb2
 
 STEP_KEYS_MAX: Final = 256
@@ -42,7 +50,7 @@ _TOKEN_VERSION: Final = 1
 Rounds = Generator[dict[ShardId, Operation], dict[ShardId, Reply], bytes]
 
 
-def delete_range(gateway: Gateway, call: Call) -> Rounds:
+def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
     """One call of a range delete. Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`."""
     request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.kv_limits
     if not request.lo and not request.hi:
@@ -55,16 +63,18 @@ def delete_range(gateway: Gateway, call: Call) -> Rounds:
         request.lo, request.hi or None, keys_max, bytes_max, namespace=gateway.routes.namespace(request.namespace)
     )
     scan.check(limits)
-    gateway.authorizer.authorize(call.peer, call.method, [Access(scan.lo, scan.hi, reads=False, writes=True)])
+    gateway.authorizer.authorize(call.peer, call.method, [KeyAccess(scan.lo, scan.hi, reads=False, writes=True)])
 
     if not request.token:
         replies = yield dict.fromkeys(all_shards(gateway), replace(scan, limit=1, count_only=True))
         looks = {shard: page_of(replies[shard]) for shard in sorted(replies)}
-        return _step_done(0, [(shard, look.revision) for shard, look in looks.items() if look.count or look.more], b"")
+        return _encode_step(
+            0, [(shard, look.revision) for shard, look in looks.items() if look.count or look.more], b""
+        )
 
-    shards, place = _decode_token(request.token)
+    shards, start_key = _decode_token(request.token)
     shard, as_of = client_shard(gateway, shards[0][0]), shards[0][1]
-    replies = yield {shard: replace(scan, lo=max(place, scan.lo))}
+    replies = yield {shard: replace(scan, lo=max(start_key, scan.lo))}
     page, deleted = page_of(replies[shard]), 0
     keys = [entry.key for entry in page.entries if entry.create_revision <= as_of]
     if keys:
@@ -72,10 +82,10 @@ def delete_range(gateway: Gateway, call: Call) -> Rounds:
         result = replies[shard].result
         assert isinstance(result, IncrementResult), f"a DeleteMany was answered by {result}"
         deleted = result.value
-    return _step_done(deleted, shards if page.more else shards[1:], page.next_key)
+    return _encode_step(deleted, shards if page.more else shards[1:], page.next_key)
 
 
-def random_key(gateway: Gateway, call: Call) -> Rounds:
+def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
     """Any key of the namespace. Raises: as `delete_range`."""
     request = parse(kv_pb2.RandomKeyRequest.FromString, call.message)
     random = Random(gateway.clock.monotonic_ns())
@@ -93,63 +103,63 @@ def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
     while picks:
         shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
         # Where the key is expired the next live one stands in for it, and after the last comes the first.
-        for place in (picks.pop(shard).next_key, b""):
+        for start_key in (picks.pop(shard).next_key, b""):
             more = True
             while more:
-                replies = yield {shard: Scan(place, limit=1, keys_only=True, namespace=pick.namespace)}
+                replies = yield {shard: Scan(start_key, limit=1, keys_only=True, namespace=pick.namespace)}
                 page = page_of(replies[shard])
                 if page.entries:
                     return page.entries[0].key
-                more, place = page.more, page.next_key
+                more, start_key = page.more, page.next_key
     return b""
 
 
-class RoundsCall:
+class FanoutCall:
     """Runs the rounds of one call, until it has an answer or a shard fails. Is the `ReplySink` of its own requests."""
 
     def __init__(
         self,
         gateway: Gateway,
-        call: Call,
+        call: GrpcCall,
         rounds: Rounds,
         deadline_ns: int,
-        answer: Callable[[Call, bytes | Refusal], None],
+        respond: Callable[[GrpcCall, bytes | ErrorStatus], None],
     ) -> None:
         self._gateway = gateway
         self._call = call
         self._rounds = rounds
         self._deadline_ns = deadline_ns
-        self._answer = answer
-        self._asked = 0
+        self._respond = respond
+        self._request_count = 0
         self._replies: dict[ShardId, Reply] = {}
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Asks the first round. Raises: what the call is refused for."""
-        self._ask(next(self._rounds))
+        self._submit_round(next(self._rounds))
 
     def deliver(self, replies: list[Reply]) -> None:
         """Takes the shards' replies; goes on when all are there."""
         self._replies.update({reply.token: reply for reply in replies})
-        if len(self._replies) < self._asked:
+        if len(self._replies) < self._request_count:
             return
         for reply in self._replies.values():
             failure = failure_of(reply)
             if failure is not None:
-                self._answer(self._call, refusal_of(failure, reply.shard))
+                self._respond(self._call, error_status_of(failure, reply.shard))
                 return
         try:
-            questions = self._rounds.send(self._replies)
+            operations = self._rounds.send(self._replies)
         except StopIteration as end:
-            self._answer(self._call, end.value)
+            self._respond(self._call, end.value)
         else:
-            self._ask(questions)
+            self._submit_round(operations)
 
-    def _ask(self, questions: dict[ShardId, Operation]) -> None:
-        self._asked, self._replies = len(questions), {}
+    def _submit_round(self, operations: dict[ShardId, Operation]) -> None:
+        self._request_count, self._replies = len(operations), {}
         traceparent = self._gateway.traceparent(self._call.peer)
         requests = [
             Request(shard, each, SHARD_WIDE, self._deadline_ns, shard, traceparent=traceparent)
-            for shard, each in questions.items()
+            for shard, each in operations.items()
         ]
         self._gateway.node.submit(requests, self)
 
@@ -161,11 +171,11 @@ def page_of(reply: Reply) -> ScanResult:
     return result
 
 
-def _step_done(deleted: int, shards: list[tuple[ShardId, Revision]], place: bytes) -> bytes:
+def _encode_step(deleted: int, shards: list[tuple[ShardId, Revision]], start_key: bytes) -> bytes:
     response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
     if shards:
         listed = [_TOKEN_SHARD.pack(shard, revision) for shard, revision in shards]
-        response.next_token = b"".join([_TOKEN_HEAD.pack(_TOKEN_VERSION, len(shards)), *listed, place])
+        response.next_token = b"".join([_TOKEN_HEAD.pack(_TOKEN_VERSION, len(shards)), *listed, start_key])
     return response.SerializeToString()
 
 

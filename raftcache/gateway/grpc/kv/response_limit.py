@@ -9,34 +9,36 @@ from io import BytesIO
 from typing import Final
 
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
-from raftcache.gateway.grpc.kv.convert import add_result, encode_reply, fill_header
+from raftcache.gateway.grpc.kv.convert import add_result, encode_response, fill_header
 from raftcache.gateway.grpc.server.handlers import Peer
 from raftcache.gateway.grpc.server.status import fill_detail
-from raftcache.gateway.routes import Hints
+from raftcache.gateway.routes import LeaderHints
 from raftcache.net.http2.grpc_wire import REPLY_BYTES_FIELD
 from raftcache.shard.request import Reply
 from raftcache.statemachine.operations import Transaction, TransactionResult, value_bytes
 from raftcache.v1 import kv_pb2
 
-REPLY_BYTES_DEFAULT: Final = 4 << 20
+RESPONSE_BYTES_DEFAULT: Final = 4 << 20
 """What gRPC's libraries receive by default."""
-SERIALISED_AT_ONCE_BYTES: Final = REPLY_BYTES_DEFAULT // 2
+SERIALISED_AT_ONCE_BYTES: Final = RESPONSE_BYTES_DEFAULT // 2
 """Results with up to so many bytes of values are serialised as one message, and further ones each alone. The protobuf
 library copies a message several times to serialise it, and each copy into fresh memory takes a millisecond per MiB."""
 _FIELD: Final = REPLY_BYTES_FIELD.decode()
 _NO_LIMIT: Final = 1 << 62
 
 
-def reply_bytes_max(peer: Peer) -> int:
+def response_bytes_max(peer: Peer) -> int:
     """The largest answer that a caller receives; at least the default of gRPC's libraries."""
     metadata = peer.metadata
     asked = str(metadata.get(_FIELD, ""))
     if asked.isdecimal():
-        return max(int(asked), REPLY_BYTES_DEFAULT)
-    return REPLY_BYTES_DEFAULT
+        return max(int(asked), RESPONSE_BYTES_DEFAULT)
+    return RESPONSE_BYTES_DEFAULT
 
 
-def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer: Peer, *, values_max: int) -> bytes:
+def encode_transaction_response(
+    transaction: Transaction, reply: Reply, hints: LeaderHints, peer: Peer, *, values_max: int
+) -> bytes:
     """Returns the serialised `TransactionResponse`, with an error in place of each result that does not fit what the caller receives.
 
     The values in the answer are also limited to `values_max` bytes, as those of a batch are.
@@ -45,30 +47,30 @@ def transaction_reply(transaction: Transaction, reply: Reply, hints: Hints, peer
     result = reply.result
     assert isinstance(result, TransactionResult), f"a Transaction was answered by {result}"
     if value_bytes(result) <= SERIALISED_AT_ONCE_BYTES:
-        return encode_reply(transaction, reply, hints)
-    bytes_max, setting = reply_bytes_max(peer), ""
+        return encode_response(transaction, reply, hints)
+    bytes_max, setting = response_bytes_max(peer), ""
     if value_bytes(result) > values_max and bytes_max > values_max:
         bytes_max, setting = values_max, "limits.batch_reply_bytes_max"
     head, error = kv_pb2.TransactionResponse(succeeded=result.succeeded), kv_pb2.TransactionResponse()
     fill_header(head.header, reply, result.revision, hints)
     # The reads of a transaction belong to its writes: their errors must not claim that nothing took effect.
-    fill_detail(error.results.add().error, left_out(reads=False, bytes_max=bytes_max, setting=setting))
+    fill_detail(error.results.add().error, result_too_large(reads=False, bytes_max=bytes_max, setting=setting))
     # Protobuf messages one behind the other are one message.
-    answer, gives_way = BytesIO(), error.SerializeToString()  # Unlike a list of parts, it is not copied at the end.
-    room = bytes_max - answer.write(head.SerializeToString()) - len(result.results) * len(gives_way)
+    output, placeholder = BytesIO(), error.SerializeToString()  # Unlike a list of parts, it is not copied at the end.
+    free_bytes = bytes_max - output.write(head.SerializeToString()) - len(result.results) * len(placeholder)
     branch = transaction.then if result.succeeded else transaction.otherwise
     for operation, outcome in zip(branch, result.results, strict=True):
-        room += len(gives_way)
-        part = gives_way
-        if value_bytes(outcome) < room:
+        free_bytes += len(placeholder)
+        part = placeholder
+        if value_bytes(outcome) < free_bytes:
             one = kv_pb2.TransactionResponse()
             add_result(one, operation, outcome)
             part = one.SerializeToString()
-        room -= answer.write(part if len(part) <= room else gives_way)
-    return answer.getvalue()
+        free_bytes -= output.write(part if len(part) <= free_bytes else placeholder)
+    return output.getvalue()
 
 
-def fitted(
+def encode_within_limit(
     response: kv_pb2.BatchResponse | kv_pb2.PipelineResponse, serialised: dict[int, bytes], bytes_max: int
 ) -> bytes:
     """Returns the serialised response in at most `bytes_max` bytes. Results that do not fit become errors, the last ones first.
@@ -79,8 +81,10 @@ def fitted(
         data: bytes = response.SerializeToString()
         if len(data) <= bytes_max:
             return data
-    kind, results = type(response), response.results
-    parts = [serialised.get(at) or kind(results=[result]).SerializeToString() for at, result in enumerate(results)]
+    message_type, results = type(response), response.results
+    parts = [
+        serialised.get(at) or message_type(results=[result]).SerializeToString() for at, result in enumerate(results)
+    ]
     head = b""
     if isinstance(response, kv_pb2.PipelineResponse):
         head = kv_pb2.PipelineResponse(request_id=response.request_id).SerializeToString()
@@ -88,8 +92,8 @@ def fitted(
     for at in reversed(range(len(parts))):
         if excess <= 0:
             break
-        error = kind()
-        fill_detail(error.results.add().error, left_out(reads=results[at].HasField("get"), bytes_max=bytes_max))
+        error = message_type()
+        fill_detail(error.results.add().error, result_too_large(reads=results[at].HasField("get"), bytes_max=bytes_max))
         if (saved := len(parts[at]) - error.ByteSize()) > 0:
             parts[at] = error.SerializeToString()
             excess -= saved
@@ -97,7 +101,7 @@ def fitted(
     return b"".join([head, *parts])
 
 
-def left_out(*, reads: bool, bytes_max: int, setting: str = "") -> RaftCacheError:
+def result_too_large(*, reads: bool, bytes_max: int, setting: str = "") -> RaftCacheError:
     """The error in place of a result that does not fit: into `setting`, or else into what the caller receives."""
     if setting:
         limit = f"the values in answers are limited by {setting}, {bytes_max} bytes"

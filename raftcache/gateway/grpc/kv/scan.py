@@ -23,12 +23,12 @@ import struct
 from collections.abc import Callable
 
 from raftcache.errors import InvalidRequest, RaftCacheError, Unavailable, WrongShard
-from raftcache.gateway.gateway import Gateway, too_much_unfinished
+from raftcache.gateway.gateway import Gateway, in_flight_limit_error
 from raftcache.gateway.grpc.kv.convert import consistency_of, failure_of, fill_entry, fill_header
-from raftcache.gateway.grpc.kv.response_limit import reply_bytes_max
-from raftcache.gateway.grpc.server.handlers import Call, Refusal
+from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
-from raftcache.gateway.grpc.server.status import refusal_of
+from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.ids import CATALOG_SHARD, ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
@@ -44,88 +44,90 @@ ENTRY_BYTES_MAX = 84
 TOKEN_BYTES_MAX = 1 << 10
 """What stands behind the entries: the next page's token, with one key in it, and their count."""
 
-_PLACE = 1
-_COUNT_PLACES = 2
-_PLACE_HEAD = struct.Struct("<IH")  # shard, key bytes
+_SCAN_TOKEN = 1
+_COUNT_TOKEN = 2
+_TOKEN_ITEM = struct.Struct("<IH")  # shard, key bytes
 
 
 class ScanCall:
     """One page in the making. Is the `ReplySink` of its own requests."""
 
-    def __init__(self, gateway: Gateway, call: Call, answer: Callable[[Call, bytes | Refusal], None]) -> None:
+    def __init__(
+        self, gateway: Gateway, call: GrpcCall, respond: Callable[[GrpcCall, bytes | ErrorStatus], None]
+    ) -> None:
         self._gateway = gateway
         self._call = call
-        self._answer = answer
+        self._respond = respond
         self._request = kv_pb2.ScanRequest()
-        self._asked = 0
+        self._request_count = 0
         self._replies: list[Reply] = []
-        self._held = 0
+        self._buffered_bytes = 0
         """Bytes of keys and values in pages that wait for other shards' pages."""
-        self._given_up = False
+        self._dropped = False
         """The pages were dropped for lack of memory."""
         self._limit = 0
         self._bytes_max = 0
         """Of the entries on the page."""
-        self._reply_bytes_max = 0
+        self._response_bytes_max = 0
         """Of the whole answer: what the caller receives, or has asked for."""
 
-    def begin(self, deadline_ns: int) -> None:
+    def start(self, deadline_ns: int) -> None:
         """Asks the shards. Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, all before anything was asked."""
         gateway, call = self._gateway, self._call
         request = self._request = parse(kv_pb2.ScanRequest.FromString, call.message)
         limits = gateway.kv_limits
         self._limit = min(request.limit or limits.scan_entries_max, limits.scan_entries_max)
-        self._reply_bytes_max = max(reply_bytes_max(call.peer), request.bytes_max)
-        self._bytes_max = min(request.bytes_max or self._reply_bytes_max, limits.scan_bytes_max)
-        places = self._places()
-        entries_each = min(self._limit, max(SHARE_ENTRIES_MIN, -(-2 * self._limit // len(places))))
-        bytes_each = min(self._bytes_max, max(SHARE_BYTES_MIN, 2 * self._bytes_max // len(places)))
+        self._response_bytes_max = max(response_bytes_max(call.peer), request.bytes_max)
+        self._bytes_max = min(request.bytes_max or self._response_bytes_max, limits.scan_bytes_max)
+        start_keys = self._start_keys()
+        entries_each = min(self._limit, max(SHARE_ENTRIES_MIN, -(-2 * self._limit // len(start_keys))))
+        bytes_each = min(self._bytes_max, max(SHARE_BYTES_MIN, 2 * self._bytes_max // len(start_keys)))
         hi = request.hi or None
         gateway.authorize(call.peer, call.method, Scan(request.lo, hi))
         consistency = consistency_of(request.consistency)
         namespace = gateway.routes.namespace(request.namespace)
         requests, traceparent = [], gateway.traceparent(self._call.peer)
-        for shard, lo in places.items():
+        for shard, lo in start_keys.items():
             scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace=namespace)
             scan.check(limits)
             requests.append(
                 Request(shard, scan, SHARD_WIDE, deadline_ns, shard, consistency=consistency, traceparent=traceparent)
             )
-        self._asked = len(requests)
+        self._request_count = len(requests)
         gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
         """Takes the shards' pages; answers when all are there."""
         self._replies += replies
-        if len(self._replies) < self._asked:
-            self._hold(replies)
+        if len(self._replies) < self._request_count:
+            self._buffer_pages(replies)
             return
-        self._gateway.unfinished.bytes -= self._held
+        self._gateway.in_flight.bytes -= self._buffered_bytes
         for reply in self._replies:
             failure = failure_of(reply)
             if failure is not None:
-                self._answer(self._call, refusal_of(failure, reply.shard))
+                self._respond(self._call, error_status_of(failure, reply.shard))
                 return
-        self._answer(self._call, self._page())
+        self._respond(self._call, self._encode_page())
 
-    def _hold(self, replies: list[Reply]) -> None:
+    def _buffer_pages(self, replies: list[Reply]) -> None:
         """Counts pages that wait for other shards'. If too much is held, this scan drops its pages and fails."""
-        unfinished, bytes_max = self._gateway.unfinished, self._gateway.settings.unfinished_bytes_max
+        unfinished, bytes_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
         size = sum(_bytes_of(reply) for reply in replies)
         # A scan that is alone passes even above the limit, or it could never end.
-        others = unfinished.bytes - self._held
-        if self._given_up or (others and unfinished.bytes + size > bytes_max):
-            unfinished.bytes -= self._held
-            self._held, self._given_up = 0, True
-            refusal = too_much_unfinished("page", bytes_max)
+        others = unfinished.bytes - self._buffered_bytes
+        if self._dropped or (others and unfinished.bytes + size > bytes_max):
+            unfinished.bytes -= self._buffered_bytes
+            self._buffered_bytes, self._dropped = 0, True
+            refusal = in_flight_limit_error("page", bytes_max)
             for reply in self._replies:
                 if isinstance(reply.result, ScanResult):
                     reply.result = refusal
         else:
             unfinished.bytes += size
-            self._held += size
+            self._buffered_bytes += size
 
-    def _places(self) -> dict[ShardId, bytes]:
+    def _start_keys(self) -> dict[ShardId, bytes]:
         """Which shards to ask, and from which key each."""
         request = self._request
         if request.HasField("shard"):
@@ -134,43 +136,43 @@ class ScanCall:
             shards = all_shards(self._gateway)
         if not request.page_token:
             return dict.fromkeys(shards, request.lo)
-        kind, places = _decode_token(request.page_token)
-        if (kind == _COUNT_PLACES) != request.count_only:
+        kind, start_keys = _decode_token(request.page_token)
+        if (kind == _COUNT_TOKEN) != request.count_only:
             raise _bad_token("it belongs to a scan with another `count_only`")
-        if kind == _COUNT_PLACES:
-            if request.HasField("shard") and list(places) != shards:
+        if kind == _COUNT_TOKEN:
+            if request.HasField("shard") and list(start_keys) != shards:
                 raise _bad_token("it belongs to a scan of other shards")
-            places = {client_shard(self._gateway, shard): lo for shard, lo in places.items()}
+            start_keys = {client_shard(self._gateway, shard): lo for shard, lo in start_keys.items()}
         else:
-            places = dict.fromkeys(shards, places[CATALOG_SHARD])
-        if any(lo < request.lo or (request.hi and lo >= request.hi) for lo in places.values()):
+            start_keys = dict.fromkeys(shards, start_keys[CATALOG_SHARD])
+        if any(lo < request.lo or (request.hi and lo >= request.hi) for lo in start_keys.values()):
             raise _bad_token("it lies outside of the range")
-        return places
+        return start_keys
 
-    def _page(self) -> bytes:
+    def _encode_page(self) -> bytes:
         request, response = self._request, kv_pb2.ScanResponse()
         pages: list[tuple[ShardId, ScanResult]] = []
         for reply in sorted(self._replies, key=_shard_of):
             result = reply.result
             assert isinstance(result, ScanResult), f"a Scan was answered by {result}"
-            fill_header(response.headers.add(), reply, result.revision, self._gateway.routes.hint)
+            fill_header(response.headers.add(), reply, result.revision, self._gateway.routes.leader_hint)
             pages.append((_shard_of(reply), result))
         if request.count_only:
             response.count = sum(page.count for _, page in pages)
             response.next_page_token = _encode_token(
-                _COUNT_PLACES, {shard: page.next_key for shard, page in pages if page.more}
+                _COUNT_TOKEN, {shard: page.next_key for shard, page in pages if page.more}
             )
         else:
-            room = self._reply_bytes_max - response.ByteSize() - TOKEN_BYTES_MAX
-            entries, next_key = merge([page for _, page in pages], self._limit, min(self._bytes_max, room))
+            free_bytes = self._response_bytes_max - response.ByteSize() - TOKEN_BYTES_MAX
+            entries, next_key = merge_pages([page for _, page in pages], self._limit, min(self._bytes_max, free_bytes))
             for entry in entries:
                 fill_entry(response.entries.add(), entry)
             response.count = len(entries)
-            response.next_page_token = _encode_token(_PLACE, {CATALOG_SHARD: next_key} if next_key else {})
+            response.next_page_token = _encode_token(_SCAN_TOKEN, {CATALOG_SHARD: next_key} if next_key else {})
         return response.SerializeToString()
 
 
-def merge(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[list[KeyEntry], bytes]:
+def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[list[KeyEntry], bytes]:
     """The merged page, and the key that the next one starts at; empty at the end.
 
     At least one entry if there is any, then at most `limit`, and at most `bytes_max` as they stand in the answer.
@@ -215,34 +217,34 @@ def client_shard(gateway: Gateway, number: int) -> ShardId:
     return ShardId(number)
 
 
-def _encode_token(kind: int, places: dict[ShardId, bytes]) -> bytes:
+def _encode_token(kind: int, start_keys: dict[ShardId, bytes]) -> bytes:
     """One byte for the kind, then shard and key of each place. No place, no token."""
-    if not places:
+    if not start_keys:
         return b""
-    parts = [_PLACE_HEAD.pack(shard, len(key)) + key for shard, key in places.items()]
+    parts = [_TOKEN_ITEM.pack(shard, len(key)) + key for shard, key in start_keys.items()]
     return bytes([kind]) + b"".join(parts)
 
 
 def _decode_token(token: bytes) -> tuple[int, dict[ShardId, bytes]]:
-    places: dict[ShardId, bytes] = {}
+    start_keys: dict[ShardId, bytes] = {}
     at = 1
     while at < len(token):
-        if at + _PLACE_HEAD.size > len(token):
+        if at + _TOKEN_ITEM.size > len(token):
             raise _bad_token("it is cut short")
-        shard, size = _PLACE_HEAD.unpack_from(token, at)
-        at += _PLACE_HEAD.size + size
+        shard, size = _TOKEN_ITEM.unpack_from(token, at)
+        at += _TOKEN_ITEM.size + size
         if at > len(token):
             raise _bad_token("it is cut short")
-        if shard in places or len(places) == SLOT_COUNT:
+        if shard in start_keys or len(start_keys) == SLOT_COUNT:
             raise _bad_token("it is not one that this release gives out")
-        places[ShardId(shard)] = token[at - size : at]
+        start_keys[ShardId(shard)] = token[at - size : at]
     if (
-        token[0] not in (_PLACE, _COUNT_PLACES)
-        or not places
-        or (token[0] == _PLACE) != (list(places) == [CATALOG_SHARD])
+        token[0] not in (_SCAN_TOKEN, _COUNT_TOKEN)
+        or not start_keys
+        or (token[0] == _SCAN_TOKEN) != (list(start_keys) == [CATALOG_SHARD])
     ):
         raise _bad_token("it is not one that this release gives out")
-    return token[0], places
+    return token[0], start_keys
 
 
 def _bad_token(why: str) -> RaftCacheError:

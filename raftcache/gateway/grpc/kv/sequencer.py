@@ -4,7 +4,7 @@
          └──► waiting, by slot ──► ready      ... until that one is answered
 
 Rules of this file:
-- pure: requests in, requests out. The owner hands `take_ready()` to the node and reports each answer by `answered`;
+- pure: requests in, requests out. The owner hands `take_ready()` to the node and reports each answer by `on_reply`;
 - reads of one slot run side by side, and so do writes; a read waits for the writes before it, and a write for the reads
   before it. A linearizable read would else be free to see the state before a write that is still in flight;
 - writes side by side are kept in order by the log, as long as the node does not try one of them again by itself:
@@ -22,73 +22,73 @@ from raftcache.shard.request import Request
 
 
 @dataclass(slots=True)
-class _Lane:
+class _SlotQueue:
     """The requests of one slot."""
 
     writes: bool
     """What is in flight: writes, or reads."""
     in_flight: int
     """Handed out and not answered. Invariant: at least 1."""
-    alone: Request | None
+    unordered_write: Request | None
     """The single write in flight, if it is not `ordered`."""
     round: int
-    """The round of `take_ready` that `alone` belongs to."""
+    """The round of `take_ready` that `unordered_write` belongs to."""
     waiting: deque[Request] = field(default_factory=deque)
     """In their order."""
 
 
-class SlotOrder:
+class SlotSequencer:
     """The lanes of one stream."""
 
-    __slots__ = ("_lanes", "_ready", "_round")
+    __slots__ = ("_queues", "_ready", "_round")
 
     def __init__(self) -> None:
-        self._lanes: dict[Slot, _Lane] = {}
+        self._queues: dict[Slot, _SlotQueue] = {}
         self._ready: list[Request] = []
         self._round = 0
 
     def admit(self, request: Request) -> None:
         """Takes the stream's next request."""
         writes = request.operation.writes()
-        lane = self._lanes.get(request.slot)
-        if lane is None:
-            self._lanes[request.slot] = _Lane(writes, 1, request if writes else None, self._round)
+        queue = self._queues.get(request.slot)
+        if queue is None:
+            self._queues[request.slot] = _SlotQueue(writes, 1, request if writes else None, self._round)
             self._ready.append(request)
             return
-        gone_alone = lane.alone is not None and lane.round != self._round
-        if lane.waiting or lane.writes != writes or gone_alone:
-            lane.waiting.append(request)
+        unordered_submitted = queue.unordered_write is not None and queue.round != self._round
+        if queue.waiting or queue.writes != writes or unordered_submitted:
+            queue.waiting.append(request)
             return
         if writes:
-            if lane.alone is not None:
+            if queue.unordered_write is not None:
                 # Not handed out yet, so it is not too late to say that its order counts.
-                lane.alone.ordered = True
-                lane.alone = None
+                queue.unordered_write.ordered = True
+                queue.unordered_write = None
             request.ordered = True
-        lane.in_flight += 1
+        queue.in_flight += 1
         self._ready.append(request)
 
-    def answered(self, slot: Slot) -> None:
+    def on_reply(self, slot: Slot) -> None:
         """One request of `slot` was answered; those that waited for it may become ready."""
-        lane = self._lanes[slot]
-        lane.in_flight -= 1
-        assert lane.in_flight >= 0, f"slot {slot} has {lane.in_flight} requests in flight"
-        if lane.in_flight:
+        queue = self._queues[slot]
+        queue.in_flight -= 1
+        assert queue.in_flight >= 0, f"slot {slot} has {queue.in_flight} requests in flight"
+        if queue.in_flight:
             return
-        if not lane.waiting:
-            del self._lanes[slot]
+        if not queue.waiting:
+            del self._queues[slot]
             return
-        first = lane.waiting.popleft()
+        first = queue.waiting.popleft()
         writes = first.operation.writes()
-        lane.writes, lane.in_flight, lane.round = writes, 1, self._round
-        lane.alone = first if writes else None
+        queue.writes, queue.in_flight, queue.round = writes, 1, self._round
+        queue.unordered_write = first if writes else None
         self._ready.append(first)
-        while lane.waiting and lane.waiting[0].operation.writes() == writes:
-            request = lane.waiting.popleft()
+        while queue.waiting and queue.waiting[0].operation.writes() == writes:
+            request = queue.waiting.popleft()
             if writes:
                 first.ordered = request.ordered = True
-                lane.alone = None
-            lane.in_flight += 1
+                queue.unordered_write = None
+            queue.in_flight += 1
             self._ready.append(request)
 
     def take_ready(self) -> list[Request]:
@@ -97,8 +97,8 @@ class SlotOrder:
         self._round += 1
         return ready
 
-    def forget_waiting(self) -> None:
+    def drop_waiting(self) -> None:
         """Drops everything that was not handed out: the stream is over."""
         self._ready = []
-        for lane in self._lanes.values():
-            lane.waiting.clear()
+        for queue in self._queues.values():
+            queue.waiting.clear()

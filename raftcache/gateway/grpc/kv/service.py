@@ -18,24 +18,24 @@ from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.batch import Batch, BatchRunner
 from raftcache.gateway.grpc.kv.convert import (
+    CONVERTERS,
     SERVICE,
-    TRANSLATIONS,
+    Converter,
     Decoded,
-    Translation,
     decode,
-    encode_reply,
+    encode_response,
     failure_of,
-    move,
+    set_namespace,
 )
-from raftcache.gateway.grpc.kv.fast_decode import plain_key, plain_put, split_namespace
-from raftcache.gateway.grpc.kv.pipeline import Pipeline
-from raftcache.gateway.grpc.kv.put_batch import Part, put_batch
-from raftcache.gateway.grpc.kv.ranges import RoundsCall, delete_range, random_key
-from raftcache.gateway.grpc.kv.response_limit import reply_bytes_max, transaction_reply
+from raftcache.gateway.grpc.kv.fast_decode import fast_decode_get, fast_decode_put, split_namespace
+from raftcache.gateway.grpc.kv.pipeline import PipelineStream
+from raftcache.gateway.grpc.kv.put_batch import PutBatchToken, try_put_batch
+from raftcache.gateway.grpc.kv.ranges import FanoutCall, delete_range, random_key
+from raftcache.gateway.grpc.kv.response_limit import encode_transaction_response, response_bytes_max
 from raftcache.gateway.grpc.kv.scan import ScanCall, client_shard
-from raftcache.gateway.grpc.server.handlers import Answer, Call, CallSink, Refusal, StreamSink
+from raftcache.gateway.grpc.server.handlers import CallResponse, CallSink, ErrorStatus, GrpcCall, StreamSink
 from raftcache.gateway.grpc.server.parsing import parse, parse_batch
-from raftcache.gateway.grpc.server.status import refusal_of
+from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.gateway.routes import RoutingTable
 from raftcache.ids import NodeId, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
@@ -52,9 +52,9 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.v1 import kv_pb2, shard_map_pb2
 
-_SINGLES: Final = {
+_OPERATION_METHODS: Final = {
     translation.method: translation
-    for translation in TRANSLATIONS
+    for translation in CONVERTERS
     if translation.field or issubclass(translation.operation, LeaseOperation)
 }
 """The methods that are one operation each."""
@@ -63,7 +63,7 @@ PIPELINE = f"/{SERVICE}/Pipeline"
 
 
 class KvService:
-    """The service; one for all fronts of a node. Is a `UnaryService` and, for `Pipeline`, a `StreamService`."""
+    """The service; one for all fronts of a node. Is a `UnaryService` and, for `PipelineStream`, a `StreamService`."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -71,28 +71,28 @@ class KvService:
     @property
     def unary_methods(self) -> tuple[str, ...]:
         """The full names of all unary methods."""
-        return (*_SINGLES, *_OTHERS)
+        return (*_OPERATION_METHODS, *_OTHER_METHODS)
 
-    def attach(self, sink: CallSink) -> Callable[[list[Call]], None]:
+    def attach(self, sink: CallSink) -> Callable[[list[GrpcCall]], None]:
         """Connects a front."""
-        return _Attachment(self._gateway, sink).submit
+        return _UnaryHandler(self._gateway, sink).submit
 
-    def open(self, call: Call, sink: StreamSink) -> Pipeline:
-        """Begins a `Pipeline`."""
-        return Pipeline(self._gateway, call, sink)
+    def open(self, call: GrpcCall, sink: StreamSink) -> PipelineStream:
+        """Begins a `PipelineStream`."""
+        return PipelineStream(self._gateway, call, sink)
 
 
-_Token = tuple[Call, Operation]
+_Token = tuple[GrpcCall, Operation]
 
 
 LARGE_RESULTS_BYTES: Final = 8 << 20
 """Reading so many bytes of values takes 10 ms or more, and serialising them as long again."""
-READS_AT_ONCE: Final = 32
+READ_RESPONSES_PER_FLUSH: Final = 32
 """Answers to reads leave in pieces of this many, so that clients send their next reads while the rest is encoded. Throughput of gets
 rises by a quarter at 64 outstanding, by a third at 256. Writes are answered together: they share an fdatasync anyway."""
 
 
-class _Attachment:
+class _UnaryHandler:
     """The service as one front uses it. Is the `ReplySink` of single operations and of batches of plain puts."""
 
     def __init__(self, gateway: Gateway, sink: CallSink) -> None:
@@ -100,13 +100,13 @@ class _Attachment:
         self._sink = sink
         self._requests: list[Request] = []
         """Requests made of the current list of calls."""
-        self._answers: list[Answer] = []
+        self._responses: list[CallResponse] = []
         """Answers to calls that need no request. Both are empty between calls of `submit`."""
         self._table: RoutingTable | None = None
         self._shard_map_bytes = b""
         """The table as last sent: after a change of leaders all clients ask for it at once."""
 
-    def submit(self, calls: list[Call]) -> None:
+    def submit(self, calls: list[GrpcCall]) -> None:
         """Takes calls; each is answered through the sink, at once or later."""
         gateway = self._gateway
         now_ns = gateway.clock.monotonic_ns()
@@ -115,54 +115,54 @@ class _Attachment:
             try:
                 if call.peer.cluster != cluster:
                     gateway.check_cluster(call.peer.cluster)
-                deadline_ns = gateway.deadline_of(call.deadline_ns, now_ns)
-                gateway.check_bytes(call.method, call.message)
-                single = _SINGLES.get(call.method)
-                if single is not None:
-                    self._single(call, single, deadline_ns)
+                deadline_ns = gateway.effective_deadline(call.deadline_ns, now_ns)
+                gateway.check_request_size(call.method, call.message)
+                converter = _OPERATION_METHODS.get(call.method)
+                if converter is not None:
+                    self._submit_operation(call, converter, deadline_ns)
                 else:
-                    _OTHERS[call.method](self, call, deadline_ns)
+                    _OTHER_METHODS[call.method](self, call, deadline_ns)
             except RaftCacheError as error:
-                self._answers.append((call, refusal_of(error)))
+                self._responses.append((call, error_status_of(error)))
         requests, self._requests = self._requests, []
-        answers, self._answers = self._answers, []
+        responses, self._responses = self._responses, []
         if requests:
             gateway.node.submit(requests, self)
-        if answers:
-            self._sink.deliver(answers)
+        if responses:
+            self._sink.deliver(responses)
 
     def deliver(self, replies: list[Reply]) -> None:
         """Takes the node's replies."""
-        answers: list[Answer] = []
+        responses: list[CallResponse] = []
         again: list[Request] = []
-        hints = self._gateway.routes.hint
+        hints = self._gateway.routes.leader_hint
         for reply in replies:
             part = reply.token
-            if type(part) is Part:
-                again += part.batch.take(part.positions, reply)
-                results = part.batch.answer()
+            if type(part) is PutBatchToken:
+                again += part.batch.on_reply(part.positions, reply)
+                results = part.batch.response()
                 if results is not None:
-                    answers.append((part.batch.call, results))
+                    responses.append((part.batch.call, results))
                 continue
             call, operation = _token_of(reply)
-            if len(answers) >= READS_AT_ONCE and not operation.writes():
-                self._sink.deliver(answers)
-                answers = []
+            if len(responses) >= READ_RESPONSES_PER_FLUSH and not operation.writes():
+                self._sink.deliver(responses)
+                responses = []
             failure = failure_of(reply)
             if failure is not None:
-                answers.append((call, refusal_of(failure, reply.shard)))
+                responses.append((call, error_status_of(failure, reply.shard)))
             elif type(operation) is Transaction:
-                if not self._answers_later(call, operation, reply):
-                    answers.append((call, self._transaction_reply(call, operation, reply)))
+                if not self._maybe_defer_response(call, operation, reply):
+                    responses.append((call, self._encode_transaction(call, operation, reply)))
             else:
                 # A single value passes whatever its size: whoever stores such values has clients that receive them.
-                answers.append((call, encode_reply(operation, reply, hints)))
+                responses.append((call, encode_response(operation, reply, hints)))
         if again:
             self._gateway.node.submit(again, self)
-        if answers:
-            self._sink.deliver(answers)
+        if responses:
+            self._sink.deliver(responses)
 
-    def _answers_later(self, call: Call, transaction: Transaction, reply: Reply) -> bool:
+    def _maybe_defer_response(self, call: GrpcCall, transaction: Transaction, reply: Reply) -> bool:
         """Schedules the response to a transaction with large results for a later event loop iteration, and returns
         whether it did. If it returns False, the caller must respond now.
 
@@ -170,69 +170,69 @@ class _Attachment:
         """
         gateway = self._gateway
         size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
-        if size <= LARGE_RESULTS_BYTES or gateway.unfinished.bytes + size > gateway.settings.unfinished_bytes_max:
+        if size <= LARGE_RESULTS_BYTES or gateway.in_flight.bytes + size > gateway.settings.in_flight_bytes_max:
             return False
 
-        def answer() -> None:
-            gateway.unfinished.bytes -= size
-            self._answer(call, self._transaction_reply(call, transaction, reply))
+        def response() -> None:
+            gateway.in_flight.bytes -= size
+            self._respond(call, self._encode_transaction(call, transaction, reply))
 
-        gateway.unfinished.bytes += size
-        gateway.budget.defer(answer)
+        gateway.in_flight.bytes += size
+        gateway.budget.defer(response)
         return True
 
-    def _transaction_reply(self, call: Call, transaction: Transaction, reply: Reply) -> bytes:
-        hints, values_max = self._gateway.routes.hint, self._gateway.settings.batch_reply_bytes_max
-        return transaction_reply(transaction, reply, hints, call.peer, values_max=values_max)
+    def _encode_transaction(self, call: GrpcCall, transaction: Transaction, reply: Reply) -> bytes:
+        hints, values_max = self._gateway.routes.leader_hint, self._gateway.settings.batch_reply_bytes_max
+        return encode_transaction_response(transaction, reply, hints, call.peer, values_max=values_max)
 
-    def _single(self, call: Call, single: Translation, deadline_ns: int) -> None:
+    def _submit_operation(self, call: GrpcCall, converter: Converter, deadline_ns: int) -> None:
         gateway = self._gateway
-        decoded = _plain(single, call.message) or self._decoded(single, call.message)
-        request = gateway.request(call.peer, single.method, decoded, deadline_ns)
+        decoded = _fast_decode(converter, call.message) or self._decode(converter, call.message)
+        request = gateway.build_request(call.peer, converter.method, decoded, deadline_ns)
         token: _Token = (call, request.operation)
         request.token = token
         self._requests.append(request)
 
-    def _decoded(self, single: Translation, message: bytes) -> Decoded:
+    def _decode(self, converter: Converter, message: bytes) -> Decoded:
         routes = self._gateway.routes
         rest, name = split_namespace(message)
-        decoded = _plain(single, rest) if name else None
+        decoded = _fast_decode(converter, rest) if name else None
         if decoded is None:
-            return decode(single, parse(single.request.FromString, message), routes)
-        move(decoded[0], routes.namespace(name))
+            return decode(converter, parse(converter.request.FromString, message), routes)
+        set_namespace(decoded[0], routes.namespace(name))
         return decoded
 
-    def _scan(self, call: Call, deadline_ns: int) -> None:
-        ScanCall(self._gateway, call, self._answer).begin(deadline_ns)
+    def _scan(self, call: GrpcCall, deadline_ns: int) -> None:
+        ScanCall(self._gateway, call, self._respond).start(deadline_ns)
 
-    def _delete_range(self, call: Call, deadline_ns: int) -> None:
-        RoundsCall(self._gateway, call, delete_range(self._gateway, call), deadline_ns, self._answer).begin()
+    def _delete_range(self, call: GrpcCall, deadline_ns: int) -> None:
+        FanoutCall(self._gateway, call, delete_range(self._gateway, call), deadline_ns, self._respond).start()
 
-    def _random_key(self, call: Call, deadline_ns: int) -> None:
-        RoundsCall(self._gateway, call, random_key(self._gateway, call), deadline_ns, self._answer).begin()
+    def _random_key(self, call: GrpcCall, deadline_ns: int) -> None:
+        FanoutCall(self._gateway, call, random_key(self._gateway, call), deadline_ns, self._respond).start()
 
-    def _batch(self, call: Call, deadline_ns: int) -> None:
+    def _batch(self, call: GrpcCall, deadline_ns: int) -> None:
         gateway = self._gateway
-        puts = put_batch(gateway, call, deadline_ns)
+        puts = try_put_batch(gateway, call, deadline_ns)
         if puts is not None:
             self._requests += puts.requests()
             return
         operations_max = gateway.settings.batch_operations_max
         request, operations = parse_batch(kv_pb2.BatchRequest.FromString, call.message, operations_max)
-        gateway.check_count(len(operations))
-        batch = Batch(kv_pb2.BatchResponse(), len(operations), len(call.message), reply_bytes_max(call.peer))
+        gateway.check_batch_size(len(operations))
+        batch = Batch(kv_pb2.BatchResponse(), len(operations), len(call.message), response_bytes_max(call.peer))
 
         def on_complete(_: list[Batch]) -> None:
-            self._answer(call, batch.encoded())
+            self._respond(call, batch.encode())
 
         runner = BatchRunner(gateway, call.peer, on_complete)
         runner.add(batch, operations, request.namespace, deadline_ns)
         if batch.remaining:
             runner.flush()
         else:
-            self._answers.append((call, batch.encoded()))
+            self._responses.append((call, batch.encode()))
 
-    def _open_session(self, call: Call, deadline_ns: int) -> None:
+    def _open_session(self, call: GrpcCall, deadline_ns: int) -> None:
         request = parse(kv_pb2.OpenSessionRequest.FromString, call.message)
         target = request.WhichOneof("target")
         shard: ShardId | None = None
@@ -243,14 +243,16 @@ class _Attachment:
             shard = client_shard(self._gateway, request.shard)
         else:
             raise InvalidRequest("name the shard of the session, or a key in it", metadata={"field": "target"})
-        self._ask(call, OpenSession(), deadline_ns, slot=slot, shard=shard)
+        self._submit_to_shard(call, OpenSession(), deadline_ns, slot=slot, shard=shard)
 
-    def _close_session(self, call: Call, deadline_ns: int) -> None:
+    def _close_session(self, call: GrpcCall, deadline_ns: int) -> None:
         request = parse(kv_pb2.CloseSessionRequest.FromString, call.message)
         shard = client_shard(self._gateway, request.shard)
-        self._ask(call, CloseSession(request.session), deadline_ns, slot=SHARD_WIDE, shard=shard)
+        self._submit_to_shard(call, CloseSession(request.session), deadline_ns, slot=SHARD_WIDE, shard=shard)
 
-    def _ask(self, call: Call, operation: Operation, deadline_ns: int, *, slot: Slot, shard: ShardId | None) -> None:
+    def _submit_to_shard(
+        self, call: GrpcCall, operation: Operation, deadline_ns: int, *, slot: Slot, shard: ShardId | None
+    ) -> None:
         """Asks a shard that the call names."""
         operation.check(self._gateway.kv_limits)
         self._gateway.authorize(call.peer, call.method, operation)
@@ -258,48 +260,48 @@ class _Attachment:
         traceparent = self._gateway.traceparent(call.peer)
         self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard, traceparent=traceparent))
 
-    def _shard_map(self, call: Call, deadline_ns: int) -> None:
+    def _shard_map(self, call: GrpcCall, deadline_ns: int) -> None:
         gateway = self._gateway
         parse(shard_map_pb2.ShardMapRequest.FromString, call.message)
         gateway.authorizer.authorize(call.peer, call.method, ())
         table = gateway.routes.table()
         if table is not self._table:
-            self._table, self._shard_map_bytes = table, _encoded(table)
-        self._answers.append((call, self._shard_map_bytes))
+            self._table, self._shard_map_bytes = table, _encode_shard_map(table)
+        self._responses.append((call, self._shard_map_bytes))
 
-    def _answer(self, call: Call, answer: bytes | Refusal) -> None:
-        self._sink.deliver([(call, answer)])
+    def _respond(self, call: GrpcCall, response: bytes | ErrorStatus) -> None:
+        self._sink.deliver([(call, response)])
 
 
-_OTHERS: Final[dict[str, Callable[[_Attachment, Call, int], None]]] = {
-    f"/{SERVICE}/Scan": _Attachment._scan,
-    f"/{SERVICE}/DeleteRange": _Attachment._delete_range,
-    f"/{SERVICE}/RandomKey": _Attachment._random_key,
-    f"/{SERVICE}/Batch": _Attachment._batch,
-    f"/{SERVICE}/OpenSession": _Attachment._open_session,
-    f"/{SERVICE}/CloseSession": _Attachment._close_session,
-    f"/{SERVICE}/ShardMap": _Attachment._shard_map,
+_OTHER_METHODS: Final[dict[str, Callable[[_UnaryHandler, GrpcCall, int], None]]] = {
+    f"/{SERVICE}/Scan": _UnaryHandler._scan,
+    f"/{SERVICE}/DeleteRange": _UnaryHandler._delete_range,
+    f"/{SERVICE}/RandomKey": _UnaryHandler._random_key,
+    f"/{SERVICE}/Batch": _UnaryHandler._batch,
+    f"/{SERVICE}/OpenSession": _UnaryHandler._open_session,
+    f"/{SERVICE}/CloseSession": _UnaryHandler._close_session,
+    f"/{SERVICE}/ShardMap": _UnaryHandler._shard_map,
 }
 """The unary methods that are no single operation."""
 
 
-def _plain(single: Translation, message: bytes) -> Decoded | None:
+def _fast_decode(converter: Converter, message: bytes) -> Decoded | None:
     """What the two most frequent requests ask for; None where it is anything else."""
-    if single.operation is Put:
-        put = plain_put(message)
+    if converter.operation is Put:
+        put = fast_decode_put(message)
         if put is not None:
             key, value, ttl_ms, stamp = put
             if stamp is not None:
                 stamp.check()
             return Put(key, value, ttl_ms=ttl_ms), stamp, Consistency.LINEARIZABLE
-    elif single.operation is Get:
-        key_alone = plain_key(message)
+    elif converter.operation is Get:
+        key_alone = fast_decode_get(message)
         if key_alone is not None:
             return Get(key_alone), None, Consistency.LINEARIZABLE
     return None
 
 
-def _encoded(table: RoutingTable) -> bytes:
+def _encode_shard_map(table: RoutingTable) -> bytes:
     addresses: dict[NodeId, str] = {node.node: node.client_address for node in table.nodes}
     response = shard_map_pb2.ShardMapResponse(epoch=table.epoch, cluster=table.cluster, answered_by=table.this_node)
     for shard in table.shards:

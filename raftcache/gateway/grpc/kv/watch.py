@@ -1,7 +1,7 @@
 """`Watch`: one stream, many watchers.
 
 Rules of this file:
-- while `UNTAKEN_BYTES_MAX` wait for the transport, the stream is not read and its watchers get no events;
+- while `UNSENT_BYTES_MAX` wait for the transport, the stream is not read and its watchers get no events;
 - a watcher that is refused or ended gets its error as a response, and the stream lives on;
 - a revision with many large values is encoded and sent in fragments, within the gateway's time budget. Later responses wait behind it;
 - events are encoded once for all watchers that share them: two protobuf messages, one behind the other, are one message.
@@ -18,18 +18,18 @@ from typing import Final
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import SERVICE, fill_entry
-from raftcache.gateway.grpc.server.handlers import Call, StreamSink, stopping
+from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink, stopping_error
 from raftcache.gateway.grpc.server.parsing import parse
-from raftcache.gateway.grpc.server.status import fill_detail, refusal_of
-from raftcache.shard.watch.hub import Watches
-from raftcache.shard.watch.watcher import Events, Selection, Watcher
+from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
+from raftcache.shard.watch.hub import WatchHub
+from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.operations import Scan
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.v1 import watch_pb2
 
 WATCH: Final = f"/{SERVICE}/Watch"
 
-UNTAKEN_BYTES_MAX: Final = 256 << 10
+UNSENT_BYTES_MAX: Final = 256 << 10
 """Two pages of history: one is written while the next is made."""
 FRAGMENT_BYTES: Final = 1 << 20
 """With one more event of two values of 1 MiB, a response still fits gRPC's default limit of 4 MiB."""
@@ -45,12 +45,12 @@ _EVENT_KINDS: Final = {
 class WatchService:
     """A `StreamService`."""
 
-    def __init__(self, gateway: Gateway, watches: Callable[[], Watches]) -> None:
+    def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub]) -> None:
         """`watches` raises `Unavailable` while the node belongs to no cluster."""
         self._gateway = gateway
         self._watches = watches
 
-    def open(self, call: Call, sink: StreamSink) -> WatchStream:
+    def open(self, call: GrpcCall, sink: StreamSink) -> WatchStream:
         """Begins a stream."""
         return WatchStream(self._gateway, self._watches, call, sink)
 
@@ -58,26 +58,26 @@ class WatchService:
 class WatchStream:
     """One open stream; a `StreamHandler` to its front."""
 
-    def __init__(self, gateway: Gateway, watches: Callable[[], Watches], call: Call, sink: StreamSink) -> None:
+    def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub], call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
         self._watches = watches
         self._peer = call.peer
         self._sink = sink
-        self._open: dict[int, Watcher] = {}
+        self._watchers: dict[int, Watcher] = {}
         self._cursors: dict[int, int] = {}
         """How many cursors each open watcher has, by its id."""
         self._cursors_total = 0
-        self._untaken: deque[int] = deque()
+        self._unsent_sizes: deque[int] = deque()
         """Bytes of each response that the transport has not taken, in order."""
-        self._untaken_bytes = 0
-        self._unsent: deque[Iterator[bytes]] = deque()
+        self._unsent_bytes = 0
+        self._deferred: deque[Iterator[bytes]] = deque()
         """Responses that wait for a later turn of the event loop, in order. Each is encoded when it is asked for."""
         self._finish_when_sent: Callable[[], None] | None = None
-        """The call that ends the stream, if it was asked to end while responses were still queued in `_unsent`."""
+        """The call that ends the stream, if it was asked to end while responses were still queued in `_deferred`."""
         self._full = False
-        """From `UNTAKEN_BYTES_MAX` until half of it is taken."""
+        """From `UNSENT_BYTES_MAX` until half of it is taken."""
         self._half_closed = False
-        self._over = False
+        self._finished = False
 
     @property
     def reading(self) -> bool:
@@ -85,49 +85,49 @@ class WatchStream:
         return not self._full
 
     @property
-    def has_room(self) -> bool:
+    def accepts_events(self) -> bool:
         """Returns whether the stream accepts more events, which it does unless its send buffer is full or it has
         ended.
         """
-        return not (self._full or self._over)
+        return not (self._full or self._finished)
 
     def receive(self, messages: list[bytes]) -> None:
         """Takes requests."""
         try:
             for data in messages:
-                if not (self._over or self._finish_when_sent):
-                    self._take(parse(watch_pb2.WatchRequest.FromString, data))
+                if not (self._finished or self._finish_when_sent):
+                    self._on_request(parse(watch_pb2.WatchRequest.FromString, data))
         except InvalidRequest as error:
             self._finish(error)
 
     def half_close(self) -> None:
         """The stream ends with its last watcher."""
         self._half_closed = True
-        if not self._open:
+        if not self._watchers:
             self._finish(None)
 
     def sent(self, count: int) -> None:
         """The transport has taken responses."""
         for _ in range(count):
-            self._untaken_bytes -= self._untaken.popleft()
-        if self._full and self._untaken_bytes <= UNTAKEN_BYTES_MAX // 2 and not (self._over or self._unsent):
+            self._unsent_bytes -= self._unsent_sizes.popleft()
+        if self._full and self._unsent_bytes <= UNSENT_BYTES_MAX // 2 and not (self._finished or self._deferred):
             self._full = False
-            if paused := [watcher for watcher in self._open.values() if watcher.paused]:
+            if paused := [watcher for watcher in self._watchers.values() if watcher.paused]:
                 self._watches().for_each(paused, self._watches().resume)
             self._sink.resume()
 
     def drain(self) -> None:
         """The server is stopping. Each watcher gets its newest position."""
         self._half_closed = False
-        for watcher in list(self._open.values()):
-            self._watches().end(watcher, stopping())
-        self._finish(stopping())
+        for watcher in list(self._watchers.values()):
+            self._watches().end(watcher, stopping_error())
+        self._finish(stopping_error())
 
     def cancel(self) -> None:
         """The client is gone."""
-        self._over = True
-        self._unsent.clear()
-        watchers, self._open = list(self._open.values()), {}
+        self._finished = True
+        self._deferred.clear()
+        watchers, self._watchers = list(self._watchers.values()), {}
         if watchers:
             self._watches().for_each(watchers, self._watches().end)
 
@@ -140,24 +140,24 @@ class WatchStream:
 
         If the time budget is spent after a large response, the remaining ones are sent in a later event loop iteration.
         """
-        if not self._over:
-            self._unsent.append(responses)
-            if len(self._unsent) == 1:
-                self._send_unsent()
+        if not self._finished:
+            self._deferred.append(responses)
+            if len(self._deferred) == 1:
+                self._send_deferred()
 
-    def _send_unsent(self) -> None:
+    def _send_deferred(self) -> None:
         budget = self._gateway.budget
-        while self._unsent:
-            data = next(self._unsent[0], None)
+        while self._deferred:
+            data = next(self._deferred[0], None)
             if data is None:
-                self._unsent.popleft()
+                self._deferred.popleft()
                 continue
-            self._untaken.append(len(data))
-            self._untaken_bytes += len(data)
-            self._full = self._full or self._untaken_bytes >= UNTAKEN_BYTES_MAX
+            self._unsent_sizes.append(len(data))
+            self._unsent_bytes += len(data)
+            self._full = self._full or self._unsent_bytes >= UNSENT_BYTES_MAX
             self._sink.send([data])
-            if len(data) >= UNTAKEN_BYTES_MAX and budget.spent():
-                budget.defer(self._send_unsent)
+            if len(data) >= UNSENT_BYTES_MAX and budget.spent():
+                budget.defer(self._send_deferred)
                 return
         if self._finish_when_sent is not None:
             self._finish_when_sent()
@@ -165,28 +165,28 @@ class WatchStream:
 
     def forget(self, watch_id: int) -> None:
         """The watcher has had its last response."""
-        self._open.pop(watch_id, None)
+        self._watchers.pop(watch_id, None)
         self._cursors_total -= self._cursors.pop(watch_id, 0)
-        if self._half_closed and not self._open:
+        if self._half_closed and not self._watchers:
             self._finish(None)
 
-    def _take(self, request: watch_pb2.WatchRequest) -> None:
+    def _on_request(self, request: watch_pb2.WatchRequest) -> None:
         """Raises: `InvalidRequest` where no watcher can be answered."""
         if request.HasField("create"):
-            if request.watch_id in self._open:
+            if request.watch_id in self._watchers:
                 raise InvalidRequest(f"watch_id {request.watch_id} is in use", metadata={"field": "watch_id"})
             self._create(request.watch_id, request.create)
         elif not (request.cancel or request.progress):
             raise InvalidRequest("set one of create, cancel and progress", metadata={"field": "action"})
-        elif request.watch_id in self._open:
-            watcher = self._open[request.watch_id]
+        elif request.watch_id in self._watchers:
+            watcher = self._watchers[request.watch_id]
             if request.cancel:
                 self._watches().end(watcher)
             elif not watcher.unconfirmed:
                 watcher.sink.progressed(watcher.position())
 
     def _create(self, watch_id: int, create: watch_pb2.WatchCreate) -> None:
-        gateway, sink = self._gateway, _Responses(self, watch_id, create.previous)
+        gateway, sink = self._gateway, _ResponseSink(self, watch_id, create.previous)
         try:
             gateway.check_cluster(self._peer.cluster)
             selection = _selection_of(create, gateway.routes.namespace(create.namespace))
@@ -194,7 +194,7 @@ class WatchStream:
             scan = Scan(selection.lo, selection.hi, limit=1, bytes_max=1, namespace=selection.namespace)
             scan.check(gateway.kv_limits)
             gateway.authorize(self._peer, WATCH, scan)
-            watcher = self._open[watch_id] = self._watches().open(
+            watcher = self._watchers[watch_id] = self._watches().open(
                 selection, sink, position=create.position, progress_ms=create.progress_ms, held=self._cursors_total
             )
             self._cursors[watch_id] = len(watcher.cursors)
@@ -203,14 +203,14 @@ class WatchStream:
             sink.ended(error, "")
 
     def _finish(self, error: RaftCacheError | None) -> None:
-        if self._unsent:
+        if self._deferred:
             self._finish_when_sent = self._finish_when_sent or partial(self._finish, error)
-        elif not self._over:
+        elif not self._finished:
             self.cancel()
-            self._sink.finish(None if error is None else refusal_of(error))
+            self._sink.finish(None if error is None else error_status_of(error))
 
 
-class _Responses:
+class _ResponseSink:
     """The `WatchSink` of one watcher."""
 
     def __init__(self, stream: WatchStream, watch_id: int, previous: bool) -> None:
@@ -218,16 +218,16 @@ class _Responses:
         self._id = watch_id
         self._previous = previous
 
-    def has_room(self) -> bool:
-        return self._stream.has_room
+    def accepts_events(self) -> bool:
+        return self._stream.accepts_events
 
     def created(self, position: str) -> None:
         self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position, created=True))
 
-    def changed(self, events: Events, position: str) -> None:
+    def changed(self, events: WatchEvents, position: str) -> None:
         self._stream.send_all(self._responses_for(events, position))
 
-    def _responses_for(self, events: Events, position: str) -> Iterator[bytes]:
+    def _responses_for(self, events: WatchEvents, position: str) -> Iterator[bytes]:
         """Yields the serialised responses that carry `events`. Only the last one has `position`, the token from which a
         client can resume the watch.
         """
@@ -251,7 +251,7 @@ class _Responses:
         self._stream.forget(self._id)
 
 
-def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> Selection:
+def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
     """Raises: `InvalidRequest`."""
     lo, hi = create.lo, create.hi
     if len([given for given in (create.key, create.prefix, lo or hi) if given]) > 1:
@@ -266,10 +266,10 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> Selection:
     kinds = tuple([kind for kind, number in _EVENT_KINDS.items() if number in create.kinds])
     if len(kinds) != len(set(create.kinds)):
         raise InvalidRequest("the kinds of events are put, delete, expired and evicted", metadata={"field": "kinds"})
-    return Selection(lo, hi or None, namespace=namespace, kinds=kinds, previous=create.previous)
+    return WatchFilter(lo, hi or None, namespace=namespace, kinds=kinds, with_previous=create.previous)
 
 
-def _encode_fragment(events: Events, previous: bool) -> None:
+def _encode_fragment(events: WatchEvents, previous: bool) -> None:
     """Serialises the next events that are not encoded yet, about `FRAGMENT_BYTES` of them, and appends the bytes to
     `events.encoded`, where all watchers share them. With `previous`, each event includes the key's earlier value.
     """

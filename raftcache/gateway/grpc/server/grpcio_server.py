@@ -32,17 +32,17 @@ from raftcache.gateway.grpc.server.handlers import (
     BUG,
     NO_DEADLINE,
     STREAMS_MAX,
-    Answer,
     AwaitedMethod,
-    Call,
+    CallResponse,
+    ErrorStatus,
+    GrpcCall,
     Handlers,
-    Refusal,
     StreamHandler,
     StreamService,
     UnaryService,
-    stopping,
+    stopping_error,
 )
-from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimits, Clients
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter, ClientLimits
 from raftcache.net.addresses import format_address
 from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, DETAILS_TRAILER, INTERNAL
 from raftcache.net.tls import ClientPortTls
@@ -54,8 +54,8 @@ cut it off as abusive."""
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _DETAILS_TRAILER = DETAILS_TRAILER.decode()
 _CLUSTER_FIELD = CLUSTER_FIELD.decode()
-_BUG = Refusal(INTERNAL, BUG)
-_HOLDS_TOO_MUCH = Refusal(
+_BUG = ErrorStatus(INTERNAL, BUG)
+_EVICTED = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE.value[0],
     "the answers that this stream has not taken hold too much of the server's memory, and were dropped",
 )
@@ -93,10 +93,10 @@ class GrpcioPeer:
         return {str(key): value for key, value in self._context.invocation_metadata() or ()}
 
 
-class GrpcioFront:
+class GrpcioServer:
     """A grpcio server over `Handlers`. Is the `CallSink` of its calls, and the server's `Front`."""
 
-    def __init__(self, handlers: Handlers, clients: Clients, *, message_bytes_max: int) -> None:
+    def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
         """`message_bytes_max`: of one received message. grpcio refuses connections without telling anybody, `on_refused` included."""
         self._handlers = handlers
         self._clients = clients
@@ -105,7 +105,7 @@ class GrpcioFront:
         self._scheduled = False
         """Whether `_flush` will run in the next turn of the event loop."""
         self._streams: set[StreamHandler] = set()
-        self._queued = _Queued(clients.limits.held_bytes_max)
+        self._unsent = _UnsentBytes(clients.limits.held_bytes_max)
         self._stopping = False
         self._tls: ClientPortTls | None = None
         self._server: grpc.aio.Server | None = None
@@ -114,7 +114,7 @@ class GrpcioFront:
         """Listens. Returns the address; port 0 has become a free one. Raises: `OSError`."""
         server = grpc.aio.server(options=_options(self._clients.limits, self._message_bytes_max, shared))
         self._stopping = False
-        server.add_generic_rpc_handlers((_Methods(self._method_handlers()),))
+        server.add_generic_rpc_handlers((_MethodTable(self._method_handlers()),))
         address = format_address((host, port))
         self._tls = tls
         try:
@@ -155,10 +155,10 @@ class GrpcioFront:
 
     # --- Unary calls --------------------------------------------------------------------------------------------------
 
-    def deliver(self, answers: list[Answer]) -> None:
+    def deliver(self, responses: list[CallResponse]) -> None:
         """Wakes the calls' coroutines."""
-        for call, answer in answers:
-            self._clients.answered(call)
+        for call, answer in responses:
+            self._clients.release_call(call)
             future = call.token
             assert isinstance(future, asyncio.Future), f"the token of a call came back as {future!r}"
             # A caller that hung up has cancelled its future.
@@ -166,35 +166,35 @@ class GrpcioFront:
                 future.set_result(answer)
 
     def _flush(self) -> None:
-        self._scheduled = self._queue.hand_over()
+        self._scheduled = self._queue.dispatch()
         if self._scheduled:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _method_handlers(self) -> dict[str, _MethodHandler]:
         handlers: dict[str, _MethodHandler] = {}
-        unary = {method: self._gathering(service) for method, service in self._handlers.unary.items()}
+        unary = {method: self._as_awaited(service) for method, service in self._handlers.unary.items()}
         for method, answer in {**unary, **self._handlers.awaited}.items():
-            handlers[method] = grpc.unary_unary_rpc_method_handler(self._unary(method, answer))
+            handlers[method] = grpc.unary_unary_rpc_method_handler(self._unary_handler(method, answer))
         for method, streamed in self._handlers.streams.items():
-            handlers[method] = grpc.stream_stream_rpc_method_handler(self._stream(method, streamed))
+            handlers[method] = grpc.stream_stream_rpc_method_handler(self._stream_handler(method, streamed))
         return handlers
 
-    def _gathering(self, service: UnaryService) -> AwaitedMethod:
+    def _as_awaited(self, service: UnaryService) -> AwaitedMethod:
         """The calls of a unary service as if they were awaited: each waits for `deliver`."""
         calls, loop = self._queue.calls_of(service), asyncio.get_running_loop()
 
-        async def answer(call: Call) -> bytes | Refusal:
+        async def answer(call: GrpcCall) -> bytes | ErrorStatus:
             call.token = future = loop.create_future()
             if not self._scheduled:
                 self._scheduled = True
                 loop.call_soon(self._flush)
             calls.append(call)
-            answer: bytes | Refusal = await future
+            answer: bytes | ErrorStatus = await future
             return answer
 
         return answer
 
-    def _unary(self, method: str, answer: AwaitedMethod) -> Callable[..., Any]:
+    def _unary_handler(self, method: str, answer: AwaitedMethod) -> Callable[..., Any]:
         name, monotonic_ns, on_ended = (
             method.rpartition("/")[2],
             self._clients.clock.monotonic_ns,
@@ -204,23 +204,23 @@ class GrpcioFront:
         async def handle(message: bytes, context: _Context) -> bytes:
             began_ns = monotonic_ns()
             try:
-                reply = await self._reply(self._call(method, message, context), answer)
+                reply = await self._run_call(self._make_call(method, message, context), answer)
             except asyncio.CancelledError:
                 on_ended(name, grpc.StatusCode.CANCELLED.name, monotonic_ns() - began_ns)
                 raise
-            code = _CODES[reply.code].name if isinstance(reply, Refusal) else "OK"
+            code = _CODES[reply.code].name if isinstance(reply, ErrorStatus) else "OK"
             on_ended(name, code, monotonic_ns() - began_ns)
-            if isinstance(reply, Refusal):
-                await self._refuse(context, reply)
+            if isinstance(reply, ErrorStatus):
+                await self._abort(context, reply)
             assert isinstance(reply, bytes), reply
             return reply
 
         return handle
 
-    async def _reply(self, call: Call, answer: AwaitedMethod) -> bytes | Refusal:
-        overloaded = self._clients.take(call)
+    async def _run_call(self, call: GrpcCall, answer: AwaitedMethod) -> bytes | ErrorStatus:
+        overloaded = self._clients.admit_call(call)
         if overloaded is not None:
-            return self._handlers.refusal(overloaded)
+            return self._handlers.error_status(overloaded)
         try:
             return await answer(call)
         except asyncio.CancelledError as error:
@@ -235,34 +235,34 @@ class GrpcioFront:
         finally:
             self._clients.in_flight -= 1
             if call.token is None:  # An awaited method ends with its call. A service holds the message until `deliver`.
-                self._clients.answered(call)
+                self._clients.release_call(call)
 
-    def _call(self, method: str, message: bytes, context: _Context) -> Call:
+    def _make_call(self, method: str, message: bytes, context: _Context) -> GrpcCall:
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())
-        return Call(method, message, deadline_ns, GrpcioPeer(context), None)
+        return GrpcCall(method, message, deadline_ns, GrpcioPeer(context), None)
 
-    def _overloaded(self) -> Refusal:
-        return self._handlers.refusal(self._clients.overloaded())
+    def _overloaded(self) -> ErrorStatus:
+        return self._handlers.error_status(self._clients.overloaded_error())
 
-    async def _refuse(self, context: _Context, refusal: Refusal) -> None:
+    async def _abort(self, context: _Context, error_status: ErrorStatus) -> None:
         """Ends the call; raises what grpcio ends coroutines with."""
-        trailers = ((_DETAILS_TRAILER, refusal.details),) if refusal.details else ()
-        await context.abort(_CODES[refusal.code], refusal.message, trailers)
+        trailers = ((_DETAILS_TRAILER, error_status.details),) if error_status.details else ()
+        await context.abort(_CODES[error_status.code], error_status.message, trailers)
 
     # --- Streams ------------------------------------------------------------------------------------------------------
 
-    def _stream(self, method: str, service: StreamService) -> Callable[..., Any]:
+    def _stream_handler(self, method: str, service: StreamService) -> Callable[..., Any]:
         async def handle(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
             if self._clients.in_flight >= self._clients.limits.in_flight_max:
-                await self._refuse(context, self._overloaded())
+                await self._abort(context, self._overloaded())
             if self._stopping:
-                await self._refuse(context, self._handlers.refusal(stopping()))
-            stream = _GrpcioStream(self._queued)
+                await self._abort(context, self._handlers.error_status(stopping_error()))
+            stream = _GrpcioStream(self._unsent)
             try:
-                handler = service.open(self._call(method, b"", context), stream)
+                handler = service.open(self._make_call(method, b"", context), stream)
             except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
                 self._clients.on_bug(error)
-                await self._refuse(context, _BUG)
+                await self._abort(context, _BUG)
             self._streams.add(handler)
             self._clients.in_flight += 1
             # The one task outside of a TaskGroup: a generator must not hold a group open across a `yield`. It is named,
@@ -287,13 +287,13 @@ class GrpcioFront:
                 cut_off()
                 self._streams.discard(handler)
                 self._clients.in_flight -= 1
-            if stream.refusal is not None:
-                await self._refuse(context, stream.refusal)
+            if stream.error_status is not None:
+                await self._abort(context, stream.error_status)
 
         return handle
 
 
-class _Queued:
+class _UnsentBytes:
     """Counts the unsent bytes of all streams. When they exceed `bytes_max`, the stream that holds the most is ended."""
 
     def __init__(self, bytes_max: int) -> None:
@@ -309,18 +309,18 @@ class _Queued:
         if self._bytes > self._bytes_max:
             largest = max(self.by_stream, key=self.by_stream.__getitem__)
             largest.drop()
-            largest.finish(_HOLDS_TOO_MUCH)
+            largest.finish(_EVICTED)
 
 
 class _GrpcioStream:
     """The front's end of one stream; a `StreamSink`."""
 
-    def __init__(self, queued: _Queued) -> None:
-        self._queued = queued
+    def __init__(self, unsent: _UnsentBytes) -> None:
+        self._unsent = unsent
         self._dropped = False
         self.outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
         """Messages for the client, bounded by the handler's window; then None."""
-        self.refusal: Refusal | None = None
+        self.error_status: ErrorStatus | None = None
         """How the stream ends, once it is finished."""
         self._resumed = asyncio.Event()
 
@@ -328,12 +328,12 @@ class _GrpcioStream:
         if not self._dropped:
             for message in messages:
                 self.outgoing.put_nowait(message)
-            self._queued.charge(self, sum(map(len, messages)))
+            self._unsent.charge(self, sum(map(len, messages)))
 
     def taken(self, size: int) -> None:
         """Subtracts a message of `size` bytes from the count of unsent bytes, because grpcio has taken it."""
         if not self._dropped:
-            self._queued.charge(self, -size)
+            self._unsent.charge(self, -size)
 
     def drop(self) -> None:
         """Discards the stream's unsent messages, and makes it discard all later ones."""
@@ -341,10 +341,10 @@ class _GrpcioStream:
             self._dropped = True
             while not self.outgoing.empty():
                 self.outgoing.get_nowait()
-            self._queued.charge(self, -self._queued.by_stream.get(self, 0))
+            self._unsent.charge(self, -self._unsent.by_stream.get(self, 0))
 
-    def finish(self, refusal: Refusal | None) -> None:
-        self.refusal = self.refusal or refusal
+    def finish(self, error_status: ErrorStatus | None) -> None:
+        self.error_status = self.error_status or error_status
         self.outgoing.put_nowait(None)
 
     def resume(self) -> None:
@@ -371,7 +371,7 @@ class _GrpcioStream:
             self.finish(_BUG)
 
 
-class _Methods(grpc.GenericRpcHandler):
+class _MethodTable(grpc.GenericRpcHandler):
     """Finds methods by their full names."""
 
     def __init__(self, handlers: dict[str, _MethodHandler]) -> None:

@@ -6,7 +6,7 @@
 Rules of this file:
 - plain data and protocols; neither side knows what the other is made of: no protobuf types, no grpcio, no HTTP/2;
 - lists, not items: a front hands on the calls of one loop turn in a few lists, and gets answers as lists. Nothing is
-  created per call but the `Call`;
+  created per call but the `GrpcCall`;
 - every call gets exactly one answer; a front may have lost interest by then (the caller hung up) and drops it;
 - all of it happens on the loop's thread; `submit`, `receive`, `deliver` and `send` are synchronous and short;
 - times are monotonic nanoseconds of the node's clock.
@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
 from raftcache.errors import RaftCacheError, Unavailable
-from raftcache.net.http2.grpc_wire import Refusal as Refusal  # part of the contract: handlers make them
+from raftcache.net.http2.grpc_wire import ErrorStatus as ErrorStatus  # part of the contract: handlers make them
 
 NO_DEADLINE = (1 << 63) - 1
 """The `deadline_ns` of a caller who set none; later than any clock reading."""
@@ -33,7 +33,7 @@ BUG: Final = "a bug in this node, which its log tells of; the request may have b
 """What a caller gets whose handler raised."""
 
 
-def stopping() -> Unavailable:
+def stopping_error() -> Unavailable:
     """For a stream that comes while the port says goodbye."""
     return Unavailable("this node is stopping")
 
@@ -63,7 +63,7 @@ class Peer(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Call:
+class GrpcCall:
     """One call on its way to the handlers."""
 
     method: str
@@ -76,17 +76,17 @@ class Call:
     token: Any
     """The front's own."""
     counted_bytes: int = 0
-    """The bytes that this call adds to `Clients.request_bytes` until the handlers have answered it."""
+    """The bytes that this call adds to `ClientLimiter.request_bytes` until the handlers have answered it."""
 
 
-Answer = tuple[Call, bytes | Refusal]
+CallResponse = tuple[GrpcCall, bytes | ErrorStatus]
 """A call and its serialised reply, or why there is none."""
 
 
 class CallSink(Protocol):
     """Where the answers to unary calls go: a front."""
 
-    def deliver(self, answers: list[Answer]) -> None:
+    def deliver(self, responses: list[CallResponse]) -> None:
         """Takes answers, as many as one turn produced. Never raises."""
         ...
 
@@ -94,7 +94,7 @@ class CallSink(Protocol):
 class UnaryService(Protocol):
     """A set of unary methods, whose calls may come mixed in one list."""
 
-    def attach(self, sink: CallSink) -> Callable[[list[Call]], None]:
+    def attach(self, sink: CallSink) -> Callable[[list[GrpcCall]], None]:
         """Connects a front, once, before its first call. Returns the function that takes lists of calls.
 
         That function never raises for what a caller did wrong; each call is answered through `sink`, even before the
@@ -110,7 +110,7 @@ class StreamSink(Protocol):
         """Queues messages for the client. Each is reported back by `StreamHandler.sent` once the transport has taken it."""
         ...
 
-    def finish(self, refusal: Refusal | None) -> None:
+    def finish(self, error_status: ErrorStatus | None) -> None:
         """Ends the stream behind everything that was queued; None is success. Called at most once, and last."""
         ...
 
@@ -156,12 +156,12 @@ class StreamHandler(Protocol):
 class StreamService(Protocol):
     """A streaming method."""
 
-    def open(self, call: Call, sink: StreamSink) -> StreamHandler:
+    def open(self, call: GrpcCall, sink: StreamSink) -> StreamHandler:
         """Begins a stream. May already `finish` it through `sink`."""
         ...
 
 
-AwaitedMethod = Callable[[Call], Awaitable[bytes | Refusal]]
+AwaitedMethod = Callable[[GrpcCall], Awaitable[bytes | ErrorStatus]]
 """A rare, slow method; raises nothing but `CancelledError`."""
 
 
@@ -169,7 +169,7 @@ AwaitedMethod = Callable[[Call], Awaitable[bytes | Refusal]]
 class Handlers:
     """Everything that can be called. Keys are full method names; no name stands in two of the mappings."""
 
-    refusal: Callable[[RaftCacheError], Refusal]
+    error_status: Callable[[RaftCacheError], ErrorStatus]
     """Turns an error of the front itself (a limit, a stop) into a status."""
     too_large: Callable[[str, int], RaftCacheError]
     """The error of a request to a method, of so many bytes or more, which the front has not read."""
@@ -177,7 +177,7 @@ class Handlers:
     awaited: Mapping[str, AwaitedMethod] = field(default_factory=dict)
     streams: Mapping[str, StreamService] = field(default_factory=dict)
 
-    def attach(self, sink: CallSink) -> dict[int, Callable[[list[Call]], None]]:
+    def attach(self, sink: CallSink) -> dict[int, Callable[[list[GrpcCall]], None]]:
         """Connects a front to each of the unary services; what takes their calls, by the service's `id`."""
         return {
             id(service): service.attach(sink) for service in {id(each): each for each in self.unary.values()}.values()

@@ -5,11 +5,11 @@
     StreamReset ─────► on_reset
 
 Rules of this file:
-- a call is its own `Peer`, and a unary one its own token: nothing else is made for it but the contract's `Call`;
+- a call is its own `Peer`, and a unary one its own token: nothing else is made for it but the contract's `GrpcCall`;
 - a call is *over* once it is answered or reset; after that it does nothing, whoever still knows it;
 - a request that arrives whole in one frame, as most do, is never buffered.
 
-A call that expects a message larger than its stream's window asks its connection for room; see `Http2Connection.want`.
+A call that expects a message larger than its stream's window asks its connection for room; see `GrpcConnection.request_window`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.gateway.grpc.server.handlers import BUG, NO_DEADLINE, Call, Refusal, StreamHandler
+from raftcache.gateway.grpc.server.handlers import BUG, NO_DEADLINE, ErrorStatus, GrpcCall, StreamHandler
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.grpc_wire import (
     INTERNAL,
@@ -31,15 +31,15 @@ from raftcache.net.http2.grpc_wire import (
 )
 
 if TYPE_CHECKING:
-    from raftcache.gateway.grpc.server.http2_connection import Http2Connection
-    from raftcache.gateway.grpc.server.http2_server import Route
-    from raftcache.net.http2.stream import Stream
+    from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
+    from raftcache.gateway.grpc.server.http2_server import MethodRoute
+    from raftcache.net.http2.stream import Http2Stream
 
-REQUEST_NS: Final = 60 * NS_PER_SECOND
+REQUEST_TIMEOUT_NS: Final = 60 * NS_PER_SECOND
 """For a unary request to arrive: 4 MiB in a minute are half a megabit per second."""
-REFUSAL_SECONDS: Final = 0.05
+REFUSAL_DELAY_SECONDS: Final = 0.05
 """How long a refusal waits for the end of its request: longer than most clients take that have one to send."""
-ANSWER_GRACE_NS: Final = 500 * NS_PER_MS
+RESPONSE_GRACE_NS: Final = 500 * NS_PER_MS
 """Handlers answer by the caller's deadline themselves, and know whether anything was done. This long after it, the front does."""
 
 
@@ -47,31 +47,31 @@ class Http2Call:
     """What calls of all kinds have. Is the `Peer` of its call."""
 
     __slots__ = (
-        "begun_ns",
         "connection",
         "expires_ns",
+        "finished",
         "head",
-        "over",
-        "promised",
         "reader",
+        "reserved_bytes",
         "route",
+        "started_ns",
         "stream",
         "submitted",
     )
 
-    def __init__(self, connection: Http2Connection, stream: Stream, head: RequestHead, route: Route) -> None:
+    def __init__(self, connection: GrpcConnection, stream: Http2Stream, head: RequestHead, route: MethodRoute) -> None:
         self.connection = connection
         self.stream = stream
         self.head = head
         self.route = route
-        self.begun_ns = now_ns = connection.now_ns
-        self.expires_ns = now_ns + REQUEST_NS
+        self.started_ns = now_ns = connection.now_ns
+        self.expires_ns = now_ns + REQUEST_TIMEOUT_NS
         """When the front gives the call up."""
-        self.over = False
+        self.finished = False
         self.submitted = False
         """The handlers have it."""
         self.reader: MessageReader | None = None
-        self.promised = 0
+        self.reserved_bytes = 0
         """Room that the connection has set aside for this call's large message."""
 
     @property
@@ -98,7 +98,7 @@ class Http2Call:
     def deadline_ns(self) -> int:
         """By the node's clock."""
         timeout_ns = self.head.timeout_ns
-        return NO_DEADLINE if timeout_ns is None else self.begun_ns + timeout_ns
+        return NO_DEADLINE if timeout_ns is None else self.started_ns + timeout_ns
 
     def on_data(self, data: bytes, ended: bool) -> None:
         """Takes what has arrived."""
@@ -116,24 +116,24 @@ class Http2Call:
         """Buffers `data`, and counts it. Raises: `WireError`."""
         reader = self.reader
         if reader is None:
-            reader = self.reader = MessageReader(self.connection.front.message_bytes_max, gzip=self.head.gzip)
-        self.connection.buffered += len(data)
+            reader = self.reader = MessageReader(self.connection.server.message_bytes_max, gzip=self.head.gzip)
+        self.connection.buffered_bytes += len(data)
         reader.feed(data)
         return reader
 
-    def refusal_of(self, error: WireError) -> Refusal:
+    def error_status_of(self, error: WireError) -> ErrorStatus:
         """How the call ends whose request cannot be read."""
         if not isinstance(error, MessageTooLarge):
-            return error.refusal
-        handlers = self.connection.front.handlers
-        return handlers.refusal(handlers.too_large(self.head.method, error.size))
+            return error.error_status
+        handlers = self.connection.server.handlers
+        return handlers.error_status(handlers.too_large(self.head.method, error.size))
 
     def release(self) -> None:
         """Drops what is buffered."""
         if self.reader is not None:
-            self.connection.buffered -= self.reader.buffered
+            self.connection.buffered_bytes -= self.reader.buffered
             self.reader = None
-        if self.promised:
+        if self.reserved_bytes:
             self.connection.release(self)
 
 
@@ -144,34 +144,39 @@ class RefusedCall(Http2Call):
     its own messages for a failure of its own, and reports INTERNAL in the status's place.
     """
 
-    __slots__ = ("_refusal", "_waits")
+    __slots__ = ("_error_status", "_timer_started")
 
     def __init__(
-        self, connection: Http2Connection, stream: Stream, head: RequestHead, route: Route, refusal: Refusal
+        self,
+        connection: GrpcConnection,
+        stream: Http2Stream,
+        head: RequestHead,
+        route: MethodRoute,
+        error_status: ErrorStatus,
     ) -> None:
         super().__init__(connection, stream, head, route)
-        self._refusal = refusal
-        self._waits = False
+        self._error_status = error_status
+        self._timer_started = False
 
     def on_data(self, data: bytes, ended: bool) -> None:
         if ended:
             self.expire()
-        elif not self._waits:
-            self._waits = True
-            asyncio.get_running_loop().call_later(REFUSAL_SECONDS, self._on_waited)
+        elif not self._timer_started:
+            self._timer_started = True
+            asyncio.get_running_loop().call_later(REFUSAL_DELAY_SECONDS, self._on_timer)
 
-    def _on_waited(self) -> None:
+    def _on_timer(self) -> None:
         self.expire()
         self.connection.flush()
 
     def on_reset(self) -> None:
-        self.over = True
+        self.finished = True
         self.stream.call = None
 
     def expire(self) -> None:
-        if not self.over:
+        if not self.finished:
             self.on_reset()
-            self.connection.refuse_call(self.stream, self._refusal)
+            self.connection.send_error(self.stream, self._error_status)
 
 
 class UnaryCall(Http2Call):
@@ -181,7 +186,7 @@ class UnaryCall(Http2Call):
 
     def on_data(self, data: bytes, ended: bool) -> None:
         """Hands the request on when it is complete."""
-        if self.over:
+        if self.finished:
             return
         message = whole_message(data) if ended and self.reader is None else None
         if message is not None:
@@ -190,69 +195,71 @@ class UnaryCall(Http2Call):
         try:
             reader = self.feed(data)
             if not ended:
-                self.connection.want(self, reader.missing)
+                self.connection.request_window(self, reader.missing)
                 return
             held = reader.buffered
             message = reader.next()
-            self.connection.buffered -= held - reader.buffered
+            self.connection.buffered_bytes -= held - reader.buffered
             if message is None or reader.buffered:
                 raise WireError(INTERNAL, "the request is not exactly one message")
         except WireError as error:
-            self.refuse(self.refusal_of(error))
+            self.fail(self.error_status_of(error))
             return
         self.release()
         self.submit(message)
 
     def submit(self, message: bytes) -> None:
         """The request is complete."""
-        front, deadline_ns = self.connection.front, self.deadline_ns
-        call = Call(self.head.method, message, deadline_ns, self, self)
-        overloaded = front.clients.take(call)
+        server, deadline_ns = self.connection.server, self.deadline_ns
+        call = GrpcCall(self.head.method, message, deadline_ns, self, self)
+        overloaded = server.clients.admit_call(call)
         if overloaded is not None:
-            self.refuse(front.handlers.refusal(overloaded))
+            self.fail(server.handlers.error_status(overloaded))
             return
         self.submitted = True
-        self.expires_ns = deadline_ns + ANSWER_GRACE_NS
-        self.hand_on(call)
+        self.expires_ns = deadline_ns + RESPONSE_GRACE_NS
+        self.dispatch(call)
 
-    def hand_on(self, call: Call) -> None:
+    def dispatch(self, call: GrpcCall) -> None:
         """To the handlers, with the others of this turn."""
         calls = self.route.calls
         if not calls:
-            self.connection.front.schedule()
+            self.connection.server.schedule()
         calls.append(call)
 
-    def refuse(self, refusal: Refusal) -> None:
+    def fail(self, error_status: ErrorStatus) -> None:
         """Answers in the handlers' place."""
         self.end()
-        self.connection.refuse_call(self.stream, refusal)
-        self._report(refusal.code)
+        self.connection.send_error(self.stream, error_status)
+        self._report(error_status.code)
 
     def on_reset(self) -> None:
-        if not self.over:
+        if not self.finished:
             self.end()
             self._report(grpc_wire.CANCELLED)
 
     def _report(self, code: int) -> None:
-        clients = self.connection.front.clients
-        took_ns = clients.clock.monotonic_ns() - self.begun_ns
+        clients = self.connection.server.clients
+        took_ns = clients.clock.monotonic_ns() - self.started_ns
         clients.on_ended(self.route.name, grpc_wire.STATUS_NAMES[code], took_ns)
 
     def end(self) -> None:
         """The call is over."""
-        if not self.over:
-            self.over = True
+        if not self.finished:
+            self.finished = True
             # A call and its stream refer to each other: this frees them without the garbage collector.
             self.stream.call = None
             self.release()
             if self.submitted:
-                self.connection.front.clients.in_flight -= 1
+                self.connection.server.clients.in_flight -= 1
 
     def expire(self) -> None:
-        self.refuse(
-            Refusal(grpc_wire.DEADLINE_EXCEEDED, "the deadline passed; the request may have been carried out or not")
+        self.fail(
+            ErrorStatus(
+                grpc_wire.DEADLINE_EXCEEDED, "the deadline passed; the request may have been carried out or not"
+            )
             if self.submitted
-            else Refusal(grpc_wire.DEADLINE_EXCEEDED, "the request did not arrive in time; nothing was done")
+            else ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, "the request did not arrive in time; nothing was done")
         )
 
 
@@ -261,28 +268,28 @@ class AwaitedCall(UnaryCall):
 
     __slots__ = ("_task",)
 
-    def hand_on(self, call: Call) -> None:
+    def dispatch(self, call: GrpcCall) -> None:
         # Not in a TaskGroup: no coroutine lives as long as the front does. It is named, held here, and ends with the call.
-        self._task = asyncio.get_running_loop().create_task(self._answer(call), name=f"serve {call.method}")
-        self._task.add_done_callback(lambda _: self.connection.front.clients.answered(call))
+        self._task = asyncio.get_running_loop().create_task(self._run(call), name=f"serve {call.method}")
+        self._task.add_done_callback(lambda _: self.connection.server.clients.release_call(call))
 
-    async def _answer(self, call: Call) -> None:
-        front = self.connection.front
+    async def _run(self, call: GrpcCall) -> None:
+        server = self.connection.server
         assert self.route.awaited is not None, f"{call.method} is not awaited"
         try:
-            answer = await self.route.awaited(call)
+            response = await self.route.awaited(call)
         except asyncio.CancelledError as cancel:
-            if self.over:
+            if self.finished:
                 raise
-            front.clients.on_bug(RuntimeError(f"{call.method} was cancelled from within: {cancel!r}"))
-            answer = Refusal(INTERNAL, BUG)
+            server.clients.on_bug(RuntimeError(f"{call.method} was cancelled from within: {cancel!r}"))
+            response = ErrorStatus(INTERNAL, BUG)
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one call's bug leaves no caller waiting
-            front.clients.on_bug(error)
-            answer = Refusal(INTERNAL, BUG)
-        front.deliver([(call, answer)])
+            server.clients.on_bug(error)
+            response = ErrorStatus(INTERNAL, BUG)
+        server.deliver([(call, response)])
 
     def end(self) -> None:
-        if self.submitted and not self.over:
+        if self.submitted and not self.finished:
             self._task.cancel()
         super().end()
 
@@ -290,72 +297,74 @@ class AwaitedCall(UnaryCall):
 class StreamCall(Http2Call):
     """A call of a `StreamService`. Is the `StreamSink` of its `StreamHandler`."""
 
-    __slots__ = ("_closed", "_deferred", "_ended", "_handler", "_head_sent")
+    __slots__ = ("_client_ended", "_deferred", "_half_close_reported", "_handler", "_head_sent")
 
-    def __init__(self, connection: Http2Connection, stream: Stream, head: RequestHead, route: Route) -> None:
+    def __init__(self, connection: GrpcConnection, stream: Http2Stream, head: RequestHead, route: MethodRoute) -> None:
         super().__init__(connection, stream, head, route)
         self._handler: StreamHandler | None = None
         self._head_sent = False
-        self._ended = False
+        self._client_ended = False
         """The client has sent all."""
-        self._closed = False
+        self._half_close_reported = False
         """... and the handler knows."""
         self._deferred = False
         """Whether this stream waits in the queue of the server's time budget."""
 
     def open(self) -> None:
         """Begins the stream."""
-        assert self.route.streamed is not None, f"{self.head.method} is no stream"
-        clients = self.connection.front.clients
+        assert self.route.stream_service is not None, f"{self.head.method} is no stream"
+        clients = self.connection.server.clients
         clients.in_flight += 1
         self.expires_ns = self.deadline_ns
         self.feed(b"")
         try:
-            self._handler = self.route.streamed.open(Call(self.head.method, b"", self.deadline_ns, self, self), self)
+            self._handler = self.route.stream_service.open(
+                GrpcCall(self.head.method, b"", self.deadline_ns, self, self), self
+            )
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
             clients.on_bug(error)
-            self.finish(Refusal(INTERNAL, BUG))
+            self.finish(ErrorStatus(INTERNAL, BUG))
         else:
-            if self.over:
+            if self.finished:
                 self._handler.cancel()
 
     # --- From the client ----------------------------------------------------------------------------------------------
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        if self.over:
+        if self.finished:
             return
-        self._ended = self._ended or ended
+        self._client_ended = self._client_ended or ended
         try:
             self.feed(data)
         except WireError as error:
-            self.finish(self.refusal_of(error))
+            self.finish(self.error_status_of(error))
             return
         self.read()
 
     def read(self) -> None:
         """Hands on what the handler wants to read, and lets the client send as much again."""
         handler = self._handler
-        if self.over or handler is None or self._deferred:
+        if self.finished or handler is None or self._deferred:
             return
         try:
             self._read(handler)
         except WireError as malformed:
-            self.finish(self.refusal_of(malformed))
+            self.finish(self.error_status_of(malformed))
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
-            self.connection.front.clients.on_bug(error)
+            self.connection.server.clients.on_bug(error)
             # Without details: with them, the status would say that what is not answered had no effect.
-            self.finish(Refusal(INTERNAL, BUG))
+            self.finish(ErrorStatus(INTERNAL, BUG))
 
     def _read_deferred(self) -> None:
         self._deferred = False
         self.read()
-        self.connection.front.touch(self.connection)
+        self.connection.server.schedule_flush(self.connection)
 
     def _read(self, handler: StreamHandler) -> None:
         reader = self.reader
         assert reader is not None, "a stream that is not over has a reader"
-        while handler.reading and not self.over:
-            budget = self.connection.front.budget
+        while handler.reading and not self.finished:
+            budget = self.connection.server.budget
             if reader.buffered and budget.spent():
                 self._deferred = True
                 budget.defer(self._read_deferred)
@@ -364,81 +373,81 @@ class StreamCall(Http2Call):
             message = reader.next()
             if message is None:
                 break
-            self.connection.buffered -= held - reader.buffered
-            if self.promised:
+            self.connection.buffered_bytes -= held - reader.buffered
+            if self.reserved_bytes:
                 self.connection.release(self)
             handler.receive([message])
-        if self.over:
+        if self.finished:
             return
-        if self._ended:
-            if reader.missing and not self._closed:
+        if self._client_ended:
+            if reader.missing and not self._half_close_reported:
                 if reader.buffered:
                     raise WireError(INTERNAL, "the stream ends inside of a message")
-                self._closed = True
+                self._half_close_reported = True
                 handler.half_close()
         elif handler.reading:
-            self.connection.want(self, reader.missing)
+            self.connection.request_window(self, reader.missing)
 
     def on_reset(self) -> None:
         self._end()
 
     def expire(self) -> None:
-        self.finish(Refusal(grpc_wire.DEADLINE_EXCEEDED, "the stream's deadline has passed"))
+        self.finish(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, "the stream's deadline has passed"))
 
     # --- From the handler ---------------------------------------------------------------------------------------------
 
     def send(self, messages: list[bytes]) -> None:
         """Queues messages."""
-        if self.over:
+        if self.finished:
             return
         connection = self.connection
         if connection.is_full:
-            self.finish(connection.full_refusal())
+            self.finish(connection.full_error_status())
             return
         sender = connection.http2.sender
         if not self._head_sent:
             self._head_sent = True
             sender.send_headers(self.stream, grpc_wire.RESPONSE_HEAD)
-        sender.send_data(self.stream, [grpc_wire.framed(message) for message in messages])
-        connection.front.touch(connection)
+        sender.send_data(self.stream, [grpc_wire.frame_message(message) for message in messages])
+        connection.server.schedule_flush(connection)
 
-    def finish(self, refusal: Refusal | None) -> None:
+    def finish(self, error_status: ErrorStatus | None) -> None:
         """Ends the stream behind what is queued."""
-        if self.over:
+        if self.finished:
             return
         self._end()
         connection = self.connection
-        if not self._head_sent and refusal is not None:
-            connection.refuse_call(self.stream, refusal)
+        if not self._head_sent and error_status is not None:
+            connection.send_error(self.stream, error_status)
         else:
             sender = connection.http2.sender
             if not self._head_sent:
                 sender.send_headers(self.stream, grpc_wire.RESPONSE_HEAD)
-            trailers = grpc_wire.OK_TRAILERS if refusal is None else grpc_wire.trailers_of(refusal)
+            trailers = grpc_wire.OK_TRAILERS if error_status is None else grpc_wire.trailers_of(error_status)
             sender.end(self.stream, trailers)
-        connection.front.touch(connection)
+        connection.server.schedule_flush(connection)
 
     def resume(self) -> None:
         """The handler reads again. Later, not now: it is in the middle of something."""
-        if not self.over:
-            self.connection.front.resume(self)
+        if not self.finished:
+            self.connection.server.resume(self)
 
     def report_sent(self) -> None:
         """Tells the handler what the transport has taken."""
         count, self.stream.chunks_taken = self.stream.chunks_taken, 0
-        if count and not self.over and self._handler is not None:
+        if count and not self.finished and self._handler is not None:
             self._handler.sent(count)
 
     def drain(self) -> None:
         """The server is stopping."""
-        if not self.over and self._handler is not None:
+        if not self.finished and self._handler is not None:
             self._handler.drain()
 
     def _end(self) -> None:
-        if not self.over:
-            self.over = True
+        if not self.finished:
+            self.finished = True
             self.stream.call = None
             self.release()
-            self.connection.front.clients.in_flight -= 1
+            self.connection.server.clients.in_flight -= 1
             if self._handler is not None:
                 self._handler.cancel()

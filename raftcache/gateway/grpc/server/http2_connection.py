@@ -8,7 +8,7 @@ Rules of this file:
 - at most one write for each `data_received` and each turn, however many calls it carries;
 - back-pressure: while the transport's buffer is full nothing is read. While only a flow-control window is closed, reading
   goes on, because what opens it would arrive there;
-- what a connection may hold is bounded: `STREAM_WINDOW` for each stream, `PROMISED_BYTES_MAX` more for large messages, which
+- what a connection may hold is bounded: `STREAM_WINDOW` for each stream, `RESERVED_BYTES_MAX` more for large messages, which
   take turns, and `UNSENT_BYTES_MAX` of answers.
 """
 
@@ -21,34 +21,34 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, RaftCacheError
-from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, Refusal, stopping
+from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, ErrorStatus, stopping_error
 from raftcache.gateway.grpc.server.http2_calls import AwaitedCall, Http2Call, RefusedCall, StreamCall, UnaryCall
-from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientPort
+from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
 from raftcache.net.addresses import format_address
 from raftcache.net.http2 import frames, grpc_wire
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM
-from raftcache.net.http2.grpc_wire import request_head
-from raftcache.net.http2.server import ServerConnection
+from raftcache.net.http2.grpc_wire import parse_request_head
+from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import (
     ConnectionEnded,
     DataReceived,
-    Event,
+    GoawayReceived,
     HeadersReceived,
-    PeerLeaving,
+    Http2Event,
+    Http2Stream,
     PingAcknowledged,
-    Stream,
     StreamRefused,
     StreamReset,
     TrailersReceived,
 )
 
 if TYPE_CHECKING:
-    from raftcache.gateway.grpc.server.http2_server import Http2Front
+    from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 
 STREAM_WINDOW: Final = 64 << 10
 """What a stream may send before its message's length is known to us. 1,000 streams hold 64 MiB with it."""
-PROMISED_BYTES_MAX: Final = 32 << 20
+RESERVED_BYTES_MAX: Final = 32 << 20
 """For messages larger than that; several at a time, the others wait with their first 64 KiB."""
 UNSENT_BYTES_MAX: Final = 128 << 20
 """Answers that a client's windows or transport do not take. Four of the largest, as `limits.batch_reply_bytes_max` is by
@@ -60,49 +60,51 @@ WRITE_BUFFER_BYTES: Final = 256 << 10
 """What the transport may hold before it pushes back: some ms of a gigabit link."""
 HOUSEKEEPING_NS: Final = 1 * NS_PER_SECOND
 """Between two looks at whether the client is there and behaves."""
-SETTLE_NS: Final = 10 * NS_PER_SECOND
+PREFACE_TIMEOUT_NS: Final = 10 * NS_PER_SECOND
 """For the preface and the first SETTINGS to arrive."""
-FAREWELL_NS: Final = 1 * NS_PER_SECOND
+GOAWAY_TIMEOUT_NS: Final = 1 * NS_PER_SECOND
 """How long a client may take to acknowledge our first GOAWAY before the second, or to hang up after one that says why."""
 LINGER_NS: Final = 30 * NS_PER_SECOND
 """How long a client may take to read its last answers on a connection that ends."""
-_KEEPALIVE: Final = b"alive?  "
-_FAREWELL: Final = b"farewell"
+_KEEPALIVE_PING: Final = b"alive?  "
+_GOAWAY_PING: Final = b"farewell"
 _NOT_REDIS: Final = b"-ERR this is raftcache's gRPC port; Redis clients connect to listen.redis\r\n"
 
 
-class Http2Connection(asyncio.Protocol):
+class GrpcConnection(asyncio.Protocol):
     """One connection. Is a `ServedConnection`."""
 
-    def __init__(self, front: Http2Front, port: ClientPort) -> None:
-        self.front = front
-        self._port = port
-        self.now_ns = self.born_ns = front.clock.monotonic_ns()
+    def __init__(self, server: Http2GrpcServer, listener: ClientListener) -> None:
+        self.server = server
+        self._listener = listener
+        self.now_ns = self.opened_ns = server.clock.monotonic_ns()
         """`now_ns`: when the last bytes arrived."""
-        self.http2 = ServerConnection(Http2Limits(streams_max=STREAMS_MAX, stream_window=STREAM_WINDOW), self.now_ns)
-        self.buffered = 0
+        self.http2 = Http2ServerConnection(
+            Http2Limits(streams_max=STREAMS_MAX, stream_window=STREAM_WINDOW), self.now_ns
+        )
+        self.buffered_bytes = 0
         """Bytes of requests that are not complete, or not wanted yet."""
-        self.held = 0
-        """These, and answers that are not taken, as `Clients` know it."""
+        self.held_bytes = 0
+        """These, and answers that are not taken, as `ClientLimiter` know it."""
         self.address = "?"
-        self.refusal: Refusal | None = None
+        self.error_status: ErrorStatus | None = None
         """What all its calls get: it is one too many, and ends in a moment. Were it to end at once, gRPC's clients would take that
         for a server that restarts, and come again without a pause."""
         self._transport: asyncio.Transport | None = None
         self._identities: list[str] | None = None
-        self._heard = False
+        self._received_any = False
         """Our SETTINGS wait for the client's first bytes: a Redis client could not read what follows them."""
         self._unparsed = b""
         """Received bytes that wait to be parsed in a later event loop iteration."""
         self._writable = True
-        self._looked_ns = 0
-        self._promised = 0
-        self._wanting: deque[Http2Call] = deque()
+        self._checked_ns = 0
+        self._reserved_bytes = 0
+        self._waiting_for_window: deque[Http2Call] = deque()
         """Calls whose large messages wait for their turn."""
         self._ping_sent_ns = 0
-        self._idle_at_farewell = False
+        self._idle_at_goaway = False
         """Whether no call was open when the node sent GOAWAY."""
-        self._farewell_ns = 0
+        self._goaway_ns = 0
         """When we said that we are leaving; 0: not yet."""
         self._accepting = True
         self._ended_ns = 0
@@ -121,7 +123,7 @@ class Http2Connection(asyncio.Protocol):
         tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
         # RFC 9113 §3.3: with TLS, both sides have agreed on h2.
         agreed = tls is None or tls.selected_alpn_protocol() == "h2"
-        if not agreed or not self._port.welcome(self, transport.get_extra_info("socket").fileno()):
+        if not agreed or not self._listener.register(self, transport.get_extra_info("socket").fileno()):
             self._transport = None
             transport.abort()  # type: ignore[attr-defined]
             return
@@ -130,15 +132,15 @@ class Http2Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._ended_ns:
             return
-        self.now_ns = self.front.clock.monotonic_ns()
+        self.now_ns = self.server.clock.monotonic_ns()
         if self._half_closed_ns:
             return
-        if not self._heard and self._transport is not None and data.startswith((b"*", b"PING")):
+        if not self._received_any and self._transport is not None and data.startswith((b"*", b"PING")):
             self._transport.write(_NOT_REDIS)
             self._ended_ns = self.now_ns
-            self._close(self._transport)
+            self._half_close(self._transport)
             return
-        self._heard = True
+        self._received_any = True
         self._ping_sent_ns = 0
         if self._unparsed:
             # A transport with TLS may hand on what it had decrypted before it was paused.
@@ -148,7 +150,7 @@ class Http2Connection(asyncio.Protocol):
             self._parse(data)
 
     def _parse(self, data: bytes) -> None:
-        budget = self.front.budget
+        budget = self.server.budget
         for at in range(0, len(data), SLICE_BYTES):
             if budget.spent() and self._transport is not None:
                 self._unparsed = data[at:]
@@ -183,7 +185,7 @@ class Http2Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._on_events(self.http2.end(0, ""))
-        self._port.farewell(self)
+        self._listener.unregister(self)
 
     @property
     def identities(self) -> list[str]:
@@ -203,32 +205,32 @@ class Http2Connection(asyncio.Protocol):
         while data := sender.data_to_send():
             transport.write(data)
         if sender.taken:
-            self.front.touch(self)
+            self.server.schedule_flush(self)
         closes = not self._accepting and not self.http2.streams
         if closes:
             self._unparsed = b""
-        held = self.buffered + len(self._unparsed) + sender.unsent
-        if held != self.held:
-            difference, self.held = held - self.held, held
-            self.front.clients.charge(difference)
+        held = self.buffered_bytes + len(self._unparsed) + sender.unsent
+        if held != self.held_bytes:
+            difference, self.held_bytes = held - self.held_bytes, held
+            self.server.clients.charge(difference)
         if closes:
-            self._close(transport)
+            self._half_close(transport)
 
-    def _close(self, transport: asyncio.Transport) -> None:
+    def _half_close(self, transport: asyncio.Transport) -> None:
         # Were the socket closed while the peer still sends (a ping, a window), TCP would discard what it has not read yet: the last
-        # answers, or why we end. So what comes is read and dropped until it hangs up, or `look_after` loses patience. (With TLS there
+        # answers, or why we end. So what comes is read and dropped until it hangs up, or `check_timeouts` loses patience. (With TLS there
         # is no half of a close; GOAWAY says as much.)
-        self._half_closed_ns = self.front.clock.monotonic_ns()
+        self._half_closed_ns = self.server.clock.monotonic_ns()
         if transport.can_write_eof():
             transport.write_eof()
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
-    def _on_events(self, events: list[Event]) -> None:
+    def _on_events(self, events: list[Http2Event]) -> None:
         for event in events:
             match event:
                 case HeadersReceived():
-                    self._begin(event)
+                    self._start_call(event)
                 case DataReceived():
                     call = event.stream.call
                     if call is not None and not event.stream.local_ended:
@@ -237,37 +239,39 @@ class Http2Connection(asyncio.Protocol):
                     if event.stream.call is not None:
                         event.stream.call.on_reset()
                 case PingAcknowledged():
-                    if event.data == _FAREWELL:
+                    if event.data == _GOAWAY_PING:
                         self._accept_no_more()
                 case ConnectionEnded():
                     self._accepting = False
                     self._ended_ns = self.now_ns
-                case TrailersReceived() | StreamRefused() | PeerLeaving():
+                case TrailersReceived() | StreamRefused() | GoawayReceived():
                     raise AssertionError(f"{type(event).__name__} is for clients")
                 case _:
                     assert_never(event)
 
-    def _begin(self, event: HeadersReceived) -> None:
+    def _start_call(self, event: HeadersReceived) -> None:
         headers, stream = event.headers, event.stream
         if stream.local_ended:
             return  # what came behind it in the same piece has reset it
-        meaning = headers.meaning
+        meaning = headers.parsed
         if meaning is None:
-            head = request_head(headers)
-            meaning = headers.meaning = (head, self.front.routes.get(head.method))
+            head = parse_request_head(headers)
+            meaning = headers.parsed = (head, self.server.routes.get(head.method))
         head, route = meaning
-        refusal = head.error or self.refusal
+        error_status = head.error or self.error_status
         if head.http_status != b"200":
             self.http2.sender.send_headers(stream, ((b":status", head.http_status),), end=True)
             return
         if route is None:
-            refusal = refusal or Refusal(grpc_wire.UNIMPLEMENTED, f"there is no method {head.method[:128]}")
-        elif route.streamed is not None:
-            refusal = refusal or self._stream_refusal()
+            error_status = error_status or ErrorStatus(
+                grpc_wire.UNIMPLEMENTED, f"there is no method {head.method[:128]}"
+            )
+        elif route.stream_service is not None:
+            error_status = error_status or self._stream_error_status()
         call: Http2Call
-        if route is None or refusal is not None:
-            assert refusal is not None, head
-            call = RefusedCall(self, stream, head, route or self.front.no_route, refusal)
+        if route is None or error_status is not None:
+            assert error_status is not None, head
+            call = RefusedCall(self, stream, head, route or self.server.unknown_route, error_status)
         elif route.service is not None:
             call = UnaryCall(self, stream, head, route)
         elif route.awaited is not None:
@@ -277,71 +281,73 @@ class Http2Connection(asyncio.Protocol):
         stream.call = call
         if isinstance(call, StreamCall):
             call.open()
-        if event.data or event.ended or refusal is not None:
+        if event.data or event.ended or error_status is not None:
             call.on_data(event.data, event.ended)
 
-    def _stream_refusal(self) -> Refusal | None:
+    def _stream_error_status(self) -> ErrorStatus | None:
         """Why no stream can be had now."""
-        clients, handlers = self.front.clients, self.front.handlers
+        clients, handlers = self.server.clients, self.server.handlers
         if clients.in_flight >= clients.limits.in_flight_max:
-            return handlers.refusal(clients.overloaded())
-        return handlers.refusal(stopping()) if self._port.stopping else None
+            return handlers.error_status(clients.overloaded_error())
+        return handlers.error_status(stopping_error()) if self._listener.stopping else None
 
-    def refuse_call(self, stream: Stream, refusal: Refusal) -> None:
+    def send_error(self, stream: Http2Stream, error_status: ErrorStatus) -> None:
         """Answers a call with nothing but a status."""
-        fields = grpc_wire.RESPONSE_HEAD + grpc_wire.trailers_of(refusal)
+        fields = grpc_wire.RESPONSE_HEAD + grpc_wire.trailers_of(error_status)
         self.http2.sender.send_headers(stream, fields, end=True)
 
     # --- Room for large messages --------------------------------------------------------------------------------------
 
-    def want(self, call: Http2Call, missing: int) -> None:
+    def request_window(self, call: Http2Call, missing: int) -> None:
         """`call` expects `missing` more bytes of a message, and perhaps others after it.
 
         Within `STREAM_WINDOW` that is always allowed. A larger message is allowed as a whole, or waits for its turn: behind all
         that wait already, and until those before it leave room.
         """
-        if call.promised:
+        if call.reserved_bytes:
             return
         if missing <= STREAM_WINDOW:
-            self.http2.allow(call.stream, max(missing, STREAM_WINDOW - call.reader.buffered if call.reader else 0))
-        elif self._wanting or not self._has_room_for(missing):
-            self._wanting.append(call)
-            call.promised = -1
+            self.http2.open_window(
+                call.stream, max(missing, STREAM_WINDOW - call.reader.buffered if call.reader else 0)
+            )
+        elif self._waiting_for_window or not self._can_reserve(missing):
+            self._waiting_for_window.append(call)
+            call.reserved_bytes = -1
         else:
-            self._promise(call, missing)
+            self._reserve(call, missing)
 
     def release(self, call: Http2Call) -> None:
         """The large message is here, or will not come."""
-        if call.promised < 0:
-            self._wanting.remove(call)
+        if call.reserved_bytes < 0:
+            self._waiting_for_window.remove(call)
         else:
-            self._promised -= call.promised
-        call.promised = 0
-        while self._wanting:
-            waiting = self._wanting[0]
+            self._reserved_bytes -= call.reserved_bytes
+        call.reserved_bytes = 0
+        while self._waiting_for_window:
+            waiting = self._waiting_for_window[0]
             assert waiting.reader is not None, "a call that waits has the beginning of its message"
             missing = waiting.reader.missing
-            if not self._has_room_for(missing):
+            if not self._can_reserve(missing):
                 break
-            self._promise(self._wanting.popleft(), missing)
+            self._reserve(self._waiting_for_window.popleft(), missing)
 
-    def _has_room_for(self, missing: int) -> bool:
-        return not self._promised or self._promised + missing <= PROMISED_BYTES_MAX
+    def _can_reserve(self, missing: int) -> bool:
+        return not self._reserved_bytes or self._reserved_bytes + missing <= RESERVED_BYTES_MAX
 
-    def _promise(self, call: Http2Call, missing: int) -> None:
-        call.promised = missing
-        self._promised += missing
-        self.http2.allow(call.stream, missing + frames.PADDING_BYTES_MAX, at_once=True)
+    def _reserve(self, call: Http2Call, missing: int) -> None:
+        call.reserved_bytes = missing
+        self._reserved_bytes += missing
+        self.http2.open_window(call.stream, missing + frames.PADDING_BYTES_MAX, at_once=True)
 
     @property
     def is_full(self) -> bool:
         """Whether the client leaves too much of what it asked for untaken."""
         return self.http2.sender.unsent > UNSENT_BYTES_MAX
 
-    def full_refusal(self) -> Refusal:
+    def full_error_status(self) -> ErrorStatus:
         """What was asked may have been done; only its answer is not kept."""
         unsent = self.http2.sender.unsent
-        return self.front.handlers.refusal(
+        return self.server.handlers.error_status(
             OutcomeUnknown(
                 f"{unsent} bytes of answers wait for this client to take them; the answer to this call was dropped"
             )
@@ -351,50 +357,50 @@ class Http2Connection(asyncio.Protocol):
 
     def refuse(self, error: RaftCacheError) -> None:
         """There is no room for this connection: each of its calls learns why, and it ends in a moment."""
-        self.refusal = self.front.handlers.refusal(error)
+        self.error_status = self.server.handlers.error_status(error)
 
-    def look_after(self, now_ns: int) -> None:
+    def check_timeouts(self, now_ns: int) -> None:
         """Deadlines at each look. Now and then also: is the client there, and does it behave?"""
         if self.http2.streams:
             self._expire(now_ns)
-        elif self._is_unattended(now_ns):
+        elif self._ignores_goaway(now_ns):
             self._accept_no_more()
             self.flush()
             self.abort()
-        if now_ns - self._looked_ns < HOUSEKEEPING_NS or self._transport is None:
+        if now_ns - self._checked_ns < HOUSEKEEPING_NS or self._transport is None:
             return
-        self._looked_ns = now_ns
+        self._checked_ns = now_ns
         if self._ended_ns:
-            if now_ns - self._ended_ns > FAREWELL_NS:
+            if now_ns - self._ended_ns > GOAWAY_TIMEOUT_NS:
                 self.abort()
         elif self._half_closed_ns:
             if now_ns - self._half_closed_ns > LINGER_NS:
                 self.abort()
-        elif self.refusal is not None and now_ns - self.born_ns > FAREWELL_NS:
-            self._end(self.refusal.message)
-        elif not self.http2.settled and now_ns - self.born_ns > SETTLE_NS:
+        elif self.error_status is not None and now_ns - self.opened_ns > GOAWAY_TIMEOUT_NS:
+            self._end(self.error_status.message)
+        elif not self.http2.settings_received and now_ns - self.opened_ns > PREFACE_TIMEOUT_NS:
             self.abort()
         elif self._ping_sent_ns:
             if now_ns - self._ping_sent_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
                 self.abort()
         elif now_ns - self.now_ns > KEEPALIVE_TIME_MS * NS_PER_MS:
             self._ping_sent_ns = now_ns
-            self.http2.ping(_KEEPALIVE)
+            self.http2.ping(_KEEPALIVE_PING)
             self.flush()
-        if self._farewell_ns and now_ns - self._farewell_ns > FAREWELL_NS:
+        if self._goaway_ns and now_ns - self._goaway_ns > GOAWAY_TIMEOUT_NS:
             self._accept_no_more()
             self.flush()
 
-    def _is_unattended(self, now_ns: int) -> bool:
-        """Returns whether the client was idle when the node sent GOAWAY, has not reacted for `FAREWELL_NS`, and has
+    def _ignores_goaway(self, now_ns: int) -> bool:
+        """Returns whether the client was idle when the node sent GOAWAY, has not reacted for `GOAWAY_TIMEOUT_NS`, and has
         nothing left to receive.
 
         A blocking client does not read the idle connections in its pool, so it never sees the GOAWAY. A node that is
         stopping must not wait for such a client.
         """
         return (
-            self._idle_at_farewell
-            and self.now_ns <= self._farewell_ns < now_ns - FAREWELL_NS
+            self._idle_at_goaway
+            and self.now_ns <= self._goaway_ns < now_ns - GOAWAY_TIMEOUT_NS
             and self._transport is not None
             and not self._transport.get_write_buffer_size()
         )
@@ -407,23 +413,23 @@ class Http2Connection(asyncio.Protocol):
         if late:
             self.flush()
 
-    def leave(self, now_ns: int) -> None:
+    def close_gracefully(self, now_ns: int) -> None:
         """Says goodbye (RFC 9113 §6.8): no new calls, please; those that are there are finished. Streams end themselves only where
         the port stops."""
-        if self._port.stopping:
+        if self._listener.stopping:
             for call in self.calls():
                 if isinstance(call, StreamCall):
                     call.drain()
-        if not self._farewell_ns:
-            self._farewell_ns, self._idle_at_farewell = now_ns, not self.http2.streams
-            self.http2.announce_end()
-            self.http2.ping(_FAREWELL)
+        if not self._goaway_ns:
+            self._goaway_ns, self._idle_at_goaway = now_ns, not self.http2.streams
+            self.http2.send_first_goaway()
+            self.http2.ping(_GOAWAY_PING)
             self.flush()
 
     def _accept_no_more(self) -> None:
         if self._accepting:
             self._accepting = False
-            self.http2.accept_no_more()
+            self.http2.send_final_goaway()
 
     def evict(self) -> None:
         """This connection holds more than any other, and all of them together too much."""

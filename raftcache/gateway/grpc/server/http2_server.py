@@ -9,7 +9,7 @@ Rules of this file:
 - what happens in a turn is gathered and done once at its end: calls are handed over, streams are told what was sent and read
   on, connections are flushed;
 - reading and handing over each have a time budget for the turn. What is beyond it waits for a later turn;
-- a bug above us must not leave callers waiting: who is not answered gets INTERNAL, and `Clients.on_bug` is told.
+- a bug above us must not leave callers waiting: who is not answered gets INTERNAL, and `ClientLimiter.on_bug` is told.
 """
 
 import asyncio
@@ -18,39 +18,39 @@ from dataclasses import dataclass, field
 
 from raftcache.gateway.grpc.server.call_queue import CallQueue
 from raftcache.gateway.grpc.server.handlers import (
-    Answer,
     AwaitedMethod,
-    Call,
+    CallResponse,
+    ErrorStatus,
+    GrpcCall,
     Handlers,
-    Refusal,
     StreamService,
     UnaryService,
 )
 from raftcache.gateway.grpc.server.http2_calls import StreamCall, UnaryCall
-from raftcache.gateway.grpc.server.http2_connection import Http2Connection
-from raftcache.gateway.listener import ClientPort, Clients
+from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
+from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.sender import OUT_BYTES_MAX
 from raftcache.time_budget import SharedBudget
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Route:
-    """What a method is. One of `service`, `awaited` and `streamed` is set."""
+class MethodRoute:
+    """What a method is. One of `service`, `awaited` and `stream_service` is set."""
 
     name: str
     """Without the service, for metrics."""
     service: UnaryService | None = None
     awaited: AwaitedMethod | None = None
-    streamed: StreamService | None = None
-    calls: list[Call] = field(default_factory=list)
+    stream_service: StreamService | None = None
+    calls: list[GrpcCall] = field(default_factory=list)
     """Of a unary service, those of this turn; one list for all its methods."""
 
 
-class Http2Front:
+class Http2GrpcServer:
     """gRPC over `Handlers`, for any number of connections. Is the `CallSink` of its calls."""
 
-    def __init__(self, handlers: Handlers, clients: Clients, *, message_bytes_max: int) -> None:
+    def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
         """`message_bytes_max`: of one received message."""
         self.handlers = handlers
         self.clients = clients
@@ -60,36 +60,38 @@ class Http2Front:
         self.budget = SharedBudget(self.clock, self._call_soon)
         """The time that all connections and streams together may spend on received data in one event loop iteration."""
         self.routes = self._all_routes()
-        self.no_route = Route("unknown")
+        self.unknown_route = MethodRoute("unknown")
 
         self._loop: asyncio.AbstractEventLoop | None = None
         """Kept since the first connection: each `get_running_loop` asks the kernel for the process id, which a turn would notice."""
 
-        # Of this turn; `_on_turn` is scheduled while one of them, or `_queue`, is not empty.
+        # Of this turn; `_run_scheduled` is scheduled while one of them, or `_queue`, is not empty.
         self._scheduled = False
-        self._touched: dict[Http2Connection, None] = {}
+        self._to_flush: dict[GrpcConnection, None] = {}
         self._resumed: list[StreamCall] = []
 
-    def _all_routes(self) -> dict[str, Route]:
+    def _all_routes(self) -> dict[str, MethodRoute]:
         handlers = self.handlers
         routes = {
-            name: Route(_short(name), service=service, calls=self._queue.calls_of(service))
+            name: MethodRoute(_short_name(name), service=service, calls=self._queue.calls_of(service))
             for name, service in handlers.unary.items()
         }
-        routes |= {name: Route(_short(name), awaited=method) for name, method in handlers.awaited.items()}
-        routes |= {name: Route(_short(name), streamed=service) for name, service in handlers.streams.items()}
+        routes |= {name: MethodRoute(_short_name(name), awaited=method) for name, method in handlers.awaited.items()}
+        routes |= {
+            name: MethodRoute(_short_name(name), stream_service=service) for name, service in handlers.streams.items()
+        }
         return routes
 
-    def connect(self, port: ClientPort) -> Http2Connection:
+    def connect(self, listener: ClientListener) -> GrpcConnection:
         """The connection of a client that comes."""
         self._loop = asyncio.get_running_loop()
-        return Http2Connection(self, port)
+        return GrpcConnection(self, listener)
 
     # --- The turn -----------------------------------------------------------------------------------------------------
 
-    def touch(self, connection: Http2Connection) -> None:
+    def schedule_flush(self, connection: GrpcConnection) -> None:
         """The connection has something to write or to report."""
-        self._touched[connection] = None
+        self._to_flush[connection] = None
         self.schedule()
 
     def resume(self, call: StreamCall) -> None:
@@ -101,21 +103,21 @@ class Http2Front:
         """Something of this turn is to be done at its end."""
         if not self._scheduled:
             self._scheduled = True
-            self._call_soon(self._on_turn)
+            self._call_soon(self._run_scheduled)
 
     def _call_soon(self, function: Callable[[], None]) -> None:
         assert self._loop is not None, "there is nothing to do without a connection"
         self._loop.call_soon(function)
 
-    def _on_turn(self) -> None:
+    def _run_scheduled(self) -> None:
         self._scheduled = False
-        if self._queue.hand_over():
+        if self._queue.dispatch():
             self.schedule()
         resumed, self._resumed = self._resumed, []
         for stream in resumed:
             stream.read()
-            self._touched[stream.connection] = None
-        touched, self._touched = self._touched, {}
+            self._to_flush[stream.connection] = None
+        touched, self._to_flush = self._to_flush, {}
         for connection in touched:
             taken = connection.http2.sender.taken
             if taken:
@@ -127,39 +129,39 @@ class Http2Front:
 
     # --- Answers ------------------------------------------------------------------------------------------------------
 
-    def deliver(self, answers: list[Answer]) -> None:
+    def deliver(self, responses: list[CallResponse]) -> None:
         """Writes answers: one write for each connection."""
         clients = self.clients
         now_ns, on_ended = self.clock.monotonic_ns(), clients.on_ended
-        connections: dict[Http2Connection, None] = {}
-        for each, answer in answers:
-            clients.answered(each)
+        connections: dict[GrpcConnection, None] = {}
+        for each, response in responses:
+            clients.release_call(each)
             call = each.token
             assert isinstance(call, UnaryCall), f"the token of a call came back as {call!r}"
-            if call.over:
+            if call.finished:
                 continue
-            call.over = True
+            call.finished = True
             clients.in_flight -= 1
             connection, stream = call.connection, call.stream
             connections[connection] = None
             stream.call = None
-            if not isinstance(answer, Refusal) and connection.is_full:
-                answer = connection.full_refusal()
-            if isinstance(answer, Refusal):
-                connection.refuse_call(stream, answer)
-                code = grpc_wire.STATUS_NAMES[answer.code]
+            if not isinstance(response, ErrorStatus) and connection.is_full:
+                response = connection.full_error_status()
+            if isinstance(response, ErrorStatus):
+                connection.send_error(stream, response)
+                code = grpc_wire.STATUS_NAMES[response.code]
             else:
                 sender = connection.http2.sender
-                if len(answer) < OUT_BYTES_MAX:
-                    sender.respond(stream, grpc_wire.OK_RESPONSE, grpc_wire.framed(answer))
+                if len(response) < OUT_BYTES_MAX:
+                    sender.respond(stream, grpc_wire.OK_RESPONSE, grpc_wire.frame_message(response))
                 else:
                     # Copying a large answer behind its prefix would take a millisecond for each MiB.
-                    sender.respond_in_chunks(stream, grpc_wire.OK_RESPONSE, [grpc_wire.prefix_of(answer), answer])
+                    sender.respond_in_chunks(stream, grpc_wire.OK_RESPONSE, [grpc_wire.prefix_of(response), response])
                 code = "OK"
-            on_ended(call.route.name, code, now_ns - call.begun_ns)
+            on_ended(call.route.name, code, now_ns - call.started_ns)
         for connection in connections:
             connection.flush()
 
 
-def _short(method: str) -> str:
+def _short_name(method: str) -> str:
     return method.rpartition("/")[2]

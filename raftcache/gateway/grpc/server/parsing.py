@@ -28,7 +28,7 @@ _FIXED32: Final = 5
 """The wire types of proto3 (https://protobuf.dev/programming-guides/encoding/)."""
 
 AnyMessage = TypeVar("AnyMessage", bound=Message)
-SentOperation = kv_pb2.Operation | bytes
+LazyOperation = kv_pb2.Operation | bytes
 """An operation of a batch, which is either parsed or still to be parsed."""
 
 
@@ -44,7 +44,7 @@ def parse(from_string: Callable[[bytes], AnyMessage], data: bytes) -> AnyMessage
 
 def parse_batch(
     from_string: Callable[[bytes], Any], data: bytes, operations_max: int
-) -> tuple[Any, list[SentOperation]]:
+) -> tuple[Any, list[LazyOperation]]:
     """Parses a `BatchRequest` or `PipelineRequest`, and returns `(request, operations)`.
 
     The operations of a large request are returned as unparsed bytes, and are missing from `request`. If there are far
@@ -56,7 +56,7 @@ def parse_batch(
         request = parse(from_string, data)
         return request, list(request.operations)
     number = from_string(b"").DESCRIPTOR.fields_by_name["operations"].number
-    operations: list[SentOperation] = []
+    operations: list[LazyOperation] = []
     others: list[bytes] = []
     at = 0
     while at < len(data) and len(operations) <= operations_max + FIELDS_MAX:

@@ -10,29 +10,29 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from raftcache.gateway.grpc.server.handlers import Call, Refusal, StreamService, StreamSink
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamService, StreamSink
 from raftcache.net.http2.grpc_wire import INVALID_ARGUMENT
 
 SERVICES: Final = ("grpc.reflection.v1alpha.ServerReflection", "grpc.reflection.v1.ServerReflection")
-_ANSWERS_MAX: Final = 16
+_UNSENT_RESPONSES_MAX: Final = 16
 """Not taken by the transport; the largest, a file and all that it imports, has some 50 KiB."""
 
 
-class Reflection:
+class ReflectionService:
     """Knows the services by name. Is the `StreamService` of both versions."""
 
     def __init__(self, services: tuple[str, ...]) -> None:
         self._servicer = reflection.ReflectionServicer((*services, SERVICES[0]))
 
-    def streams(self) -> dict[str, StreamService]:
+    def stream_methods(self) -> dict[str, StreamService]:
         """The methods."""
         return {f"/{service}/ServerReflectionInfo": self for service in SERVICES}
 
-    def open(self, call: Call, sink: StreamSink) -> "_Conversation":
+    def open(self, call: GrpcCall, sink: StreamSink) -> "_ReflectionStream":
         """Begins a conversation."""
-        return _Conversation(self, sink)
+        return _ReflectionStream(self, sink)
 
-    def answer(self, message: bytes) -> bytes:
+    def respond(self, message: bytes) -> bytes:
         """The answer to one question. Raises: `DecodeError`."""
         request = reflection_pb2.ServerReflectionRequest.FromString(message)
         responses: Iterator[reflection_pb2.ServerReflectionResponse]
@@ -41,32 +41,32 @@ class Reflection:
         return encoded
 
 
-class _Conversation:
+class _ReflectionStream:
     """One stream of questions and answers."""
 
-    def __init__(self, reflected: Reflection, sink: StreamSink) -> None:
-        self._reflected = reflected
+    def __init__(self, service: ReflectionService, sink: StreamSink) -> None:
+        self._service = service
         self._sink = sink
-        self._untaken = 0
+        self._unsent = 0
 
     @property
     def reading(self) -> bool:
-        return self._untaken < _ANSWERS_MAX
+        return self._unsent < _UNSENT_RESPONSES_MAX
 
     def receive(self, messages: list[bytes]) -> None:
         try:
-            answers = [self._reflected.answer(message) for message in messages]
+            responses = [self._service.respond(message) for message in messages]
         except DecodeError:
-            self._sink.finish(Refusal(INVALID_ARGUMENT, "not a ServerReflectionRequest"))
+            self._sink.finish(ErrorStatus(INVALID_ARGUMENT, "not a ServerReflectionRequest"))
             return
-        self._untaken += len(answers)
-        self._sink.send(answers)
+        self._unsent += len(responses)
+        self._sink.send(responses)
 
     def half_close(self) -> None:
         self._sink.finish(None)
 
     def sent(self, count: int) -> None:
-        was_reading, self._untaken = self.reading, self._untaken - count
+        was_reading, self._unsent = self.reading, self._unsent - count
         if not was_reading and self.reading:
             self._sink.resume()
 

@@ -42,7 +42,7 @@ from raftcache.errors import (
     UnsupportedVersion,
     WrongShard,
 )
-from raftcache.gateway.grpc.server.handlers import Refusal
+from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.v1 import types_pb2
 
 DOMAIN = "raftcache"
@@ -105,22 +105,24 @@ def status_code(error: RaftCacheError) -> StatusCode:
     raise AssertionError(f"{type(error)} does not descend from RaftCacheError")
 
 
-def refusal_of(error: RaftCacheError, shard: int = -1) -> Refusal:
+def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
     """The status of a call that failed with `error`, in `shard` if that is known."""
-    code, message = status_code(error), _cut(error.message, MESSAGE_BYTES_MAX)
+    code, message = status_code(error), _truncate(error.message, MESSAGE_BYTES_MAX)
     number: int = code.value[0]
-    details = [_packed(_error_info(error, shard))]
+    details = [_pack(_error_info(error, shard))]
     delay_ms = RETRY_DELAY_MS.get(type(error), 0)
     if delay_ms:
         delay = duration_pb2.Duration(seconds=delay_ms // 1000, nanos=delay_ms % 1000 * 1_000_000)
-        details.append(_packed(error_details_pb2.RetryInfo(retry_delay=delay)))
+        details.append(_pack(error_details_pb2.RetryInfo(retry_delay=delay)))
     if isinstance(error, InvalidRequest):
         violation = error_details_pb2.BadRequest.FieldViolation(
-            field=error.metadata.get("field", ""), description=_cut(message, VIOLATION_BYTES_MAX), reason=error.reason
+            field=error.metadata.get("field", ""),
+            description=_truncate(message, VIOLATION_BYTES_MAX),
+            reason=error.reason,
         )
-        details.append(_packed(error_details_pb2.BadRequest(field_violations=[violation])))
+        details.append(_pack(error_details_pb2.BadRequest(field_violations=[violation])))
     status = status_pb2.Status(code=number, message=message, details=details)
-    return Refusal(number, message, status.SerializeToString())
+    return ErrorStatus(number, message, status.SerializeToString())
 
 
 def fill_detail(detail: types_pb2.ErrorDetail, error: RaftCacheError, shard: int = -1) -> None:
@@ -128,28 +130,28 @@ def fill_detail(detail: types_pb2.ErrorDetail, error: RaftCacheError, shard: int
     number: int = status_code(error).value[0]
     detail.code = number
     detail.reason = error.reason
-    detail.message = _cut(error.message, MESSAGE_BYTES_MAX)
+    detail.message = _truncate(error.message, MESSAGE_BYTES_MAX)
     detail.definite = error.definite
     detail.retryable = error.retryable
-    for name, value in _facts(error, shard).items():
+    for name, value in _error_metadata(error, shard).items():
         detail.metadata[name] = value
 
 
-def _facts(error: RaftCacheError, shard: int) -> dict[str, str]:
-    facts = {name: _cut(value, METADATA_VALUE_BYTES_MAX) for name, value in error.metadata.items()}
+def _error_metadata(error: RaftCacheError, shard: int) -> dict[str, str]:
+    facts = {name: _truncate(value, METADATA_VALUE_BYTES_MAX) for name, value in error.metadata.items()}
     if shard >= 0:
         facts.setdefault("shard", str(shard))
     return dict(list(facts.items())[-METADATA_ITEMS_MAX:])
 
 
 def _error_info(error: RaftCacheError, shard: int) -> error_details_pb2.ErrorInfo:
-    facts = _facts(error, shard)
+    facts = _error_metadata(error, shard)
     facts["definite"] = "true" if error.definite else "false"
     facts["retryable"] = "true" if error.retryable else "false"
     return error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=facts)
 
 
-def _packed(
+def _pack(
     message: error_details_pb2.ErrorInfo | error_details_pb2.RetryInfo | error_details_pb2.BadRequest,
 ) -> any_pb2.Any:
     packed = any_pb2.Any()
@@ -157,7 +159,7 @@ def _packed(
     return packed
 
 
-def _cut(text: str, bytes_max: int) -> str:
+def _truncate(text: str, bytes_max: int) -> str:
     """`text`, cut so that it takes at most `bytes_max` bytes; valid UTF-8 whatever it was made of."""
     data = text.encode("utf-8", "backslashreplace")
     if len(data) <= bytes_max:

@@ -2,17 +2,17 @@
 
 from typing import Final
 
-from raftcache.gateway.redis.execution.command_table import integer
-from raftcache.gateway.redis.execution.slot_view import NEVER, UNSTATED, Expiry, expiry_at, expiry_in
-from raftcache.gateway.redis.protocol.replies import SYNTAX, CommandError, keyword, text
+from raftcache.gateway.redis.execution.command_table import parse_integer
+from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, NO_EXPIRY, KeyExpiry, expiry_at, expiry_in
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, text
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 
 UNITS_MS: Final = {b"EX": 1000, b"PX": 1, b"EXAT": 1000, b"PXAT": 1}
-OF_SET: Final = (b"NX", b"XX", b"GET", b"KEEPTTL")
-OF_GETEX: Final = (b"PERSIST",)
+SET_FLAGS: Final = (b"NX", b"XX", b"GET", b"KEEPTTL")
+GETEX_FLAGS: Final = (b"PERSIST",)
 
 
-class Options:
+class SetOptions:
     """Of SET and GETEX."""
 
     def __init__(self, words: list[bytes], allowed: tuple[bytes, ...]) -> None:
@@ -30,35 +30,35 @@ class Options:
                 self.time = words[at]
                 at += 1
             elif word not in allowed:
-                raise CommandError(SYNTAX)
+                raise CommandError(SYNTAX_ERROR)
             if word == b"GET":
                 self.get = True
             elif word in (b"NX", b"XX"):
-                self.condition = _only(word, before=self.condition)
+                self.condition = _exclusive_option(word, before=self.condition)
             else:
-                self.timing = _only(word, before=self.timing)
+                self.timing = _exclusive_option(word, before=self.timing)
 
-    def expiry(self, name: bytes, now_ms: int) -> Expiry | None:
+    def expiry(self, name: bytes, now_ms: int) -> KeyExpiry | None:
         """What the command `name` asks for; None: to keep the TTL."""
         if self.timing not in UNITS_MS:
-            return {b"": UNSTATED, b"PERSIST": NEVER}.get(self.timing)
-        number = integer(self.time)
+            return {b"": DEFAULT_EXPIRY, b"PERSIST": NO_EXPIRY}.get(self.timing)
+        number = parse_integer(self.time)
         if number <= 0:
             raise _invalid_time(name)
-        return expiry_of(name, number * UNITS_MS[self.timing], absolute=self.timing.endswith(b"AT"), now_ms=now_ms)
+        return checked_expiry(name, number * UNITS_MS[self.timing], absolute=self.timing.endswith(b"AT"), now_ms=now_ms)
 
 
-def set_arguments(arguments: list[bytes]) -> tuple[bytes, Options]:
+def parse_set(arguments: list[bytes]) -> tuple[bytes, SetOptions]:
     """Value and options of SET, or of one of its older forms."""
     name = keyword(arguments[0])
     if name == b"SET":
-        return arguments[2], Options(arguments[3:], OF_SET)
+        return arguments[2], SetOptions(arguments[3:], SET_FLAGS)
     if name.endswith(b"SETEX"):
-        return arguments[3], Options([b"EX" if name == b"SETEX" else b"PX", arguments[2]], OF_SET)
-    return arguments[2], Options([b"NX" if name == b"SETNX" else b"GET"], OF_SET)
+        return arguments[3], SetOptions([b"EX" if name == b"SETEX" else b"PX", arguments[2]], SET_FLAGS)
+    return arguments[2], SetOptions([b"NX" if name == b"SETNX" else b"GET"], SET_FLAGS)
 
 
-def expiry_of(name: bytes, time_ms: int, *, absolute: bool, now_ms: int) -> Expiry:
+def checked_expiry(name: bytes, time_ms: int, *, absolute: bool, now_ms: int) -> KeyExpiry:
     """A time of day or a duration, as given to the command `name`."""
     if not INTEGER_MIN <= time_ms <= INTEGER_MAX - (0 if absolute else now_ms):
         raise _invalid_time(name)
@@ -70,9 +70,9 @@ def unit_ms(name: bytes) -> int:
     return 1 if name[:1] in b"pP" else 1000
 
 
-def delta_of(arguments: list[bytes]) -> int:
+def increment_delta(arguments: list[bytes]) -> int:
     """What INCR, DECR, INCRBY or DECRBY adds."""
-    delta = integer(arguments[2]) if len(arguments) > 2 else 1
+    delta = parse_integer(arguments[2]) if len(arguments) > 2 else 1
     if arguments[0][:1] in b"iI":
         return delta
     if delta == INTEGER_MIN:
@@ -80,9 +80,9 @@ def delta_of(arguments: list[bytes]) -> int:
     return -delta
 
 
-def _only(word: bytes, *, before: bytes) -> bytes:
+def _exclusive_option(word: bytes, *, before: bytes) -> bytes:
     if before and before != word:
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
     return word
 
 

@@ -9,11 +9,11 @@ from functools import partial
 from typing import Final
 
 from raftcache.gateway.redis.commands.scan import SLOT_COMMANDS
-from raftcache.gateway.redis.dispatch.client import Client
-from raftcache.gateway.redis.dispatch.multi_slot import Call, slots_of
-from raftcache.gateway.redis.execution.command_table import Command, Later
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.multi_slot import CommandCall, slots_of
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, keyword, refusal, verbatim
-from raftcache.gateway.redis.state.topology import Member, id_of
+from raftcache.gateway.redis.state.topology import TopologyNode, redis_node_id
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 
@@ -23,7 +23,7 @@ _HASHED_BYTES_MAX: Final = 1 << 20
 _DOWN: Final = "CLUSTERDOWN The cluster is down"
 
 
-def redirect(client: Client, call: Call) -> None:
+def redirect(client: RedisClient, call: CommandCall) -> None:
     """The gate of the port. Raises: `CommandError`."""
     if not call.keys:
         return
@@ -31,35 +31,37 @@ def redirect(client: Client, call: Call) -> None:
         raise CommandError(CROSSSLOT)
     front, transaction, slot = client.front, client.transaction, slot_of(call.keys[0])
     topology, shard = front.topology, front.gateway.routes.slot_owners()[slot]
-    if client.consistency is Consistency.STALE and not call.command.writes and shard in topology.held:
+    if client.consistency is Consistency.STALE and not call.command.writes and shard in topology.replica_shards:
         return
     if transaction.queued or transaction.watched or front.relay.leads(shard):
         return
     leader = topology.leaders.get(shard)
-    if leader is not None and front.relay.reaches(leader.node):
+    if leader is not None and front.relay.is_connected(leader.node):
         raise CommandError(f"MOVED {slot} {leader.host}:{leader.port}")
     if topology.is_cut_off():
         raise CommandError(_DOWN)
 
 
-def _fresh(describe: Callable[[Client, list[Member]], object], client: Client, arguments: list[bytes]) -> object:
+def _serve_with_topology(
+    describe: Callable[[RedisClient, list[TopologyNode]], object], client: RedisClient, arguments: list[bytes]
+) -> object:
     """Clients ask when a node has failed them. After a refusal they ask another one."""
     topology = client.front.topology
 
-    def answer(done: Callable[[object], None]) -> None:
+    def on_refreshed(done: Callable[[object], None]) -> None:
         if topology.is_partial() and keyword(arguments[1]) != b"INFO":
             done(CommandError(_DOWN))
         else:
             done(describe(client, list(topology.members.values())))
 
-    return Later(lambda done: topology.refresh(partial(answer, done)))
+    return DeferredReply(lambda done: topology.refresh(partial(on_refreshed, done)))
 
 
-def _with_replicas(master: Member, members: list[Member]) -> list[Member]:
+def _with_replicas(master: TopologyNode, members: list[TopologyNode]) -> list[TopologyNode]:
     return [master] + [each for each in members if each.master is master]
 
 
-def _slots(client: Client, members: list[Member]) -> object:
+def _cluster_slots(client: RedisClient, members: list[TopologyNode]) -> object:
     rows: dict[int, list[object]] = {}
     for master in members:
         nodes = [[each.host.encode(), each.port, each.id.encode(), {}] for each in _with_replicas(master, members)]
@@ -68,18 +70,18 @@ def _slots(client: Client, members: list[Member]) -> object:
     return [rows[slot] for slot in sorted(rows)]
 
 
-def _shards(client: Client, members: list[Member]) -> object:
+def _cluster_shards(client: RedisClient, members: list[TopologyNode]) -> object:
     return [
         {
             b"slots": [slot for first, last in master.ranges() for slot in (first, last)],
-            b"nodes": [_attributes(each) for each in _with_replicas(master, members)],
+            b"nodes": [_node_attributes(each) for each in _with_replicas(master, members)],
         }
         for master in members
         if master.master is None
     ]
 
 
-def _attributes(member: Member) -> object:
+def _node_attributes(member: TopologyNode) -> object:
     return {
         b"id": member.id.encode(),
         b"port": member.port,
@@ -91,7 +93,7 @@ def _attributes(member: Member) -> object:
     }
 
 
-def _nodes(client: Client, members: list[Member]) -> object:
+def _cluster_nodes(client: RedisClient, members: list[TopologyNode]) -> object:
     table, lines = client.front.gateway.routes.table(), []
     for each in members:
         myself = "myself," if each.node == table.this_node else ""
@@ -101,7 +103,7 @@ def _nodes(client: Client, members: list[Member]) -> object:
     return verbatim("".join(lines), client.protocol)
 
 
-def _info(client: Client, members: list[Member]) -> object:
+def _cluster_info(client: RedisClient, members: list[TopologyNode]) -> object:
     epoch = client.front.gateway.routes.table().epoch
     assigned = sum([last - first + 1 for each in members for first, last in each.ranges()])
     served = 0 if client.front.topology.is_cut_off() else assigned
@@ -119,39 +121,39 @@ def _info(client: Client, members: list[Member]) -> object:
     return verbatim("".join([f"cluster_{name}:{value}\r\n" for name, value in fields.items()]), client.protocol)
 
 
-def _key_slot(client: Client, arguments: list[bytes]) -> object:
+def _key_slot(client: RedisClient, arguments: list[bytes]) -> object:
     if len(arguments[2]) > _HASHED_BYTES_MAX:
         raise refusal(f"ERR the key has more than {_HASHED_BYTES_MAX} bytes")
     return slot_of(arguments[2])
 
 
-def _my_id(client: Client, arguments: list[bytes]) -> object:
-    return id_of(client.front.gateway.routes.table().this_node).encode()
+def _my_id(client: RedisClient, arguments: list[bytes]) -> object:
+    return redis_node_id(client.front.gateway.routes.table().this_node).encode()
 
 
-def _read(consistency: Consistency, client: Client, arguments: list[bytes]) -> object:
+def _set_consistency(consistency: Consistency, client: RedisClient, arguments: list[bytes]) -> object:
     client.consistency = consistency
     return "OK"
 
 
-def _disabled(client: Client, arguments: list[bytes]) -> object:
+def _disabled(client: RedisClient, arguments: list[bytes]) -> object:
     raise CommandError("ERR This instance has cluster support disabled")
 
 
-COMMANDS: Final[list[Command]] = [
-    Command("cluster|slots", 2, "stale", serve=partial(_fresh, _slots)),
-    Command("cluster|shards", 2, "stale", serve=partial(_fresh, _shards)),
-    Command("cluster|nodes", 2, "stale", serve=partial(_fresh, _nodes)),
-    Command("cluster|info", 2, "stale", serve=partial(_fresh, _info)),
-    Command("cluster|myid", 2, "stale", serve=_my_id),
-    Command("cluster|keyslot", 3, "stale", serve=_key_slot),
-    Command("readonly", 1, "loading stale fast", serve=partial(_read, Consistency.STALE)),
-    Command("readwrite", 1, "loading stale fast", serve=partial(_read, Consistency.LINEARIZABLE)),
-    Command("asking", 1, "fast", serve=lambda client, _: "OK"),
+COMMANDS: Final[list[RedisCommand]] = [
+    RedisCommand("cluster|slots", 2, "stale", serve=partial(_serve_with_topology, _cluster_slots)),
+    RedisCommand("cluster|shards", 2, "stale", serve=partial(_serve_with_topology, _cluster_shards)),
+    RedisCommand("cluster|nodes", 2, "stale", serve=partial(_serve_with_topology, _cluster_nodes)),
+    RedisCommand("cluster|info", 2, "stale", serve=partial(_serve_with_topology, _cluster_info)),
+    RedisCommand("cluster|myid", 2, "stale", serve=_my_id),
+    RedisCommand("cluster|keyslot", 3, "stale", serve=_key_slot),
+    RedisCommand("readonly", 1, "loading stale fast", serve=partial(_set_consistency, Consistency.STALE)),
+    RedisCommand("readwrite", 1, "loading stale fast", serve=partial(_set_consistency, Consistency.LINEARIZABLE)),
+    RedisCommand("asking", 1, "fast", serve=lambda client, _: "OK"),
     *SLOT_COMMANDS,
 ]
 
-DISABLED: Final[list[Command]] = [
-    Command(each.name, each.arity, " ".join(each.flags), serve=_disabled) for each in COMMANDS
+DISABLED: Final[list[RedisCommand]] = [
+    RedisCommand(each.name, each.arity, " ".join(each.flags), serve=_disabled) for each in COMMANDS
 ]
 """The same on the standalone port: by this error clients find out what they are talking to."""

@@ -17,21 +17,27 @@ from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.grpc.kv.convert import failure_of
 from raftcache.gateway.grpc.kv.scan import all_shards
-from raftcache.gateway.redis.dispatch.attempts import SILENCE_NS
-from raftcache.gateway.redis.dispatch.dispatcher import PAUSE_SECONDS
-from raftcache.gateway.redis.dispatch.multi_shard import Questions, Rounds, in_rounds, may_pass, shards_of
-from raftcache.gateway.redis.execution.command_table import Command, Later, integer
-from raftcache.gateway.redis.protocol.replies import SYNTAX, CommandError, keyword
+from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
+from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
+from raftcache.gateway.redis.dispatch.multi_shard import (
+    FanoutRounds,
+    ShardOperations,
+    fan_out,
+    is_transient,
+    shards_served,
+)
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, parse_integer
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
 from raftcache.ids import ShardId
-from raftcache.node.namespaces import NamespaceCatalog
+from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import Access, CountKeys, IncrementResult, TransactionResult
+from raftcache.statemachine.operations import CountKeys, IncrementResult, KeyAccess, TransactionResult
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
-    from raftcache.gateway.redis.server import RedisFront
+    from raftcache.gateway.redis.dispatch.client import RedisClient
+    from raftcache.gateway.redis.server import RedisServer
 
 DATABASES: Final = 16
 """Redis' default, and a quarter of the namespaces that a cluster may have."""
@@ -43,7 +49,7 @@ _POLICIES: Final[dict[Eviction, str]] = {
 }
 
 
-def name_of(database: int) -> str:
+def namespace_of_database(database: int) -> str:
     """Of its namespace."""
     return f"redis-{database}"
 
@@ -51,24 +57,28 @@ def name_of(database: int) -> str:
 class Databases:
     """See the module. One per node."""
 
-    def __init__(self, catalog: NamespaceCatalog, bytes_max: int) -> None:
+    def __init__(self, catalog: NamespaceUpdater, bytes_max: int) -> None:
         self.catalog = catalog
         self._defaults = NamespaceChange(bytes_max, eviction=Eviction.LRU if bytes_max else Eviction.NONE)
         self._refreshing: set[str] = set()
-        self._obstacles: dict[str, str] = {}
+        self._refresh_errors: dict[str, str] = {}
         """Why the last refresh of a name failed."""
 
     def existing(self) -> dict[int, Namespace]:
         """By database, as far as this node knows."""
         try:
-            listed = self.catalog.known().by_name
+            listed = self.catalog.cached().by_name
         except Unavailable:
             return {}
-        return {number: listed[name_of(number)] for number in range(DATABASES) if name_of(number) in listed}
+        return {
+            number: listed[namespace_of_database(number)]
+            for number in range(DATABASES)
+            if namespace_of_database(number) in listed
+        }
 
-    def limit_of(self, database: int) -> tuple[int, str]:
+    def memory_limit(self, database: int) -> tuple[int, str]:
         """Redis' `maxmemory` and its policy."""
-        namespace = self.existing().get(database) or self._defaults.applied_to(Namespace())
+        namespace = self.existing().get(database) or self._defaults.apply_to(Namespace())
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
 
     def refresh(self, name: str) -> RaftCacheError:
@@ -83,123 +93,131 @@ class Databases:
                 self.catalog.update(ensure, partial(self._on_refreshed, name))
             except RaftCacheError as error:
                 self._on_refreshed(name, error)
-        return Unavailable(f"namespace {name} is not ready: {self._obstacles.get(name) or 'it is new or was flushed'}")
+        return Unavailable(
+            f"namespace {name} is not ready: {self._refresh_errors.get(name) or 'it is new or was flushed'}"
+        )
 
     def _on_refreshed(self, name: str, error: RaftCacheError | None) -> None:
         self._refreshing.discard(name)
-        self._obstacles[name] = "" if error is None else error.message
+        self._refresh_errors[name] = "" if error is None else error.message
 
 
-class _Flush:
+class _RunningFlush:
     """A flush in progress."""
 
-    def __init__(self, front: RedisFront, names: list[str], done: Callable[[object], None]) -> None:
+    def __init__(self, front: RedisServer, names: list[str], done: Callable[[object], None]) -> None:
         self._front = front
         self._names = names
         self._done = done
-        self._answered = False
-        self._old: list[int] | None = None
+        self._replied = False
+        self._old_numbers: list[int] | None = None
         """The numbers that the names had at the first look. Every attempt replaces only these, so it flushes once."""
-        self._behind: set[tuple[ShardId, int]] = set()
+        self._unconfirmed: set[tuple[ShardId, int]] = set()
         """Shards that may still serve an old number."""
         self._awaited = 0
         self._pause_seconds = 0.001
-        front.loop.call_later(front.settings.deadline_ms / 1000, self._give_up)
+        front.loop.call_later(front.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:
         try:
-            self._front.databases.catalog.update(self._renumbered, self._on_renumbered)
+            self._front.databases.catalog.update(self._renumber, self._on_renumbered)
         except RaftCacheError as error:
             self._on_renumbered(error)
 
-    def _renumbered(self, listed: NamespaceList) -> NamespaceList:
-        if self._answered:
+    def _renumber(self, listed: NamespaceList) -> NamespaceList:
+        if self._replied:
             return listed
-        if self._old is None:
-            self._old = [listed.by_name[name].number for name in self._names if name in listed.by_name]
-            self._behind = {(shard, number) for shard in all_shards(self._front.gateway) for number in self._old}
-        return listed.with_emptied(self._old)
+        if self._old_numbers is None:
+            self._old_numbers = [listed.by_name[name].number for name in self._names if name in listed.by_name]
+            self._unconfirmed = {
+                (shard, number) for shard in all_shards(self._front.gateway) for number in self._old_numbers
+            }
+        return listed.with_flushed(self._old_numbers)
 
     def _on_renumbered(self, error: RaftCacheError | None) -> None:
         if error is None:
-            self._ask()
-        elif not may_pass(error):
+            self._poll_shards()
+        elif not is_transient(error):
             self._fail(error)
-        elif not self._answered:
-            self._front.loop.call_later(PAUSE_SECONDS, self.attempt)
+        elif not self._replied:
+            self._front.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
-    def _ask(self) -> None:
-        if not self._behind:
-            self._answer("OK")
-        elif not self._answered:
+    def _poll_shards(self) -> None:
+        if not self._unconfirmed:
+            self._reply("OK")
+        elif not self._replied:
             gateway = self._front.gateway
-            deadline_ns = gateway.clock.monotonic_ns() + SILENCE_NS
-            self._awaited = len(self._behind)
+            deadline_ns = gateway.clock.monotonic_ns() + SILENCE_TIMEOUT_NS
+            self._awaited = len(self._unconfirmed)
             requests = [
                 Request((shard, number), CountKeys(number), SHARD_WIDE, deadline_ns, shard)
-                for shard, number in sorted(self._behind)
+                for shard, number in sorted(self._unconfirmed)
             ]
             gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
         """See `ReplySink`."""
-        self._behind -= {reply.token for reply in replies if isinstance(failure_of(reply), NamespaceNotFound)}
+        self._unconfirmed -= {reply.token for reply in replies if isinstance(failure_of(reply), NamespaceNotFound)}
         self._awaited -= len(replies)
-        if not self._behind:
-            self._answer("OK")
+        if not self._unconfirmed:
+            self._reply("OK")
         elif not self._awaited:
-            self._pause_seconds = min(2 * self._pause_seconds, PAUSE_SECONDS)
-            self._front.loop.call_later(self._pause_seconds, self._ask)
+            self._pause_seconds = min(2 * self._pause_seconds, RETRY_DELAY_SECONDS)
+            self._front.loop.call_later(self._pause_seconds, self._poll_shards)
 
-    def _give_up(self) -> None:
+    def _on_timeout(self) -> None:
         self._fail(DeadlineExpired("the catalog or a shard did not answer; see `raftcache status`"))
 
     def _fail(self, error: RaftCacheError) -> None:
-        self._answer(OutcomeUnknown(error.message) if self._old else error)
+        self._reply(OutcomeUnknown(error.message) if self._old_numbers else error)
 
-    def _answer(self, reply: object) -> None:
-        if not self._answered:
-            self._answered = True
+    def _reply(self, reply: object) -> None:
+        if not self._replied:
+            self._replied = True
             self._done(reply)
 
 
-def _select(client: Client, arguments: list[bytes]) -> object:
-    database = integer(arguments[1])
+def _select(client: RedisClient, arguments: list[bytes]) -> object:
+    database = parse_integer(arguments[1])
     if not -(1 << 31) <= database < 1 << 31:
         raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
     if database and client.mode == "cluster":
         raise CommandError("ERR SELECT is not allowed in cluster mode")
     if not 0 <= database < DATABASES:
         raise CommandError("ERR DB index is out of range")
-    client.database, client.namespace = database, name_of(database)
+    client.database, client.namespace = database, namespace_of_database(database)
     return "OK"
 
 
-def _flush(client: Client, arguments: list[bytes]) -> object:
+def _flush(client: RedisClient, arguments: list[bytes]) -> object:
     if [keyword(word) for word in arguments[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
     command = client.table.find(arguments)
-    client.front.gateway.authorizer.authorize(client.connection, command.method, [Access(b"", None, False, True)])
-    names = [client.namespace] if command.name == "flushdb" else [name_of(number) for number in range(DATABASES)]
-    return Later(lambda done: _Flush(client.front, names, done).attempt())
+    client.front.gateway.authorizer.authorize(client.connection, command.method, [KeyAccess(b"", None, False, True)])
+    names = (
+        [client.namespace]
+        if command.name == "flushdb"
+        else [namespace_of_database(number) for number in range(DATABASES)]
+    )
+    return DeferredReply(lambda done: _RunningFlush(client.front, names, done).attempt())
 
 
-def _dbsize(client: Client, arguments: list[bytes]) -> object:
-    return in_rounds(client, "redis.dbsize", partial(_count, client))
+def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
+    return fan_out(client, "redis.dbsize", partial(_dbsize_rounds, client))
 
 
-def _count(client: Client) -> Rounds:
+def _dbsize_rounds(client: RedisClient) -> FanoutRounds:
     counts = KeyCounts(client.front.gateway.routes.namespace(client.namespace))
     replies = yield count_keys(client, counts.namespace)
     counts.add(replies)
     return counts.keys
 
 
-def count_keys(client: Client, namespace: int) -> Questions:
+def count_keys(client: RedisClient, namespace: int) -> ShardOperations:
     """Returns a `(shard, CountKeys)` pair for each shard that the client's port serves. `KeyCounts.add` sums up the
     replies.
     """
-    return [(shard, CountKeys(namespace)) for shard in shards_of(client)]
+    return [(shard, CountKeys(namespace)) for shard in shards_served(client)]
 
 
 @dataclass(slots=True)
@@ -226,9 +244,9 @@ class KeyCounts:
             self.evicted += evicted
 
 
-COMMANDS: Final[list[Command]] = [
-    Command("select", 2, "loading stale fast", serve=_select, in_multi="between"),
-    Command("flushdb", -1, "write", serve=_flush, in_multi="between"),
-    Command("flushall", -1, "write", serve=_flush, in_multi="between"),
-    Command("dbsize", 1, "readonly fast", serve=_dbsize, in_multi="between"),
+COMMANDS: Final[list[RedisCommand]] = [
+    RedisCommand("select", 2, "loading stale fast", serve=_select, in_multi="between"),
+    RedisCommand("flushdb", -1, "write", serve=_flush, in_multi="between"),
+    RedisCommand("flushall", -1, "write", serve=_flush, in_multi="between"),
+    RedisCommand("dbsize", 1, "readonly fast", serve=_dbsize, in_multi="between"),
 ]

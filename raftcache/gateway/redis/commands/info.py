@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
-from raftcache.gateway.redis.dispatch.multi_shard import Errand, Rounds
-from raftcache.gateway.redis.execution.command_table import Command, Later
+from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, RedisFanout
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand
 from raftcache.gateway.redis.protocol.replies import text, verbatim
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.version import VERSION
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
+    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 REDIS_VERSION: Final = "7.0.15"
 """Clients choose their commands by the version that they are told, so it is the one whose replies the tests compare."""
-PATIENCE_MS: Final = 500
+COUNT_TIMEOUT_MS: Final = 500
 """Clients send INFO to connect. Without leaders they get it after this time, without the fields that come from the shards."""
 
 _DEFAULT_SECTIONS: Final[list[str]] = [
@@ -42,10 +42,10 @@ _DEFAULT_SECTIONS: Final[list[str]] = [
     "keyspace",
 ]
 
-Fields = dict[str, object]
+InfoFields = dict[str, object]
 
 
-class _Removals:
+class _RemovalTotals:
     """Running totals of expired and evicted keys for INFO. They never fall, although a flush begins a new namespace
     whose counts start at 0.
     """
@@ -66,22 +66,22 @@ class _Removals:
             seen.expired, seen.evicted = max(seen.expired, counts.expired), max(seen.evicted, counts.evicted)
 
 
-class Info:
+class InfoCommand:
     """Answers INFO. There is one per node."""
 
     def __init__(self) -> None:
         self._run_id = secrets.token_hex(20)
-        self._removals = _Removals()
+        self._removals = _RemovalTotals()
         """The totals of expired and evicted keys for the standalone port. The cluster port has none, because it counts
         the shards that the node leads, and those change."""
         self._peak_bytes: dict[str, int] = {}
-        """The highest `used_memory` that was reported, by `Client.mode`."""
+        """The highest `used_memory` that was reported, by `RedisClient.mode`."""
 
-    def command(self) -> Command:
+    def command(self) -> RedisCommand:
         """Returns the definition of INFO for the table of Redis commands."""
-        return Command("info", -1, "loading stale", serve=self._serve)
+        return RedisCommand("info", -1, "loading stale", serve=self._serve)
 
-    def _serve(self, client: Client, arguments: list[bytes]) -> object:
+    def _serve(self, client: RedisClient, arguments: list[bytes]) -> object:
         named = {text(argument).lower() for argument in arguments[1:]} or {"default"}
         wanted = named | set(_DEFAULT_SECTIONS) if named & {"default", "all", "everything"} else set(named)
         if named & {"all", "everything"}:
@@ -89,30 +89,30 @@ class Info:
         if not wanted & {"keyspace", "memory", "stats"}:
             return self._reply(client, wanted, None)
         # A client that asks for the counts by name would misread a reply without them.
-        insists = bool(named & {"keyspace", "memory"})
+        needs_counts = bool(named & {"keyspace", "memory"})
         counts: dict[int, KeyCounts] = {}
 
-        def answer(done: Callable[[object], None], failure: object) -> None:
-            done(failure if failure and insists else self._reply(client, wanted, None if failure else counts))
+        def on_counted(done: Callable[[object], None], failure: object) -> None:
+            done(failure if failure and needs_counts else self._reply(client, wanted, None if failure else counts))
 
         count = partial(_count_databases, client, counts)
-        patience_ms = client.front.settings.deadline_ms if insists else PATIENCE_MS
-        return Later(lambda done: Errand(client, count, partial(answer, done), patience_ms).attempt())
+        timeout_ms = client.front.settings.deadline_ms if needs_counts else COUNT_TIMEOUT_MS
+        return DeferredReply(lambda done: RedisFanout(client, count, partial(on_counted, done), timeout_ms).attempt())
 
-    def _reply(self, client: Client, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
+    def _reply(self, client: RedisClient, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
         """Builds the reply to INFO with the `wanted` sections. `counts` has the key counts by database, or is None if
         the shards were not asked or did not answer.
         """
         front, times = client.front, os.times()
-        sections: dict[str, Fields] = {
-            "Server": self._server(client),
+        sections: dict[str, InfoFields] = {
+            "Server": self._server_section(client),
             "Clients": {
                 "connected_clients": len(front.connected),
-                "maxclients": front.clients.limits.connections_max,
+                "maxclients": front.limiter.limits.connections_max,
                 "blocked_clients": 0,
                 "tracking_clients": 0,
             },
-            "Memory": self._memory(client, counts) if "memory" in wanted else {},
+            "Memory": self._memory_section(client, counts) if "memory" in wanted else {},
             "Persistence": {
                 "loading": 0,
                 "async_loading": 0,
@@ -120,10 +120,10 @@ class Info:
                 "aof_enabled": 1,
                 "aof_rewrite_in_progress": 0,
             },
-            "Stats": self._stats(client, counts),
+            "Stats": self._stats_section(client, counts),
             "Replication": {"role": "master", "connected_slaves": 0, "master_repl_offset": 0},
             "CPU": {"used_cpu_sys": f"{times.system:.6f}", "used_cpu_user": f"{times.user:.6f}"},
-            "Commandstats": _commands(client) if "commandstats" in wanted else {},
+            "Commandstats": _commandstats_section(client) if "commandstats" in wanted else {},
             "Errorstats": {f"errorstat_{text(name)}": f"count={count}" for name, count in front.stats.errors.items()},
             "Cluster": {"cluster_enabled": int(client.mode == "cluster")},
         }
@@ -140,7 +140,7 @@ class Info:
         ]
         return verbatim("\r\n".join(shown), client.protocol)
 
-    def _server(self, client: Client) -> Fields:
+    def _server_section(self, client: RedisClient) -> InfoFields:
         clock, system = client.front.gateway.clock, os.uname()
         uptime_s = (clock.monotonic_ns() - client.front.started_ns) // NS_PER_SECOND
         return {
@@ -157,23 +157,23 @@ class Info:
             "uptime_in_days": uptime_s // 86_400,
         }
 
-    def _memory(self, client: Client, counts: dict[int, KeyCounts] | None) -> Fields:
-        fields: Fields = {}
+    def _memory_section(self, client: RedisClient, counts: dict[int, KeyCounts] | None) -> InfoFields:
+        fields: InfoFields = {}
         if counts is not None:
             used_bytes = sum([each.used_bytes for each in counts.values()])
             peak_bytes = self._peak_bytes[client.mode] = max(used_bytes, self._peak_bytes.get(client.mode, 0))
-            fields.update(_sized("used_memory", used_bytes))
-            fields.update(_sized("used_memory_rss", _resident_bytes()))
-            fields.update(_sized("used_memory_peak", peak_bytes))
-        bytes_max, policy = client.front.databases.limit_of(client.database)
-        fields.update(_sized("maxmemory", bytes_max))
+            fields.update(_size_fields("used_memory", used_bytes))
+            fields.update(_size_fields("used_memory_rss", _resident_bytes()))
+            fields.update(_size_fields("used_memory_peak", peak_bytes))
+        bytes_max, policy = client.front.databases.memory_limit(client.database)
+        fields.update(_size_fields("maxmemory", bytes_max))
         fields["maxmemory_policy"] = policy
         return fields
 
-    def _stats(self, client: Client, counts: dict[int, KeyCounts] | None) -> Fields:
+    def _stats_section(self, client: RedisClient, counts: dict[int, KeyCounts] | None) -> InfoFields:
         front, stats = client.front, client.front.stats
-        fields: Fields = {
-            "total_connections_received": front.arrived,
+        fields: InfoFields = {
+            "total_connections_received": front.connections_total,
             "total_commands_processed": sum([each.calls for each in stats.commands.values()]),
             "instantaneous_ops_per_sec": stats.calls_per_second(front.gateway.clock.monotonic_ns()),
             "total_net_input_bytes": stats.input_bytes,
@@ -181,23 +181,23 @@ class Info:
             "rejected_connections": stats.rejected_connections,
         }
         if counts is not None:
-            removals = _Removals() if client.mode == "cluster" else self._removals
+            removals = _RemovalTotals() if client.mode == "cluster" else self._removals
             for database, each in counts.items():
                 removals.update(database, each)
             fields["expired_keys"], fields["evicted_keys"] = removals.expired, removals.evicted
-        rest: Fields = {
+        rest: InfoFields = {
             "evicted_clients": stats.evicted_clients,
             "keyspace_hits": stats.hits,
             "keyspace_misses": stats.misses,
-            "pubsub_channels": front.channels.subscribed_count(PLAIN),
-            "pubsub_patterns": front.channels.subscribed_count(PATTERN),
-            "pubsubshard_channels": front.channels.subscribed_count(SHARDED),
+            "pubsub_channels": front.pubsub.subscribed_count(PLAIN),
+            "pubsub_patterns": front.pubsub.subscribed_count(PATTERN),
+            "pubsubshard_channels": front.pubsub.subscribed_count(SHARDED),
             "total_error_replies": stats.error_replies,
         }
         return fields | rest
 
 
-def _count_databases(client: Client, counts: dict[int, KeyCounts]) -> Rounds:
+def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> FanoutRounds:
     counts.clear()
     for database, namespace in list(client.front.databases.existing().items()):
         replies = yield count_keys(client, namespace.number)
@@ -206,8 +206,8 @@ def _count_databases(client: Client, counts: dict[int, KeyCounts]) -> Rounds:
     return None
 
 
-def _commands(client: Client) -> Fields:
-    fields: Fields = {}
+def _commandstats_section(client: RedisClient) -> InfoFields:
+    fields: InfoFields = {}
     for method, each in client.front.stats.commands.items():
         name, took_us = method.removeprefix("redis."), each.took_ns // 1000
         if name != "unknown":
@@ -218,7 +218,7 @@ def _commands(client: Client) -> Fields:
     return fields
 
 
-def _sized(name: str, size: int) -> Fields:
+def _size_fields(name: str, size: int) -> InfoFields:
     """Returns two INFO fields: `name` with `size` in bytes, and `name_human` with a readable form such as `1.50M`."""
     unit = min(5, max(0, size.bit_length() - 1) // 10)
     return {name: size, f"{name}_human": f"{size / (1 << 10 * unit):.2f}{'BKMGTP'[unit]}" if unit else f"{size}B"}

@@ -6,16 +6,16 @@ from io import BytesIO
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.dispatch.client import Client
-from raftcache.gateway.redis.dispatch.multi_slot import Call
-from raftcache.gateway.redis.execution.command_table import ALL_KEYS, NO_KEYS, ONE_KEY, Command, Later
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.multi_slot import CommandCall
+from raftcache.gateway.redis.execution.command_table import ALL_KEYS, NO_KEYS, ONE_KEY, DeferredReply, RedisCommand
 from raftcache.gateway.redis.execution.leader_call import pack, unpack
 from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.execution.slot_view import View
-from raftcache.gateway.redis.protocol.replies import SYNTAX, CommandError, Encoded, keyword, refusal, text
-from raftcache.gateway.redis.state.subscriptions import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, TOO_MANY, pushed
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, keyword, refusal, text
+from raftcache.gateway.redis.state.subscriptions import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, TOO_MANY, encode_push
 from raftcache.statemachine.model.limits import KvLimits, check_value
-from raftcache.statemachine.operations import Access
+from raftcache.statemachine.operations import KeyAccess
 
 NAME_BYTES_MAX: Final = 1024
 """Of a channel or pattern: room for the longest key behind a prefix. It bounds the time of a match."""
@@ -29,17 +29,17 @@ def _check_names(names: list[bytes]) -> None:
 # --- Subscribers ------------------------------------------------------------------------------------------------------
 
 
-def _subscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
     front, names = client.front, arguments[1:]
     _refuse_in_multi(client)
     _check_names(names)
     if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
-        return front.pacer.later(_enter(client, kind, names))
+        return front.pacer.deferred_reply(_add_subscriptions(client, kind, names))
     # It learns what a scan would.
-    front.gateway.authorizer.authorize(client.connection, "redis.subscribe", [Access(b"", None, True, False)])
+    front.gateway.authorizer.authorize(client.connection, "redis.subscribe", [KeyAccess(b"", None, True, False)])
 
     def entered(done: Callable[[object], None], reply: object) -> None:
-        front.channels.keyspace_subscriptions -= 1
+        front.pubsub.keyspace_subscriptions -= 1
         done(reply)
 
     def watching(done: Callable[[object], None], error: RaftCacheError | None) -> None:
@@ -47,56 +47,58 @@ def _subscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
             done(error)
             return
         # The watcher must stay while other names are entered first.
-        front.channels.keyspace_subscriptions += 1
-        front.pacer.run(_enter(client, kind, names), partial(entered, done))
+        front.pubsub.keyspace_subscriptions += 1
+        front.pacer.run(_add_subscriptions(client, kind, names), partial(entered, done))
 
-    return Later(lambda done: front.keyspace.watch(partial(watching, done)))
+    return DeferredReply(lambda done: front.notifier.watch(partial(watching, done)))
 
 
-def _enter(client: Client, kind: bytes, names: list[bytes]) -> Steps:
-    if _while_subscribed not in client.gates:
-        client.gates.insert(0, _while_subscribed)
+def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> Steps:
+    if _subscriber_filter not in client.filters:
+        client.filters.insert(0, _subscriber_filter)
     replies = BytesIO()
     for name in names:
         if not client.connection.is_open():
             break
-        client.front.channels.subscribe(client, kind, name)
+        client.front.pubsub.subscribe(client, kind, name)
         replies.write(_confirmation(client, kind, b"subscribe", name))
         yield
-    return Encoded(replies.getvalue())
+    return EncodedReply(replies.getvalue())
 
 
-def _unsubscribe(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+def _unsubscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
     _refuse_in_multi(client)
     _check_names(arguments[1:])
-    return client.front.pacer.later(_leave(client, kind, arguments[1:] or list(client.subscriptions.get(kind, {}))))
+    return client.front.pacer.deferred_reply(
+        _remove_subscriptions(client, kind, arguments[1:] or list(client.subscriptions.get(kind, {})))
+    )
 
 
-def _leave(client: Client, kind: bytes, names: list[bytes]) -> Steps:
+def _remove_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> Steps:
     replies = BytesIO()
     for name in names:
-        client.front.channels.unsubscribe(client, kind, name)
+        client.front.pubsub.unsubscribe(client, kind, name)
         replies.write(_confirmation(client, kind, b"unsubscribe", name))
         yield
-    return Encoded(replies.getvalue() or _confirmation(client, kind, b"unsubscribe", None))
+    return EncodedReply(replies.getvalue() or _confirmation(client, kind, b"unsubscribe", None))
 
 
-def _confirmation(client: Client, kind: bytes, verb: bytes, name: bytes | None) -> bytes:
+def _confirmation(client: RedisClient, kind: bytes, verb: bytes, name: bytes | None) -> bytes:
     counted = [SHARDED] if kind == SHARDED else [PLAIN, PATTERN]
     count = sum([len(client.subscriptions.get(each, {})) for each in counted])
-    return pushed([kind + verb, name, count], client.protocol)
+    return encode_push([kind + verb, name, count], client.protocol)
 
 
-def _refuse_in_multi(client: Client) -> None:
+def _refuse_in_multi(client: RedisClient) -> None:
     """Several confirmations would not fit into one place of EXEC's reply."""
     if client.transaction.open:
         client.transaction.refused = True
         raise CommandError("ERR Command not allowed inside a transaction")
 
 
-def _while_subscribed(client: Client, call: Call) -> None:
+def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
     name = call.command.name
-    if client.only_listens() and not name.endswith("subscribe") and name not in ("ping", "quit", "reset"):
+    if client.is_resp2_subscriber() and not name.endswith("subscribe") and name not in ("ping", "quit", "reset"):
         raise CommandError(
             f"ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "
             "are allowed in this context"
@@ -111,48 +113,54 @@ def _check_message(arguments: list[bytes], limits: KvLimits) -> None:
     check_value(arguments[2], limits)
 
 
-def _message(kind: bytes, arguments: list[bytes]) -> bytes:
+def _pack_message(kind: bytes, arguments: list[bytes]) -> bytes:
     return pack([kind, arguments[1], arguments[2]])
 
 
-def _publish(kind: bytes, client: Client, arguments: list[bytes]) -> object:
-    message = _message(kind, arguments)
-    return Later(partial(client.front.channels.publish, [message]))
+def _publish(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+    message = _pack_message(kind, arguments)
+    return DeferredReply(partial(client.front.pubsub.publish, [message]))
 
 
-def _publish_after_commit(kind: bytes, view: View, arguments: list[bytes]) -> object:
+def _publish_after_commit(kind: bytes, view: SlotView, arguments: list[bytes]) -> object:
     """In a script. Nobody has received the message yet."""
-    view.publish(_message(kind, arguments))
+    view.publish(_pack_message(kind, arguments))
     return 0
 
 
 # --- PUBSUB and CONFIG SET --------------------------------------------------------------------------------------------
 
 
-def _check_survey(arguments: list[bytes], limits: KvLimits) -> None:
+def _check_pubsub_names(arguments: list[bytes], limits: KvLimits) -> None:
     _check_names(arguments)
 
 
-def _survey(client: Client, question: list[bytes], reply: Callable[[dict[bytes, int]], object]) -> object:
+def _query_subscribers(
+    client: RedisClient, request: list[bytes], reply: Callable[[dict[bytes, int]], object]
+) -> object:
     """Of all nodes. On the cluster port of this one alone: there clients add the nodes up."""
     front = client.front
 
-    def add_up(done: Callable[[object], None], answers: list[bytes | RaftCacheError]) -> None:
-        front.pacer.run(_totals(answers, reply), done)
+    def add_up(done: Callable[[object], None], responses: list[bytes | RaftCacheError]) -> None:
+        front.pacer.run(_sum_subscribers(responses, reply), done)
 
     if client.mode == "cluster":
-        return Later(lambda done: front.channels.survey(pack(question), lambda answer: add_up(done, [answer])))
-    return Later(lambda done: front.channels.surveys.ask(pack(question), lambda found: add_up(done, [*found.values()])))
+        return DeferredReply(
+            lambda done: front.pubsub.count_subscribers(pack(request), lambda response: add_up(done, [response]))
+        )
+    return DeferredReply(
+        lambda done: front.pubsub.count_requests.send(pack(request), lambda found: add_up(done, [*found.values()]))
+    )
 
 
-def _totals(answers: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]) -> Steps:
+def _sum_subscribers(responses: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]) -> Steps:
     totals: dict[bytes, int] = {}
-    for answer in answers:
-        if isinstance(answer, RaftCacheError):
-            raise answer
-        if answer == TOO_MANY:
+    for response in responses:
+        if isinstance(response, RaftCacheError):
+            raise response
+        if response == TOO_MANY:
             raise refusal("ERR the names take more than limits.batch_reply_bytes_max")
-        for page in unpack(answer):
+        for page in unpack(response):
             parts = unpack(page)
             for name, count in zip(parts[::2], parts[1::2], strict=True):
                 totals[name] = totals.get(name, 0) + int(count)
@@ -160,24 +168,24 @@ def _totals(answers: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, 
     return reply(totals)
 
 
-def _channels(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+def _pubsub_channels(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
     if len(arguments) > 3:
         raise CommandError(
             f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try PUBSUB HELP."
         )
-    return _survey(client, [kind, arguments[2] if len(arguments) == 3 else b"*"], list)
+    return _query_subscribers(client, [kind, arguments[2] if len(arguments) == 3 else b"*"], list)
 
 
-def _numbers(kind: bytes, client: Client, arguments: list[bytes]) -> object:
+def _pubsub_numsub(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
     names = arguments[2:]
-    return _survey(
+    return _query_subscribers(
         client, [kind, b"", *names], lambda totals: [part for name in names for part in (name, totals[name])]
     )
 
 
 def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
     if len(arguments) % 2:
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
     if len(arguments) != 4 or keyword(arguments[2]).lower() != b"notify-keyspace-events":
         raise refusal(
             "ERR CONFIG SET changes only notify-keyspace-events; "
@@ -185,8 +193,8 @@ def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
         )
 
 
-def _config_set(client: Client, arguments: list[bytes]) -> object:
-    return Later(lambda done: client.front.keyspace.choose(text(arguments[3]), partial(done, "OK")))
+def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
+    return DeferredReply(lambda done: client.front.notifier.set_event_flags(text(arguments[3]), partial(done, "OK")))
 
 
 def _no_keys(arguments: list[bytes]) -> list[bytes]:
@@ -194,10 +202,10 @@ def _no_keys(arguments: list[bytes]) -> list[bytes]:
     return []
 
 
-def _subscription(kind: bytes) -> list[Command]:
+def _subscription_commands(kind: bytes) -> list[RedisCommand]:
     flags, positions = "pubsub noscript loading stale", ALL_KEYS if kind == SHARDED else NO_KEYS
     return [
-        Command(
+        RedisCommand(
             text(kind) + verb,
             arity,
             flags,
@@ -211,26 +219,28 @@ def _subscription(kind: bytes) -> list[Command]:
     ]
 
 
-def _publication(kind: bytes) -> Command:
+def _publish_command(kind: bytes) -> RedisCommand:
     flags, positions = "pubsub loading stale fast may_replicate", ONE_KEY if kind == SHARDED else NO_KEYS
     run, serve = partial(_publish_after_commit, kind), partial(_publish, kind)
-    return Command(
+    return RedisCommand(
         text(kind) + "publish", 3, flags, positions, run, check=_check_message, find_keys=_no_keys, serve=serve
     )
 
 
 _FLAGS: Final = "pubsub loading stale"
 
-COMMANDS: Final[list[Command]] = [
-    *_subscription(PLAIN),
-    *_subscription(PATTERN),
-    *_subscription(SHARDED),
-    _publication(PLAIN),
-    _publication(SHARDED),
-    Command("pubsub|channels", -2, _FLAGS, check=_check_survey, serve=partial(_channels, PLAIN)),
-    Command("pubsub|shardchannels", -2, _FLAGS, check=_check_survey, serve=partial(_channels, SHARDED)),
-    Command("pubsub|numsub", -2, _FLAGS, check=_check_survey, serve=partial(_numbers, PLAIN)),
-    Command("pubsub|shardnumsub", -2, _FLAGS, check=_check_survey, serve=partial(_numbers, SHARDED)),
-    Command("pubsub|numpat", 2, _FLAGS, serve=lambda client, _: _survey(client, [PATTERN, b"*"], len)),
-    Command("config|set", -4, "admin noscript loading stale", check=_check_config_set, serve=_config_set),
+COMMANDS: Final[list[RedisCommand]] = [
+    *_subscription_commands(PLAIN),
+    *_subscription_commands(PATTERN),
+    *_subscription_commands(SHARDED),
+    _publish_command(PLAIN),
+    _publish_command(SHARDED),
+    RedisCommand("pubsub|channels", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_channels, PLAIN)),
+    RedisCommand(
+        "pubsub|shardchannels", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_channels, SHARDED)
+    ),
+    RedisCommand("pubsub|numsub", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_numsub, PLAIN)),
+    RedisCommand("pubsub|shardnumsub", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_numsub, SHARDED)),
+    RedisCommand("pubsub|numpat", 2, _FLAGS, serve=lambda client, _: _query_subscribers(client, [PATTERN, b"*"], len)),
+    RedisCommand("config|set", -4, "admin noscript loading stale", check=_check_config_set, serve=_config_set),
 ]

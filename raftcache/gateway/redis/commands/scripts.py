@@ -21,28 +21,28 @@ from raftcache.errors import BatchTooLarge, RaftCacheError
 from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
-from raftcache.gateway.redis.execution.command_table import Command, Later, integer
-from raftcache.gateway.redis.execution.slot_view import Unread, View
-from raftcache.gateway.redis.lua.interpreter import Interpreter, Script
-from raftcache.gateway.redis.protocol.replies import CommandError, Encoded, is_error, keyword, refusal, text
-from raftcache.gateway.redis.state.broadcast import Broadcast, at_once
+from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.slot_view import KeyNotLoaded, SlotView
+from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
+from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, is_error, keyword, refusal, text
+from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.node.relay import Relay
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
+    from raftcache.gateway.redis.dispatch.client import RedisClient
 
-TEXTS_BYTES_MAX: Final = 32 << 20
+SCRIPT_CACHE_BYTES_MAX: Final = 32 << 20
 """Some 25,000 scripts of 1 KiB. The least recently used go first; clients answer NOSCRIPT by sending the text."""
-TEXT_OVERHEAD_BYTES: Final = 256
+SCRIPT_OVERHEAD_BYTES: Final = 256
 
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
 
 
-class _Calls:
+class _ScriptBridge:
     """Answers what a running script asks."""
 
-    def __init__(self, view: View, source: bytes, allowed: set[bytes] | None, *, writes: bool) -> None:
+    def __init__(self, view: SlotView, source: bytes, allowed: set[bytes] | None, *, writes: bool) -> None:
         """`allowed`: the keys that it may use; None: all of the slot."""
         self._view = view
         self._source = source
@@ -50,31 +50,31 @@ class _Calls:
         self._writes = writes
         self._refusal: RaftCacheError | None = None
 
-    def end(self, done: Callable[[object], None], outcome: Encoded | RaftCacheError) -> None:
+    def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
         """Calls `done` with the first refusal that one of the script's commands met, or with the script's `outcome` if
         there was none.
         """
         done(self._refusal or outcome)
 
-    def answer(self, question: list[bytes]) -> list[bytes]:
-        """See `Script.answer`."""
-        if question[0] == b"missing":
-            self._refusal = self._refusal or refusal(f"ERR raftcache does not support {text(question[1])} in a script")
+    def respond(self, request: list[bytes]) -> list[bytes]:
+        """See `ScriptRun.respond`."""
+        if request[0] == b"missing":
+            self._refusal = self._refusal or refusal(f"ERR raftcache does not support {text(request[1])} in a script")
             return []
-        if question[0] != b"call":
-            return [_sha1(self._source if question[0] == b"name" else question[1])]
+        if request[0] != b"call":
+            return [_sha1(self._source if request[0] == b"name" else request[1])]
         if self._refusal is not None:
             return []
         try:
-            return [self._view.meter.encode(self._call(question[2:]), int(question[1]), kept=False)]
+            return [self._view.meter.encode(self._call(request[2:]), int(request[1]), kept=False)]
         except RaftCacheError as refused:
             self._refusal = refused
             return []
-        except Unread:
+        except KeyNotLoaded:
             return []
 
     def _call(self, arguments: list[bytes]) -> object:
-        self._view.need([])
+        self._view.require_loaded([])
         try:
             self._check(arguments)
         except CommandError as error:
@@ -102,132 +102,132 @@ class _Calls:
                 raise refusal(f"NOPERM The script uses '{text(key)}', which is not among its KEYS")
 
 
-class Scripts:
+class ScriptCommands:
     """See the module. One per node."""
 
-    def __init__(self, gateway: Gateway, relay: Relay, interpreter: Interpreter) -> None:
+    def __init__(self, gateway: Gateway, relay: Relay, interpreter: LuaInterpreter) -> None:
         self._gateway = gateway
         self._interpreter = interpreter
-        self._texts: OrderedDict[bytes, bytes] = OrderedDict()
+        self._cache: OrderedDict[bytes, bytes] = OrderedDict()
         """By their SHA-1, the least recently used first."""
-        self._texts_bytes = 0
-        self._loads = Broadcast(gateway, relay, b"redis.script_load", at_once(self._keep))
-        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", at_once(self._forget))
+        self._cache_bytes = 0
+        self._loads = Broadcast(gateway, relay, b"redis.script_load", sync_handler(self._add_to_cache))
+        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", sync_handler(self._clear_cache))
 
-    def commands(self) -> list[Command]:
+    def commands(self) -> list[RedisCommand]:
         """For the front's table."""
         writing, reading = "noscript stale may_replicate movablekeys", "readonly noscript stale movablekeys"
         return [
-            Command("eval", -3, writing, run=self._eval, find_keys=_keys, rewrite=self._note_eval),
-            Command("eval_ro", -3, reading, run=self._eval, find_keys=_keys, rewrite=self._note_eval),
-            Command("evalsha", -3, writing, run=_unknown, find_keys=_keys, rewrite=self._with_text),
-            Command("evalsha_ro", -3, reading, run=_unknown, find_keys=_keys, rewrite=self._with_text),
-            Command("script|load", 3, "noscript stale", serve=self._load, rewrite=self._note_load),
-            Command("script|exists", -3, "noscript", serve=self._exists),
-            Command("script|flush", -2, "noscript", serve=self._flush),
-            Command("script|kill", 2, "noscript", serve=_kill),
+            RedisCommand("eval", -3, writing, run=self._eval, find_keys=_eval_keys, rewrite=self._cache_eval),
+            RedisCommand("eval_ro", -3, reading, run=self._eval, find_keys=_eval_keys, rewrite=self._cache_eval),
+            RedisCommand("evalsha", -3, writing, run=_noscript, find_keys=_eval_keys, rewrite=self._evalsha_to_eval),
+            RedisCommand("evalsha_ro", -3, reading, run=_noscript, find_keys=_eval_keys, rewrite=self._evalsha_to_eval),
+            RedisCommand("script|load", 3, "noscript stale", serve=self._load, rewrite=self._cache_load),
+            RedisCommand("script|exists", -3, "noscript", serve=self._exists),
+            RedisCommand("script|flush", -2, "noscript", serve=self._flush),
+            RedisCommand("script|kill", 2, "noscript", serve=_kill),
         ]
 
-    def _eval(self, view: View, arguments: list[bytes]) -> object:
-        keys = _keys(arguments)
-        code, flags = _without_shebang(arguments[1])
-        view.need(keys)
+    def _eval(self, view: SlotView, arguments: list[bytes]) -> object:
+        keys = _eval_keys(arguments)
+        code, flags = _split_shebang(arguments[1])
+        view.require_loaded(keys)
         # The client's node has authorized only the declared keys.
         allowed = None if self._gateway.authorizer is ALLOW_ALL else set(keys)
-        calls = _Calls(
+        calls = _ScriptBridge(
             view, arguments[1], allowed, writes=keyword(arguments[0]) == b"EVAL" and b"no-writes" not in flags
         )
         request = [code, b"%d" % view.protocol, *arguments[2:]]
 
         def start(done: Callable[[object], None]) -> None:
             self._interpreter.run(
-                Script(request, view.sender, view.deadline_ns, calls.answer, partial(calls.end, done))
+                ScriptRun(request, view.sender, view.deadline_ns, calls.respond, partial(calls.end, done))
             )
 
-        return Later(start)
+        return DeferredReply(start)
 
     # --- The texts ----------------------------------------------------------------------------------------------------
 
-    def _keep(self, source: bytes) -> bytes:
+    def _add_to_cache(self, source: bytes) -> bytes:
         name = _sha1(source)
-        if name not in self._texts:
-            self._texts[name] = source
-            self._texts_bytes += len(source) + TEXT_OVERHEAD_BYTES
-        self._texts.move_to_end(name)
-        while self._texts_bytes > TEXTS_BYTES_MAX:
-            self._texts_bytes -= len(self._texts.popitem(last=False)[1]) + TEXT_OVERHEAD_BYTES
+        if name not in self._cache:
+            self._cache[name] = source
+            self._cache_bytes += len(source) + SCRIPT_OVERHEAD_BYTES
+        self._cache.move_to_end(name)
+        while self._cache_bytes > SCRIPT_CACHE_BYTES_MAX:
+            self._cache_bytes -= len(self._cache.popitem(last=False)[1]) + SCRIPT_OVERHEAD_BYTES
         return name
 
-    def _forget(self, message: bytes) -> bytes:
-        self._texts, self._texts_bytes = OrderedDict(), 0
+    def _clear_cache(self, message: bytes) -> bytes:
+        self._cache, self._cache_bytes = OrderedDict(), 0
         return b""
 
     def _check_size(self, source: bytes) -> None:
         if len(source) > (bytes_max := self._gateway.kv_limits.transaction_bytes_max):
             raise BatchTooLarge(f"the script has {len(source)} bytes; limits.transaction_bytes_max allows {bytes_max}")
 
-    def _note_eval(self, client: Client, arguments: list[bytes]) -> list[bytes]:
+    def _cache_eval(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
         self._check_size(arguments[1])
-        self._keep(arguments[1])
+        self._add_to_cache(arguments[1])
         return arguments
 
-    def _note_load(self, client: Client, arguments: list[bytes]) -> list[bytes]:
+    def _cache_load(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
         self._check_size(arguments[2])
         if client.transaction.open:
             # An EVALSHA in the same MULTI needs the text when it is queued.
-            self._keep(arguments[2])
+            self._add_to_cache(arguments[2])
         return arguments
 
-    def _with_text(self, client: Client, arguments: list[bytes]) -> list[bytes]:
+    def _evalsha_to_eval(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
         name = keyword(arguments[1]).lower()
-        if name in self._texts:
-            self._texts.move_to_end(name)
-            return [keyword(arguments[0]).replace(b"SHA", b""), self._texts[name], *arguments[2:]]
+        if name in self._cache:
+            self._cache.move_to_end(name)
+            return [keyword(arguments[0]).replace(b"SHA", b""), self._cache[name], *arguments[2:]]
         if client.transaction.open:
             # The error belongs among the replies of EXEC.
             return arguments
         if len(name) == 40:
-            _keys(arguments)  # Redis checks their number first, if the name can be one.
+            _eval_keys(arguments)  # Redis checks their number first, if the name can be one.
         raise CommandError(_NOSCRIPT)
 
-    def _load(self, client: Client, arguments: list[bytes]) -> object:
+    def _load(self, client: RedisClient, arguments: list[bytes]) -> object:
         source = arguments[2]
-        request = [_without_shebang(source)[0]]
+        request = [_split_shebang(source)[0]]
         deadline_ns = self._gateway.clock.monotonic_ns() + client.front.settings.deadline_ms * NS_PER_MS
 
-        def compiled(done: Callable[[object], None], outcome: Encoded | RaftCacheError) -> None:
-            if not isinstance(outcome, Encoded) or is_error(outcome.data):
+        def compiled(done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
+            if not isinstance(outcome, EncodedReply) or is_error(outcome.data):
                 done(outcome)
                 return
             try:
-                self._loads.ask(source, lambda _: done(_sha1(source)))
+                self._loads.send(source, lambda _: done(_sha1(source)))
             except RaftCacheError as error:
                 done(error)
 
         def start(done: Callable[[object], None]) -> None:
-            self._interpreter.run(Script(request, client.id, deadline_ns, lambda _: [], partial(compiled, done)))
+            self._interpreter.run(ScriptRun(request, client.id, deadline_ns, lambda _: [], partial(compiled, done)))
 
-        return Later(start)
+        return DeferredReply(start)
 
-    def _exists(self, client: Client, arguments: list[bytes]) -> object:
-        return [int(keyword(name).lower() in self._texts) for name in arguments[2:]]
+    def _exists(self, client: RedisClient, arguments: list[bytes]) -> object:
+        return [int(keyword(name).lower() in self._cache) for name in arguments[2:]]
 
-    def _flush(self, client: Client, arguments: list[bytes]) -> object:
+    def _flush(self, client: RedisClient, arguments: list[bytes]) -> object:
         if [keyword(option) for option in arguments[2:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-        return Later(lambda done: self._flushes.ask(b"", lambda _: done("OK")))
+        return DeferredReply(lambda done: self._flushes.send(b"", lambda _: done("OK")))
 
 
-def _unknown(view: View, arguments: list[bytes]) -> object:
+def _noscript(view: SlotView, arguments: list[bytes]) -> object:
     raise CommandError(_NOSCRIPT)
 
 
-def _kill(client: Client, arguments: list[bytes]) -> object:
+def _kill(client: RedisClient, arguments: list[bytes]) -> object:
     raise CommandError("NOTBUSY No scripts in execution right now.")
 
 
-def _keys(arguments: list[bytes]) -> list[bytes]:
-    count = integer(arguments[2])
+def _eval_keys(arguments: list[bytes]) -> list[bytes]:
+    count = parse_integer(arguments[2])
     if count < 0:
         raise CommandError("ERR Number of keys can't be negative")
     if count > len(arguments) - 3:
@@ -235,7 +235,7 @@ def _keys(arguments: list[bytes]) -> list[bytes]:
     return arguments[3 : 3 + count]
 
 
-def _without_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
+def _split_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
     """The code, and the flags of a first line `#!lua flags=a,b`."""
     if not source.startswith(b"#!"):
         return source, []

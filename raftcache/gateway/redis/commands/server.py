@@ -5,11 +5,11 @@ from typing import Final
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.commands.databases import DATABASES
 from raftcache.gateway.redis.commands.info import REDIS_VERSION
-from raftcache.gateway.redis.dispatch.client import Client
-from raftcache.gateway.redis.execution.command_table import Command, integer, wrong_arity
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import RedisCommand, parse_integer, wrong_arity
 from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.protocol.patterns import Pattern
-from raftcache.gateway.redis.protocol.replies import SYNTAX, CommandError, keyword, refusal, text, verbatim
+from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal, text, verbatim
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.statemachine.model.limits import KvLimits
 
@@ -20,10 +20,10 @@ SETTING_PATTERN_BYTES_MAX: Final = 128
 # --- The connection ---------------------------------------------------------------------------------------------------
 
 
-def _hello(client: Client, arguments: list[bytes]) -> object:
+def _hello(client: RedisClient, arguments: list[bytes]) -> object:
     protocol, name = client.protocol, client.name
     if len(arguments) > 1:
-        protocol = integer(arguments[1], "ERR Protocol version is not an integer or out of range")
+        protocol = parse_integer(arguments[1], "ERR Protocol version is not an integer or out of range")
         if protocol not in (2, 3):
             raise CommandError("NOPROTO unsupported protocol version")
     at = 2
@@ -33,7 +33,7 @@ def _hello(client: Client, arguments: list[bytes]) -> object:
             _auth(client, arguments[at : at + 3])
             at += 3
         elif option == b"SETNAME" and at + 1 < len(arguments):
-            name = _printable(arguments[at + 1], "Client names")
+            name = _check_printable(arguments[at + 1], "Client names")
             at += 2
         else:
             raise CommandError(f"ERR Syntax error in HELLO option '{text(arguments[at])}'")
@@ -49,10 +49,10 @@ def _hello(client: Client, arguments: list[bytes]) -> object:
     }
 
 
-def _auth(client: Client, arguments: list[bytes]) -> object:
+def _auth(client: RedisClient, arguments: list[bytes]) -> object:
     """As a Redis without a password: its one user, `default`, takes any."""
     if len(arguments) > 3:
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
     if len(arguments) == 2:
         raise CommandError(
             "ERR AUTH <password> called without any password configured for the default user. "
@@ -69,31 +69,31 @@ def _ping(caller: object, arguments: list[bytes]) -> object:
     return arguments[1] if len(arguments) == 2 else "PONG"
 
 
-def _ping_served(client: Client, arguments: list[bytes]) -> object:
+def _ping_client(client: RedisClient, arguments: list[bytes]) -> object:
     reply = _ping(client, arguments)
-    return [b"pong", b"".join(arguments[1:])] if client.only_listens() else reply
+    return [b"pong", b"".join(arguments[1:])] if client.is_resp2_subscriber() else reply
 
 
-def _quit(client: Client, arguments: list[bytes]) -> object:
+def _quit(client: RedisClient, arguments: list[bytes]) -> object:
     client.connection.quit()
     return "OK"
 
 
-def _reset(client: Client, arguments: list[bytes]) -> object:
+def _reset(client: RedisClient, arguments: list[bytes]) -> object:
     client.reset()
     return "RESET"
 
 
-def _set_name(client: Client, arguments: list[bytes]) -> object:
-    client.name = _printable(arguments[2], "Client names")
+def _set_name(client: RedisClient, arguments: list[bytes]) -> object:
+    client.name = _check_printable(arguments[2], "Client names")
     return "OK"
 
 
-def _set_info(client: Client, arguments: list[bytes]) -> object:
+def _set_info(client: RedisClient, arguments: list[bytes]) -> object:
     attribute = keyword(arguments[2]).lower()
     if attribute not in (b"lib-name", b"lib-ver"):
         raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
-    client.library[attribute] = _printable(arguments[3], text(attribute))
+    client.library[attribute] = _check_printable(arguments[3], text(attribute))
     return "OK"
 
 
@@ -102,20 +102,20 @@ def _check_names(arguments: list[bytes], limits: KvLimits) -> None:
         raise refusal("ERR Client names and attributes cannot be longer than 1024 bytes.")
 
 
-def _printable(name: bytes, what: str) -> bytes:
+def _check_printable(name: bytes, what: str) -> bytes:
     if name.translate(None, _PRINTABLE):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name
 
 
-def _no_evict(client: Client, arguments: list[bytes]) -> object:
+def _no_evict(client: RedisClient, arguments: list[bytes]) -> object:
     """Accepted without effect: no client may take a node's memory."""
     if keyword(arguments[2]) not in (b"ON", b"OFF"):
-        raise CommandError(SYNTAX)
+        raise CommandError(SYNTAX_ERROR)
     return "OK"
 
 
-def _describe(client: Client) -> str:
+def _describe_client(client: RedisClient) -> str:
     connection, transaction, now_ns = client.connection, client.transaction, client.front.gateway.clock.monotonic_ns()
     fields = {
         "id": client.id,
@@ -123,7 +123,7 @@ def _describe(client: Client) -> str:
         "laddr": connection.local_address,
         "fd": connection.descriptor,
         "name": client.name.decode(),
-        "age": (now_ns - connection.born_ns) // NS_PER_SECOND,
+        "age": (now_ns - connection.opened_ns) // NS_PER_SECOND,
         "idle": (now_ns - connection.active_ns) // NS_PER_SECOND,
         "flags": "x" if transaction.open else "P" if client.subscriptions else "N",
         "db": client.database,
@@ -140,7 +140,7 @@ def _describe(client: Client) -> str:
         "obl": 0,
         "oll": 0,
         "omem": connection.buffered_bytes(),
-        "tot-mem": connection.held,
+        "tot-mem": connection.held_bytes,
         "events": "rw" if connection.buffered_bytes() else "r",
         "cmd": client.last_command,
         "user": "default",
@@ -152,24 +152,24 @@ def _describe(client: Client) -> str:
     return " ".join([f"{name}={value}" for name, value in fields.items()]) + "\n"
 
 
-def _list(client: Client, arguments: list[bytes]) -> object:
+def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
     clients, words = list(client.front.connected.values()), [keyword(word) for word in arguments[2:]]
     if len(words) > 1 and words[0] == b"ID":
-        wanted = {integer(word, "ERR Invalid client ID") for word in words[1:]}
+        wanted = {parse_integer(word, "ERR Invalid client ID") for word in words[1:]}
         clients = [each for each in clients if each.id in wanted]
     elif len(words) == 2 and words[0] == b"TYPE":
         if words[1] not in (b"NORMAL", b"PUBSUB", b"MASTER", b"REPLICA", b"SLAVE"):
             raise CommandError(f"ERR Unknown client type '{text(arguments[3])}'")
         clients = [each for each in clients if words[1] == (b"PUBSUB" if each.subscriptions else b"NORMAL")]
     elif words:
-        raise CommandError(SYNTAX)
-    return client.front.pacer.later(_described(clients, client.protocol))
+        raise CommandError(SYNTAX_ERROR)
+    return client.front.pacer.deferred_reply(_describe_all(clients, client.protocol))
 
 
-def _described(clients: list[Client], protocol: int) -> Steps:
+def _describe_all(clients: list[RedisClient], protocol: int) -> Steps:
     lines = []
     for each in clients:
-        lines.append(_describe(each))
+        lines.append(_describe_client(each))
         yield
     return verbatim("".join(lines), protocol)
 
@@ -177,8 +177,8 @@ def _described(clients: list[Client], protocol: int) -> Steps:
 # --- The server -------------------------------------------------------------------------------------------------------
 
 
-def _config_get(client: Client, arguments: list[bytes]) -> object:
-    bytes_max, policy = client.front.databases.limit_of(client.database)
+def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
+    bytes_max, policy = client.front.databases.memory_limit(client.database)
     settings = {
         "appendfsync": "always",
         "appendonly": "yes",
@@ -186,19 +186,19 @@ def _config_get(client: Client, arguments: list[bytes]) -> object:
         "databases": "1" if client.mode == "cluster" else str(DATABASES),
         "maxmemory": str(bytes_max),
         "maxmemory-policy": policy,
-        "maxclients": str(client.front.clients.limits.connections_max),
-        "notify-keyspace-events": client.front.keyspace.letters,
+        "maxclients": str(client.front.limiter.limits.connections_max),
+        "notify-keyspace-events": client.front.notifier.event_flags,
         "proto-max-bulk-len": str(client.front.gateway.kv_limits.value_bytes_max),
         "save": "",
         "timeout": "0",
     }
-    return client.front.pacer.later(_matching(settings, arguments[2:]))
+    return client.front.pacer.deferred_reply(_matching_settings(settings, arguments[2:]))
 
 
-def _matching(settings: dict[str, str], globs: list[bytes]) -> Steps:
+def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
     found: set[str] = set()
     for glob in globs:
-        pattern = Pattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())
+        pattern = GlobPattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())
         found.update([name for name in settings if pattern.matches(name.encode())])
         yield
     return {name.encode(): value.encode() for name, value in settings.items() if name in found}
@@ -208,32 +208,32 @@ def _time(now_ms: int) -> object:
     return [b"%d" % (now_ms // 1000), b"%d" % (now_ms % 1000 * 1000)]
 
 
-def _wait(client: Client, arguments: list[bytes]) -> object:
+def _wait(client: RedisClient, arguments: list[bytes]) -> object:
     """The followers that certainly have each answered write: with the leader, a majority."""
-    integer(arguments[1])
-    if integer(arguments[2], "ERR timeout is not an integer or out of range") < 0:
+    parse_integer(arguments[1])
+    if parse_integer(arguments[2], "ERR timeout is not an integer or out of range") < 0:
         raise CommandError("ERR timeout is negative")
     return min([len(shard.replica_nodes) // 2 for shard in client.front.gateway.routes.table().shards], default=0)
 
 
-def _row(command: Command) -> object:
-    first, last, step = command.positions
-    subcommands = [_row(each) for each in command.subcommands.values()]
+def _command_row(command: RedisCommand) -> object:
+    first, last, step = command.key_positions
+    subcommands = [_command_row(each) for each in command.subcommands.values()]
     return [command.name.encode(), command.arity, command.flags, first, last, step, [], [], [], subcommands]
 
 
-def _command_info(client: Client, arguments: list[bytes]) -> object:
+def _command_info(client: RedisClient, arguments: list[bytes]) -> object:
     commands = client.table.commands
     names = [keyword(name) for name in arguments[2:]] or list(commands)
-    rows = {name: _row(commands[name]) for name in commands.keys() & names}
+    rows = {name: _command_row(commands[name]) for name in commands.keys() & names}
     return [rows.get(name) for name in names]
 
 
-def _command_list(client: Client, arguments: list[bytes]) -> object:
+def _command_list(client: RedisClient, arguments: list[bytes]) -> object:
     return [name.lower() for name in client.table.commands]
 
 
-def _command_keys(client: Client, arguments: list[bytes]) -> object:
+def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
     try:
         command = client.table.find(arguments[2:])
     except CommandError as error:
@@ -250,36 +250,38 @@ def _command_keys(client: Client, arguments: list[bytes]) -> object:
 
 
 _ANY_TIME: Final = "loading stale"
-_OWN: Final = "noscript loading stale"
+_NO_SCRIPT: Final = "noscript loading stale"
 
-COMMANDS: Final[list[Command]] = [
-    Command("hello", -1, _OWN, check=_check_names, serve=_hello, in_multi="between"),
-    Command("auth", -2, _OWN, serve=_auth),
-    Command("ping", -1, "fast", run=_ping, serve=_ping_served),
-    Command("echo", 2, "fast", run=_ping, serve=_ping),
-    Command("quit", -1, _OWN, serve=_quit, in_multi="now"),
-    Command("reset", 1, _OWN, serve=_reset, in_multi="now"),
-    Command("client|id", 2, _OWN, serve=lambda client, _: client.id),
-    Command("client|getname", 2, _OWN, serve=lambda client, _: client.name or None),
-    Command("client|setname", 3, _OWN, check=_check_names, serve=_set_name),
-    Command("client|setinfo", 4, _OWN, check=_check_names, serve=_set_info),
-    Command("client|no-evict", 3, _OWN, serve=_no_evict),
-    Command("client|info", 2, _OWN, serve=lambda client, _: verbatim(_describe(client), client.protocol)),
-    Command("client|list", -2, _OWN, serve=_list),
-    Command("config|get", -3, _OWN, serve=_config_get),
-    Command(
+COMMANDS: Final[list[RedisCommand]] = [
+    RedisCommand("hello", -1, _NO_SCRIPT, check=_check_names, serve=_hello, in_multi="between"),
+    RedisCommand("auth", -2, _NO_SCRIPT, serve=_auth),
+    RedisCommand("ping", -1, "fast", run=_ping, serve=_ping_client),
+    RedisCommand("echo", 2, "fast", run=_ping, serve=_ping),
+    RedisCommand("quit", -1, _NO_SCRIPT, serve=_quit, in_multi="now"),
+    RedisCommand("reset", 1, _NO_SCRIPT, serve=_reset, in_multi="now"),
+    RedisCommand("client|id", 2, _NO_SCRIPT, serve=lambda client, _: client.id),
+    RedisCommand("client|getname", 2, _NO_SCRIPT, serve=lambda client, _: client.name or None),
+    RedisCommand("client|setname", 3, _NO_SCRIPT, check=_check_names, serve=_set_name),
+    RedisCommand("client|setinfo", 4, _NO_SCRIPT, check=_check_names, serve=_set_info),
+    RedisCommand("client|no-evict", 3, _NO_SCRIPT, serve=_no_evict),
+    RedisCommand(
+        "client|info", 2, _NO_SCRIPT, serve=lambda client, _: verbatim(_describe_client(client), client.protocol)
+    ),
+    RedisCommand("client|list", -2, _NO_SCRIPT, serve=_client_list),
+    RedisCommand("config|get", -3, _NO_SCRIPT, serve=_config_get),
+    RedisCommand(
         "time",
         1,
         _ANY_TIME,
         run=lambda view, _: _time(view.now_ms),
         serve=lambda client, _: _time(client.front.gateway.clock.wall_ms()),
     ),
-    Command("role", 1, _OWN, serve=lambda client, _: [b"master", 0, []]),
-    Command("wait", 3, "noscript", serve=_wait),
-    Command("command", -1, _ANY_TIME, serve=_command_info),
-    Command("command|info", -2, _ANY_TIME, serve=_command_info),
-    Command("command|count", 2, _ANY_TIME, serve=lambda client, _: len(client.table.commands)),
-    Command("command|list", 2, _ANY_TIME, serve=_command_list),
-    Command("command|docs", -2, _ANY_TIME, serve=lambda client, _: {}),
-    Command("command|getkeys", -4, _ANY_TIME, serve=_command_keys),
+    RedisCommand("role", 1, _NO_SCRIPT, serve=lambda client, _: [b"master", 0, []]),
+    RedisCommand("wait", 3, "noscript", serve=_wait),
+    RedisCommand("command", -1, _ANY_TIME, serve=_command_info),
+    RedisCommand("command|info", -2, _ANY_TIME, serve=_command_info),
+    RedisCommand("command|count", 2, _ANY_TIME, serve=lambda client, _: len(client.table.commands)),
+    RedisCommand("command|list", 2, _ANY_TIME, serve=_command_list),
+    RedisCommand("command|docs", -2, _ANY_TIME, serve=lambda client, _: {}),
+    RedisCommand("command|getkeys", -4, _ANY_TIME, serve=_command_keys),
 ]

@@ -20,16 +20,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
-from raftcache.gateway.redis.dispatch.multi_slot import Call, SlotSizes, Spread
-from raftcache.gateway.redis.dispatch.slot_request import bytes_of
-from raftcache.gateway.redis.execution.command_table import ALL_KEYS, Command, Later
-from raftcache.gateway.redis.execution.limits import ReplyRoom, check_job
+from raftcache.gateway.redis.dispatch.multi_slot import CommandCall, MultiSlotRequest, SlotSizes
+from raftcache.gateway.redis.dispatch.slot_request import command_memory
+from raftcache.gateway.redis.execution.command_table import ALL_KEYS, DeferredReply, RedisCommand
+from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
-from raftcache.gateway.redis.execution.slot_view import View
+from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
     CommandError,
-    Encoded,
+    EncodedReply,
     array,
     encode,
     error_text,
@@ -37,10 +37,10 @@ from raftcache.gateway.redis.protocol.replies import (
     refusal,
 )
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations.optimistic_commit import mark_of
+from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
+    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 QUEUED_BYTES_MAX: Final = 64 << 20
 """As much as one command may have: 200,000 SETs of 100 bytes."""
@@ -48,13 +48,13 @@ QUEUED_BYTES_MAX: Final = 64 << 20
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
 
 
-class Transaction:
+class MultiState:
     """What a client has watched and queued."""
 
     def __init__(self) -> None:
         self.open = False
         """MULTI was called."""
-        self.queued: list[Call] = []
+        self.queued: list[CommandCall] = []
         self.refused = False
         """A command could not be queued."""
         self.watched: dict[bytes, bytes] = {}
@@ -83,11 +83,11 @@ class Transaction:
             return CROSSSLOT
         return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
 
-    def queue(self, call: Call) -> Steps:
+    def queue(self, call: CommandCall) -> Steps:
         """Adds a command to the transaction, yielding while it counts the keys. Raises: `CommandError` if the queued
         commands would be too large.
         """
-        size = self.held_bytes + bytes_of(call.arguments)
+        size = self.held_bytes + command_memory(call.arguments)
         if size > QUEUED_BYTES_MAX:
             raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
         self.held_bytes = size
@@ -99,12 +99,12 @@ class Transaction:
         return None
 
 
-def on_rejected(client: Client, name: bytes, error: CommandError | RaftCacheError) -> object:
+def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:
     """Notes in the client's transaction that the command `name` was rejected before it was queued or run. Returns its reply."""
     transaction, name = client.transaction, keyword(name)
     if name == b"EXEC":
-        client.transaction = Transaction()
-        return _discarded(error)
+        client.transaction = MultiState()
+        return _execabort_error(error)
     if transaction.open:
         transaction.refused = True
     elif name == b"WATCH" and isinstance(error, RaftCacheError):
@@ -112,146 +112,146 @@ def on_rejected(client: Client, name: bytes, error: CommandError | RaftCacheErro
     return error
 
 
-def _discarded(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:
+def _execabort_error(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:
     reason = error_text(error) if isinstance(error, RaftCacheError) else str(error)
     return CommandError(f"EXECABORT Transaction discarded because of: {prefix}{reason.removeprefix('ERR ')}")
 
 
-def mark_calls(keys: list[bytes]) -> list[Call]:
+def watch_calls(keys: list[bytes]) -> list[CommandCall]:
     """Calls whose replies are the marks of the keys."""
-    return [Call(_WATCH, [b"WATCH", key], [key]) for key in keys]
+    return [CommandCall(_WATCH, [b"WATCH", key], [key]) for key in keys]
 
 
-class _Exec:
+class _RunningExec:
     """An EXEC in progress. It runs in phases: commands on keys, then the others. Only a command like SELECT begins a second one."""
 
-    def __init__(self, client: Client, transaction: Transaction, done: Callable[[object], None]) -> None:
+    def __init__(self, client: RedisClient, transaction: MultiState, done: Callable[[object], None]) -> None:
         self._client = client
         self._done = done
         self._calls = transaction.queued
         self._atomic = not transaction.why_not_atomic(with_watched=False)
-        self._room = ReplyRoom(client.front.gateway.settings.batch_reply_bytes_max)
+        self._reply_limit = RedisReplyLimit(client.front.gateway.settings.batch_reply_bytes_max)
         self._watched = transaction.watched
         self._held_bytes = transaction.held_bytes
         self._replies = [b""] * len(self._calls)
         self._next = 0
         """The first call of the next phase."""
-        self._others: deque[int] = deque()
-        client.hold(self._held_bytes)
+        self._local_commands: deque[int] = deque()
+        client.charge(self._held_bytes)
 
     def proceed(self) -> None:
         """Goes on until something must be waited for."""
         self._client.front.pacer.start(self._proceed())
 
     def _proceed(self) -> Steps:
-        while self._others or self._watched or self._next < len(self._calls):
-            if self._others:
-                place = self._others.popleft()
-                self._client.serve(self._calls[place], partial(self._on_served, place))
+        while self._local_commands or self._watched or self._next < len(self._calls):
+            if self._local_commands:
+                position = self._local_commands.popleft()
+                self._client.serve(self._calls[position], partial(self._on_served, position))
                 return None
-            places: list[int] = []
-            yield from self._next_phase(places)
-            calls = mark_calls(list(self._watched)) + [self._calls[place] for place in places]
+            positions: list[int] = []
+            yield from self._next_phase(positions)
+            calls = watch_calls(list(self._watched)) + [self._calls[position] for position in positions]
             if calls:
-                spread = Spread(self._client, calls, partial(self._on_spread, places))
-                yield from spread.start(list(self._watched.values()))
+                multi_slot = MultiSlotRequest(self._client, calls, partial(self._on_keys_done, positions))
+                yield from multi_slot.start(list(self._watched.values()))
                 return None
         if len(self._replies) <= AT_ONCE_MAX:
-            self._finish(Encoded(array(self._replies)))
+            self._finish(EncodedReply(array(self._replies)))
         else:
             self._client.front.pacer.run(array_in_steps(self._replies), self._finish)
         return None
 
-    def _next_phase(self, places: list[int]) -> Steps:
+    def _next_phase(self, positions: list[int]) -> Steps:
         """Sorts the next queued commands, up to and including one that divides the transaction into phases.
 
-        The indexes of commands on keys are appended to `places`, and those of all other commands to `_others`.
+        The indexes of commands on keys are appended to `positions`, and those of all other commands to `_local_commands`.
         """
         while self._next < len(self._calls):
             command = self._calls[self._next].command
             if command.serve is None:
-                places.append(self._next)
+                positions.append(self._next)
             else:
-                self._others.append(self._next)
+                self._local_commands.append(self._next)
             self._next += 1
             if command.in_multi == "between":
                 break
             yield
         return None
 
-    def _on_spread(self, places: list[int], spread: Spread) -> None:
-        marks, replies = list(self._watched.values()), spread.replies
+    def _on_keys_done(self, positions: list[int], multi_slot: MultiSlotRequest) -> None:
+        versions, replies = list(self._watched.values()), multi_slot.replies
         self._watched = {}
-        if spread.failure is not None and self._atomic:
-            self._finish(spread.failure)
-        elif replies[: len(marks)] != marks:
-            self._finish(_aborted(self._client))
+        if multi_slot.failure is not None and self._atomic:
+            self._finish(multi_slot.failure)
+        elif replies[: len(versions)] != versions:
+            self._finish(_watch_aborted_reply(self._client))
         else:
-            self._client.front.pacer.start(self._note_all(places, replies[len(marks) :]))
+            self._client.front.pacer.start(self._store_replies(positions, replies[len(versions) :]))
 
-    def _note_all(self, places: list[int], replies: list[bytes]) -> Steps:
-        for place, reply in zip(places, replies, strict=True):
-            self._note(place, reply)
+    def _store_replies(self, positions: list[int], replies: list[bytes]) -> Steps:
+        for position, reply in zip(positions, replies, strict=True):
+            self._store_reply(position, reply)
             yield
         yield from self._proceed()
         return None
 
-    def _on_served(self, place: int, reply: object) -> None:
-        self._note(place, encode(reply, self._client.protocol))
+    def _on_served(self, position: int, reply: object) -> None:
+        self._store_reply(position, encode(reply, self._client.protocol))
         # Not at once: thousands of such commands would overflow the stack.
         self._client.front.loop.call_soon(self.proceed)
 
-    def _note(self, place: int, reply: bytes) -> None:
+    def _store_reply(self, position: int, reply: bytes) -> None:
         if not self._client.connection.lost:
-            reply = self._replies[place] = self._room.fit(reply, wrote=self._calls[place].command.writes)
+            reply = self._replies[position] = self._reply_limit.fit(reply, wrote=self._calls[position].command.writes)
             self._held_bytes += len(reply)
-            self._client.hold(len(reply))
+            self._client.charge(len(reply))
 
     def _finish(self, reply: object) -> None:
-        self._client.hold(-self._held_bytes)
+        self._client.charge(-self._held_bytes)
         self._done(reply)
-        _free(self._client, self._calls)
+        _free_commands(self._client, self._calls)
 
 
-def _free(client: Client, queued: list[Call]) -> None:
+def _free_commands(client: RedisClient, queued: list[CommandCall]) -> None:
     """Frees the commands of a transaction that is over. Those of a long one are freed over several turns of the event loop."""
     if len(queued) > AT_ONCE_MAX:
         client.front.pacer.start(clear_in_steps(queued))
 
 
-def _aborted(client: Client) -> object:
-    return None if client.protocol == 3 else Encoded(b"*-1\r\n")
+def _watch_aborted_reply(client: RedisClient) -> object:
+    return None if client.protocol == 3 else EncodedReply(b"*-1\r\n")
 
 
-def _multi(client: Client, arguments: list[bytes]) -> object:
+def _multi(client: RedisClient, arguments: list[bytes]) -> object:
     if client.transaction.open:
         raise CommandError("ERR MULTI calls can not be nested")
     client.transaction.open = True
     return "OK"
 
 
-def _exec(client: Client, arguments: list[bytes]) -> object:
+def _exec(client: RedisClient, arguments: list[bytes]) -> object:
     transaction = client.transaction
     if not transaction.open:
         raise CommandError("ERR EXEC without MULTI")
-    client.transaction = Transaction()
+    client.transaction = MultiState()
     reply: object = None
     try:
         reply = _exec_or_abort(client, transaction)
     finally:
-        if not isinstance(reply, Later):
-            _free(client, transaction.queued)
+        if not isinstance(reply, DeferredReply):
+            _free_commands(client, transaction.queued)
     return reply
 
 
-def _exec_or_abort(client: Client, transaction: Transaction) -> object:
+def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
     if transaction.refused:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     failure = transaction.watch_failure
     if isinstance(failure, (InvalidRequest, PermissionDenied)):
-        raise _discarded(failure, "a refused WATCH: ")
+        raise _execabort_error(failure, "a refused WATCH: ")
     if failure is not None:
-        return _aborted(client)
+        return _watch_aborted_reply(client)
     if transaction.watched and transaction.namespace != client.namespace:
         raise CommandError(_OTHER_DATABASE)
     if transaction.watched or client.strict:
@@ -261,23 +261,23 @@ def _exec_or_abort(client: Client, transaction: Transaction) -> object:
         try:
             transaction.sizes.check(client.front.gateway.kv_limits)
         except InvalidRequest as error:
-            raise _discarded(error) from None
-    return Later(lambda done: _Exec(client, transaction, done).proceed())
+            raise _execabort_error(error) from None
+    return DeferredReply(lambda done: _RunningExec(client, transaction, done).proceed())
 
 
-def _discard(client: Client, arguments: list[bytes]) -> object:
+def _discard(client: RedisClient, arguments: list[bytes]) -> object:
     if not client.transaction.open:
         raise CommandError("ERR DISCARD without MULTI")
-    _free(client, client.transaction.queued)
+    _free_commands(client, client.transaction.queued)
     return _unwatch(client, arguments)
 
 
-def _unwatch(client: Client, arguments: list[bytes]) -> object:
-    client.transaction = Transaction()
+def _unwatch(client: RedisClient, arguments: list[bytes]) -> object:
+    client.transaction = MultiState()
     return "OK"
 
 
-def _watch(client: Client, arguments: list[bytes]) -> object:
+def _watch(client: RedisClient, arguments: list[bytes]) -> object:
     transaction, keys = client.transaction, arguments[1:]
     if transaction.open:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
@@ -286,35 +286,37 @@ def _watch(client: Client, arguments: list[bytes]) -> object:
     if slot_of(next(iter(transaction.watched), keys[0])) != slot_of(keys[0]):
         return on_rejected(client, arguments[0], refusal(CROSSSLOT))
     try:
-        check_job(keys=len(transaction.watched) + len(set(keys).difference(transaction.watched)))
+        check_call_size(keys=len(transaction.watched) + len(set(keys).difference(transaction.watched)))
     except InvalidRequest as error:
         return on_rejected(client, arguments[0], error)
 
-    def note(done: Callable[[object], None], spread: Spread) -> None:
-        if spread.failure is None:
+    def note(done: Callable[[object], None], multi_slot: MultiSlotRequest) -> None:
+        if multi_slot.failure is None:
             transaction.namespace = client.namespace
-            transaction.held_bytes += 3 * bytes_of(keys)  # with marks and their table
-            for key, mark in zip(keys, spread.replies, strict=True):
-                transaction.watched.setdefault(key, mark)
+            transaction.held_bytes += 3 * command_memory(keys)  # with marks and their table
+            for key, version in zip(keys, multi_slot.replies, strict=True):
+                transaction.watched.setdefault(key, version)
         else:
-            transaction.watch_failure = spread.failure
-        done(spread.failure or "OK")
+            transaction.watch_failure = multi_slot.failure
+        done(multi_slot.failure or "OK")
 
-    return Later(lambda done: client.front.pacer.start(Spread(client, mark_calls(keys), partial(note, done)).start()))
+    return DeferredReply(
+        lambda done: client.front.pacer.start(MultiSlotRequest(client, watch_calls(keys), partial(note, done)).start())
+    )
 
 
-def _mark(view: View, arguments: list[bytes]) -> object:
+def _key_version(view: SlotView, arguments: list[bytes]) -> object:
     entry = view.stored(arguments[1])
-    return view.revision if entry is None else mark_of(entry)
+    return view.revision if entry is None else version_tag_of(entry)
 
 
 _FLAGS: Final = "noscript loading stale fast"
-_WATCH: Final = Command("watch", -2, _FLAGS, ALL_KEYS, _mark, serve=_watch, in_multi="now")
+_WATCH: Final = RedisCommand("watch", -2, _FLAGS, ALL_KEYS, _key_version, serve=_watch, in_multi="now")
 
-COMMANDS: Final[list[Command]] = [
-    Command("multi", 1, _FLAGS, serve=_multi, in_multi="now"),
-    Command("exec", 1, "noscript loading stale", serve=_exec, in_multi="now"),
-    Command("discard", 1, _FLAGS, serve=_discard, in_multi="now"),
-    Command("unwatch", 1, _FLAGS, serve=_unwatch),
+COMMANDS: Final[list[RedisCommand]] = [
+    RedisCommand("multi", 1, _FLAGS, serve=_multi, in_multi="now"),
+    RedisCommand("exec", 1, "noscript loading stale", serve=_exec, in_multi="now"),
+    RedisCommand("discard", 1, _FLAGS, serve=_discard, in_multi="now"),
+    RedisCommand("unwatch", 1, _FLAGS, serve=_unwatch),
     _WATCH,
 ]

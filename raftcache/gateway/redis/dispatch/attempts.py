@@ -5,7 +5,7 @@ An attempt that only waits at a living leader is left alone, however long it wai
 longer. An attempt is given up, and may then be sent again, in two cases:
 
 - another node leads its shard now;
-- its leader is silent: that node has answered none of this node's attempts for `SILENCE_NS`.
+- its leader is silent: that node has answered none of this node's attempts for `SILENCE_TIMEOUT_NS`.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.request import Request
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.server import RedisFront
+    from raftcache.gateway.redis.server import RedisServer
 
-CHECK_NS: Final = 100 * NS_PER_MS
+CHECK_INTERVAL_NS: Final = 100 * NS_PER_MS
 """The time between two checks of the attempts: one Raft tick."""
-SILENCE_NS: Final = 1_000 * NS_PER_MS
+SILENCE_TIMEOUT_NS: Final = 1_000 * NS_PER_MS
 """How long a leader may answer nothing before attempts are given up: about an election timeout. It is counted in
 checks, so a pause of this node itself does not count as silence."""
 
@@ -39,7 +39,7 @@ class Attempt:
         self.shard = shard
         self.leader = leader
         """The node that led the shard when the attempt left; None while no leader is known."""
-        self.silence_ns = silence_ns
+        self.silence_timeout_ns = silence_ns
         """How long the leader may be silent."""
         self.silent_ns = 0
         """How long the leader has been silent."""
@@ -47,21 +47,21 @@ class Attempt:
         """The request that was submitted to this node. It is None for a job, which goes through the relay instead."""
 
 
-class Attempts:
+class AttemptTracker:
     """Tracks the unanswered requests from this node's Redis ports to shard leaders, and gives one up if its leader
     changes or falls silent.
     """
 
-    def __init__(self, front: RedisFront, on_job_lost: Callable[[Attempt], None]) -> None:
-        """Creates an empty tracker. `on_job_lost` is called when an attempt without a `request` is given up; the node
+    def __init__(self, front: RedisServer, on_call_lost: Callable[[Attempt], None]) -> None:
+        """Creates an empty tracker. `on_call_lost` is called when an attempt without a `request` is given up; the node
         fails the other attempts itself.
         """
         self._front = front
-        self._on_job_lost = on_job_lost
-        self._flying: dict[Attempt, None] = {}
+        self._on_call_lost = on_call_lost
+        self._in_flight: dict[Attempt, None] = {}
         self._leaders: dict[ShardId, NodeId | None] = {}
         """The leaders that were looked up in this turn."""
-        self._heard: set[NodeId | None] = set()
+        self._responsive: set[NodeId | None] = set()
         """The leaders that have answered since the last check."""
         self._checking = False
 
@@ -73,23 +73,23 @@ class Attempts:
         """Registers and returns an attempt to send `owner` to the leader of `shard`.
 
         `waited_ns` is the time since the first attempt. The leader may be silent for half of that, and at least for
-        `SILENCE_NS`.
+        `SILENCE_TIMEOUT_NS`.
         """
-        attempt = Attempt(owner, shard, self._leader_of(shard), max(SILENCE_NS, waited_ns // 2))
-        self._flying[attempt] = None
+        attempt = Attempt(owner, shard, self._leader_of(shard), max(SILENCE_TIMEOUT_NS, waited_ns // 2))
+        self._in_flight[attempt] = None
         if not self._checking:
             self._checking = True
-            self._front.loop.call_later(CHECK_NS / NS_PER_SECOND, self._check)
+            self._front.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
         return attempt
 
     def end(self, attempt: Attempt, *, answered: bool) -> bool:
         """Removes an attempt, and returns whether it was still in flight. `answered` says that its outcome came from the leader."""
         if answered:
-            self._heard.add(attempt.leader)
+            self._responsive.add(attempt.leader)
         attempt.request = None
-        if attempt not in self._flying:
+        if attempt not in self._in_flight:
             return False
-        del self._flying[attempt]
+        del self._in_flight[attempt]
         return True
 
     def _leader_of(self, shard: ShardId) -> NodeId | None:
@@ -102,30 +102,30 @@ class Attempts:
 
     def _check(self) -> None:
         self.begin_turn()
-        heard, self._heard = self._heard, set()
+        responsive, self._responsive = self._responsive, set()
         # If this node leads, then nothing can be lost on the way.
-        heard.add(self._front.relay.node)
-        lost = [attempt for attempt in self._flying if self._is_lost(attempt, heard)]
+        responsive.add(self._front.relay.node)
+        lost = [attempt for attempt in self._in_flight if self._is_lost(attempt, responsive)]
         for shard in {attempt.shard for attempt in lost if attempt.leader == self._leader_of(attempt.shard)}:
-            self._front.relay.doubt_leader(shard)
+            self._front.relay.invalidate_leader(shard)
         for attempt in lost:
             if attempt.request is None:
-                self._on_job_lost(attempt)
+                self._on_call_lost(attempt)
             else:
                 attempt.request.deadline_ns = 0
-        self._checking = bool(self._flying)
+        self._checking = bool(self._in_flight)
         if self._checking:
-            self._front.loop.call_later(CHECK_NS / NS_PER_SECOND, self._check)
+            self._front.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
         # Writes that wait for room in a session have deadlines too.
         self._front.schedule()
 
-    def _is_lost(self, attempt: Attempt, heard: set[NodeId | None]) -> bool:
+    def _is_lost(self, attempt: Attempt, responsive: set[NodeId | None]) -> bool:
         leader = self._leader_of(attempt.shard)
-        if attempt.leader is None or (attempt.request is not None and not attempt.request.begun):
+        if attempt.leader is None or (attempt.request is not None and not attempt.request.started):
             # It has not left yet. The node sends it to whichever leader there will be.
             attempt.leader, attempt.silent_ns = leader, 0
             return False
         if leader is not None and leader != attempt.leader:
             return True
-        attempt.silent_ns = 0 if leader is not None and leader in heard else attempt.silent_ns + CHECK_NS
-        return attempt.silent_ns >= attempt.silence_ns
+        attempt.silent_ns = 0 if leader is not None and leader in responsive else attempt.silent_ns + CHECK_INTERVAL_NS
+        return attempt.silent_ns >= attempt.silence_timeout_ns

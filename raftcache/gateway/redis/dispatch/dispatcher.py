@@ -31,14 +31,20 @@ from raftcache.errors import (
 )
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import failure_of
-from raftcache.gateway.redis.dispatch.attempts import Attempt, Attempts
-from raftcache.gateway.redis.dispatch.slot_request import Session, Work, bytes_of_all
-from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, Outlet
-from raftcache.gateway.redis.execution.leader_call import CONTENDED, TOPIC, Job, decode_outcome, encode_job
-from raftcache.gateway.redis.execution.limits import check_job
+from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
+from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest, commands_memory
+from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue
+from raftcache.gateway.redis.execution.leader_call import (
+    CONTENDED,
+    TOPIC,
+    LeaderCall,
+    decode_leader_result,
+    encode_leader_call,
+)
+from raftcache.gateway.redis.execution.limits import check_call_size
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.ids import ShardId
-from raftcache.shard.replica.batch_results import ONE_BY_ONE
+from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
@@ -54,43 +60,43 @@ from raftcache.statemachine.operations import (
 from raftcache.time_budget import TimeBudget
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.server import RedisFront
+    from raftcache.gateway.redis.server import RedisServer
 
-PAUSE_SECONDS: Final = 0.02
+RETRY_DELAY_SECONDS: Final = 0.02
 """Before another attempt."""
 
 
-class _Puts:
+class _PutGroup:
     """Plain puts with successive numbers, and the same TTL and namespace."""
 
     def __init__(self, first: Put) -> None:
-        self.works: list[Work] = []
+        self.slot_requests: list[SlotRequest] = []
         self.operation = PutMany([], [], first.ttl_ms, first.namespace)
         self.size = 0
 
 
-class Courier:
+class Dispatcher:
     """See the module. One per node."""
 
-    def __init__(self, front: RedisFront, gateway: Gateway, deadline_ms: int) -> None:
+    def __init__(self, front: RedisServer, gateway: Gateway, deadline_ms: int) -> None:
         self._front = front
         self._gateway = gateway
-        self._patience_ns = deadline_ms * NS_PER_MS
+        self._timeout_ns = deadline_ms * NS_PER_MS
         self._budget = TimeBudget(gateway.clock, front.settings.turn_ns)
         self._now_ns = 0
         """Of this turn."""
-        self._due: list[Work] = []
-        self._paused: list[Work] = []
-        self._outlets: dict[tuple[ShardId, bool], Outlet] = {}
-        """The queues of writes, by shard and by whether their replies are always small (`Work.small_reply`)."""
-        self._backed_up: dict[Outlet, None] = {}
+        self._due: list[SlotRequest] = []
+        self._backing_off: list[SlotRequest] = []
+        self._write_queues: dict[tuple[ShardId, bool], WriteQueue] = {}
+        """The queues of writes, by shard and by whether their replies are always small (`SlotRequest.small_reply`)."""
+        self._nonempty_queues: dict[WriteQueue, None] = {}
         """Those at which writes wait."""
-        self._attempts = Attempts(front, self._on_job_lost)
+        self._attempts = AttemptTracker(front, self._on_call_lost)
         self._requests: list[Request] = []
 
-    def send(self, work: Work) -> None:
+    def send(self, slot_request: SlotRequest) -> None:
         """The work succeeds or fails in a later turn, by the deadline."""
-        self._due.append(work)
+        self._due.append(slot_request)
         self._front.schedule()
 
     # --- Out ----------------------------------------------------------------------------------------------------------
@@ -105,134 +111,136 @@ class Courier:
         if self._due:
             due, self._due = self._due, []
             self._route(due)
-        for outlet in list(self._backed_up):
-            waiting = len(outlet.waiting)
-            if outlet.session is not None:
-                self._number(outlet, outlet.session)
-                self._refuse_overdue(outlet)
-            elif outlet.waiting and not outlet.opening:
-                outlet.opening = True
-                deadline_ns = outlet.waiting[0].begun_ns + self._patience_ns
-                self._submit(Request(outlet, OpenSession(), SHARD_WIDE, deadline_ns, outlet.shard), outlet.shard)
-            del self._backed_up[outlet]
-            if outlet.waiting:
-                self._backed_up[outlet] = None
-            if len(outlet.waiting) < waiting and self._backed_up and self._budget.spent():
+        for queue in list(self._nonempty_queues):
+            waiting = len(queue.waiting)
+            if queue.session is not None:
+                self._send_writes(queue, queue.session)
+                self._refuse_overdue(queue)
+            elif queue.waiting and not queue.opening:
+                queue.opening = True
+                deadline_ns = queue.waiting[0].begun_ns + self._timeout_ns
+                self._submit(Request(queue, OpenSession(), SHARD_WIDE, deadline_ns, queue.shard), queue.shard)
+            del self._nonempty_queues[queue]
+            if queue.waiting:
+                self._nonempty_queues[queue] = None
+            if len(queue.waiting) < waiting and self._nonempty_queues and self._budget.spent():
                 self._front.schedule()
                 break
         if self._requests:
             requests, self._requests = self._requests, []
             self._gateway.node.submit(requests, self)
 
-    def _route(self, works: list[Work]) -> None:
+    def _route(self, slot_requests: list[SlotRequest]) -> None:
         owners = self._gateway.routes.slot_owners()
         name, namespace = "", 0
-        for place, work in enumerate(works):
-            if place and work.shortcut is None and self._budget.spent():
+        for place, slot_request in enumerate(slot_requests):
+            if place and slot_request.native_op is None and self._budget.spent():
                 # Only jobs take long here.
-                self._due = works[place:] + self._due
+                self._due = slot_requests[place:] + self._due
                 self._front.schedule()
                 return
-            work.begun_ns = work.begun_ns or self._now_ns
-            if work.session is not None:
-                self._attempt(work, work.session.shard)
+            slot_request.begun_ns = slot_request.begun_ns or self._now_ns
+            if slot_request.session is not None:
+                self._send_attempt(slot_request, slot_request.session.shard)
                 continue
-            if work.late:
-                self._fail(work, DeadlineExpired("the deadline passed while it waited for other slots"))
+            if slot_request.timed_out:
+                self._fail(slot_request, DeadlineExpired("the deadline passed while it waited for other slots"))
                 continue
-            shard, work.operation = owners[work.slot], None
+            shard, slot_request.operation = owners[slot_request.slot], None
             try:
-                if work.client.namespace != name:
+                if slot_request.client.namespace != name:
                     self._front.relay.require_cluster()
-                    namespace = self._gateway.routes.namespace(work.client.namespace)
-                    name = work.client.namespace
-                work.namespace = namespace
+                    namespace = self._gateway.routes.namespace(slot_request.client.namespace)
+                    name = slot_request.client.namespace
+                slot_request.namespace = namespace
                 if shard < 0:
-                    raise Unavailable(f"this node knows no shard that owns slot {work.slot}")
-                self._prepare(work)
+                    raise Unavailable(f"this node knows no shard that owns slot {slot_request.slot}")
+                self._prepare(slot_request)
             except CommandError as error:
-                self._succeed(work, [encode(error, work.client.protocol)])
+                self._succeed(slot_request, [encode(error, slot_request.client.protocol)])
             except RaftCacheError as failure:
-                self._on_error(work, failure)
+                self._on_error(slot_request, failure)
             else:
-                if work.writes:
-                    self._line_up(work, shard)
+                if slot_request.writes:
+                    self._queue_write(slot_request, shard)
                 else:
-                    self._attempt(work, shard)
+                    self._send_attempt(slot_request, shard)
 
-    def _prepare(self, work: Work) -> None:
+    def _prepare(self, slot_request: SlotRequest) -> None:
         """Takes the shortcut if there is one. Raises: `CommandError`, `RaftCacheError`."""
-        if work.shortcut is None:
+        if slot_request.native_op is None:
             # Each command has at least one argument. This refuses a huge job before anything walks through it.
-            check_job(arguments=len(work.commands))
+            check_call_size(arguments=len(slot_request.commands))
             return
-        operation = work.shortcut.operation(work.commands[0])
+        operation = slot_request.native_op.operation(slot_request.commands[0])
         if operation is not None:
-            operation.namespace = work.namespace  # type: ignore[misc] # a field of each subclass
+            operation.namespace = slot_request.namespace  # type: ignore[misc] # a field of each subclass
             # Key and value of a put have been checked, and `check` would hash the key again.
-            if work.writes and type(operation) is not Put:
+            if slot_request.writes and type(operation) is not Put:
                 operation.check(self._gateway.kv_limits)
-            work.operation = operation
+            slot_request.operation = operation
 
-    def _line_up(self, work: Work, shard: ShardId) -> None:
-        operation, limits = work.operation, self._gateway.kv_limits
+    def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
+        operation, limits = slot_request.operation, self._gateway.kv_limits
         if operation is None:
-            work.size, work.small_reply = bytes_of_all(work.commands), False
+            slot_request.size, slot_request.small_reply = commands_memory(slot_request.commands), False
         else:
-            work.size = operation.request_bytes()
-            work.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
-        outlet = self._outlets.get((shard, work.small_reply))
-        if outlet is None:
-            outlet = self._outlets[shard, work.small_reply] = Outlet(shard, limits)
-        outlet.add(work)
-        self._backed_up[outlet] = None
+            slot_request.size = operation.request_bytes()
+            slot_request.small_reply = operation.reply_bytes_max(limits.value_bytes_max) <= SMALL_REPLY_BYTES_MAX
+        queue = self._write_queues.get((shard, slot_request.small_reply))
+        if queue is None:
+            queue = self._write_queues[shard, slot_request.small_reply] = WriteQueue(shard, limits)
+        queue.add(slot_request)
+        self._nonempty_queues[queue] = None
 
-    def _refuse_overdue(self, outlet: Outlet) -> None:
-        """Fails the writes that have waited in `outlet` for three quarters of their timeout. If they were sent now,
+    def _refuse_overdue(self, queue: WriteQueue) -> None:
+        """Fails the writes that have waited in `queue` for three quarters of their timeout. If they were sent now,
         they would probably end as UNCERTAIN.
         """
-        while outlet.waiting and self._now_ns - outlet.waiting[0].begun_ns > self._patience_ns * 3 // 4:
-            work = outlet.waiting.popleft()
-            work.client.lanes.give_up()
-            self._fail(work, DeadlineExpired(f"too many earlier writes wait for shard {outlet.shard}"))
+        while queue.waiting and self._now_ns - queue.waiting[0].begun_ns > self._timeout_ns * 3 // 4:
+            slot_request = queue.waiting.popleft()
+            slot_request.client.slot_queues.time_out_overflow()
+            self._fail(slot_request, DeadlineExpired(f"too many earlier writes wait for shard {queue.shard}"))
 
-    def _number(self, outlet: Outlet, session: Session) -> None:
+    def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
         """Gives waiting writes sequence numbers of `session` and sends them, until the session is full. Consecutive
         plain puts are sent as one request.
         """
         limits = self._gateway.kv_limits
-        puts: _Puts | None = None
-        while (work := outlet.take(session)) is not None:
-            put = work.operation
+        puts: _PutGroup | None = None
+        while (slot_request := queue.pop_next(session)) is not None:
+            put = slot_request.operation
             if not isinstance(put, Put) or not put.is_plain():
-                self._attempt_puts(puts, session.shard)
+                self._send_puts(puts, session.shard)
                 puts = None
-                self._attempt(work, session.shard)
+                self._send_attempt(slot_request, session.shard)
                 continue
             if (
                 puts is None
                 or put.ttl_ms != puts.operation.ttl_ms
                 or put.namespace != puts.operation.namespace
-                or puts.size + work.size > limits.value_bytes_max
+                or puts.size + slot_request.size > limits.value_bytes_max
             ):
-                self._attempt_puts(puts, session.shard)
-                puts = _Puts(put)
-            puts.works.append(work)
+                self._send_puts(puts, session.shard)
+                puts = _PutGroup(put)
+            puts.slot_requests.append(slot_request)
             puts.operation.keys.append(put.key)
             puts.operation.values.append(put.value)
-            puts.size += work.size
-        self._attempt_puts(puts, session.shard)
+            puts.size += slot_request.size
+        self._send_puts(puts, session.shard)
 
-    def _attempt_puts(self, puts: _Puts | None, shard: ShardId) -> None:
+    def _send_puts(self, puts: _PutGroup | None, shard: ShardId) -> None:
         if puts is None:
             return
-        first = puts.works[0]
-        if len(puts.works) == 1:
-            self._attempt(first, shard)
+        first = puts.slot_requests[0]
+        if len(puts.slot_requests) == 1:
+            self._send_attempt(first, shard)
             return
-        # `ordered` keeps the node from retrying: it would take `ONE_BY_ONE` for a refusal without effect.
-        deadline_ns = first.begun_ns + self._patience_ns
-        self._submit(Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _stamp(first), ordered=True), shard)
+        # `ordered` keeps the node from retrying: it would take `RETRY_PUTS_SINGLY` for a refusal without effect.
+        deadline_ns = first.begun_ns + self._timeout_ns
+        self._submit(
+            Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _session_stamp(first), ordered=True), shard
+        )
 
     def _submit(self, request: Request, shard: ShardId) -> None:
         """Queues a request for the node, and starts tracking it as an `Attempt`.
@@ -245,34 +253,45 @@ class Courier:
         self._requests.append(request)
 
     def _waited_ns(self, deadline_ns: int) -> int:
-        return self._now_ns - (deadline_ns - self._patience_ns)
+        return self._now_ns - (deadline_ns - self._timeout_ns)
 
-    def _attempt(self, work: Work, shard: ShardId) -> None:
-        deadline_ns, stamp, client = work.begun_ns + self._patience_ns, _stamp(work), work.client
-        work.oldest = stamp is not None and stamp.sequence == stamp.first_unacked
-        if work.operation is not None:
-            consistency = Consistency.LINEARIZABLE if work.writes else client.consistency
-            self._submit(Request(work, work.operation, work.slot, deadline_ns, shard, stamp, consistency), shard)
+    def _send_attempt(self, slot_request: SlotRequest, shard: ShardId) -> None:
+        deadline_ns, stamp, client = (
+            slot_request.begun_ns + self._timeout_ns,
+            _session_stamp(slot_request),
+            slot_request.client,
+        )
+        slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
+        if slot_request.operation is not None:
+            consistency = Consistency.LINEARIZABLE if slot_request.writes else client.consistency
+            self._submit(
+                Request(
+                    slot_request, slot_request.operation, slot_request.slot, deadline_ns, shard, stamp, consistency
+                ),
+                shard,
+            )
             return
-        expected = work.expected or []
-        job = Job(
+        expected = slot_request.watch_versions or []
+        call = LeaderCall(
             shard,
-            work.slot,
-            work.namespace,
+            slot_request.slot,
+            slot_request.namespace,
             client.protocol,
             deadline_ns,
-            work.in_doubt,
+            slot_request.in_doubt,
             stamp,
             expected,
-            work.commands,
+            slot_request.commands,
             hash((self._front.relay.node, client.id)) & 0xFFFF_FFFF,
         )
-        attempt = self._attempts.begin(work, shard, self._waited_ns(deadline_ns))
+        attempt = self._attempts.begin(slot_request, shard, self._waited_ns(deadline_ns))
         try:
-            message = encode_job(job, self._now_ns, self._gateway.kv_limits.transaction_bytes_max)
-            self._front.relay.ask_leader(shard, TOPIC, message, partial(self._on_job, attempt), deadline_ns)
+            message = encode_leader_call(call, self._now_ns, self._gateway.kv_limits.transaction_bytes_max)
+            self._front.relay.send_to_leader(
+                shard, TOPIC, message, partial(self._on_call_response, attempt), deadline_ns
+            )
         except RaftCacheError as failure:
-            self._on_job(attempt, failure)
+            self._on_call_response(attempt, failure)
 
     # --- Back ---------------------------------------------------------------------------------------------------------
 
@@ -282,149 +301,154 @@ class Courier:
             attempt: Attempt = reply.token
             token, result = attempt.owner, reply.result
             self._attempts.end(attempt, answered=not isinstance(result, RaftCacheError))
-            if isinstance(token, _Puts):
-                self._on_puts(token.works, reply)
-            elif isinstance(token, Outlet):
-                self._on_session(token, reply)
+            if isinstance(token, _PutGroup):
+                self._on_puts_reply(token.slot_requests, reply)
+            elif isinstance(token, WriteQueue):
+                self._on_session_reply(token, reply)
             else:
-                assert isinstance(token, Work), f"{type(token).__name__} was never sent"
-                self._on_shortcut(token, reply)
+                assert isinstance(token, SlotRequest), f"{type(token).__name__} was never sent"
+                self._on_native_reply(token, reply)
         self._front.schedule()
 
-    def _on_shortcut(self, work: Work, reply: Reply) -> None:
+    def _on_native_reply(self, slot_request: SlotRequest, reply: Reply) -> None:
         result = reply.result
         if isinstance(result, (Failure, RaftCacheError)):
-            self._on_error(work, _error_of(reply))
+            self._on_error(slot_request, _error_of(reply))
             return
-        assert work.shortcut is not None, "only shortcuts go to the node"
-        assert work.operation is not None, "only shortcuts go to the node"
-        if work.writes and not work.small_reply:
-            self._note_reply(work, result_bytes(result))
-        self._front.stats.count_lookup(work.operation, result)
-        self._succeed(work, [encode(work.shortcut.reply(work.operation, result), work.client.protocol)])
+        assert slot_request.native_op is not None, "only shortcuts go to the node"
+        assert slot_request.operation is not None, "only shortcuts go to the node"
+        if slot_request.writes and not slot_request.small_reply:
+            self._record_reply_size(slot_request, result_bytes(result))
+        self._front.stats.count_lookup(slot_request.operation, result)
+        self._succeed(
+            slot_request,
+            [encode(slot_request.native_op.reply(slot_request.operation, result), slot_request.client.protocol)],
+        )
 
-    def _note_reply(self, work: Work, size: int) -> None:
-        if work.session is not None:
-            self._outlets[work.session.shard, work.small_reply].note_reply(size)
+    def _record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
+        if slot_request.session is not None:
+            self._write_queues[slot_request.session.shard, slot_request.small_reply].record_reply_size(size)
 
-    def _on_puts(self, works: list[Work], reply: Reply) -> None:
+    def _on_puts_reply(self, slot_requests: list[SlotRequest], reply: Reply) -> None:
         if isinstance(reply.result, PutManyResult) and not reply.result.refused:
             replies = [OK]
-            for work in works:
-                self._succeed(work, replies)
+            for slot_request in slot_requests:
+                self._succeed(slot_request, replies)
             return
         error = failure_of(reply)
-        if error is None or error.metadata == ONE_BY_ONE:
+        if error is None or error.metadata == RETRY_PUTS_SINGLY:
             error = OutcomeUnknown("its result could not be had")
-        for work in works:
-            self._on_error(work, error)
+        for slot_request in slot_requests:
+            self._on_error(slot_request, error)
 
-    def _on_session(self, outlet: Outlet, reply: Reply) -> None:
-        outlet.opening = False
+    def _on_session_reply(self, queue: WriteQueue, reply: Reply) -> None:
+        queue.opening = False
         if isinstance(reply.result, SessionResult):
-            outlet.session = Session(outlet.shard, reply.result.session)
+            queue.session = GatewaySession(queue.shard, reply.result.session)
             return
         error = _error_of(reply)
         if not error.definite:
-            error = Unavailable(f"shard {outlet.shard} did not answer")
-        while outlet.waiting:
-            self._on_error(outlet.waiting.popleft(), error)
+            error = Unavailable(f"shard {queue.shard} did not answer")
+        while queue.waiting:
+            self._on_error(queue.waiting.popleft(), error)
 
-    def _on_job_lost(self, attempt: Attempt) -> None:
-        self._on_job(attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not answer"))
+    def _on_call_lost(self, attempt: Attempt) -> None:
+        self._on_call_response(
+            attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not answer")
+        )
 
-    def _on_job(self, attempt: Attempt, answer: bytes | RaftCacheError) -> None:
-        work = attempt.owner
-        assert isinstance(work, Work), f"{type(work).__name__} is no job"
-        if not self._attempts.end(attempt, answered=isinstance(answer, bytes)):
+    def _on_call_response(self, attempt: Attempt, response: bytes | RaftCacheError) -> None:
+        slot_request = attempt.owner
+        assert isinstance(slot_request, SlotRequest), f"{type(slot_request).__name__} is no job"
+        if not self._attempts.end(attempt, answered=isinstance(response, bytes)):
             return
         self._front.schedule()
-        if not isinstance(answer, bytes):
-            self._on_error(work, answer)
+        if not isinstance(response, bytes):
+            self._on_error(slot_request, response)
             return
-        self._note_reply(work, len(answer))
-        outcome = decode_outcome(answer)
-        if outcome.refusal:
-            work.in_doubt = False
-            self._fail(work, refusal(outcome.refusal))
+        self._record_reply_size(slot_request, len(response))
+        result = decode_leader_result(response)
+        if result.refusal:
+            slot_request.in_doubt = False
+            self._fail(slot_request, refusal(result.refusal))
             return
-        self._front.stats.hits += outcome.hits
-        self._front.stats.misses += outcome.misses
-        if outcome.messages:
-            self._front.channels.publish_unawaited(outcome.messages)
-        self._succeed(work, outcome.replies)
+        self._front.stats.hits += result.hits
+        self._front.stats.misses += result.misses
+        if result.messages:
+            self._front.pubsub.publish_in_background(result.messages)
+        self._succeed(slot_request, result.replies)
 
-    def _on_error(self, work: Work, error: RaftCacheError) -> None:
-        session, native = work.session, work.operation is not None
+    def _on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        session, native = slot_request.session, slot_request.operation is not None
         if session is not None:
-            outlet = self._outlets[session.shard, work.small_reply]
-            if isinstance(error, SessionExpired) and outlet.session is session:
-                outlet.session = None
-            if isinstance(error, SessionWindow) and not work.small_reply:
-                outlet.note_reply(self._gateway.kv_limits.session_reply_bytes_max)
+            queue = self._write_queues[session.shard, slot_request.small_reply]
+            if isinstance(error, SessionExpired) and queue.session is session:
+                queue.session = None
+            if isinstance(error, SessionWindow) and not slot_request.small_reply:
+                queue.record_reply_size(self._gateway.kv_limits.session_reply_bytes_max)
             if not error.definite:
-                work.in_doubt = True
+                slot_request.in_doubt = True
             elif native and isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound)):
                 # The session keeps these: every attempt is refused alike.
-                work.in_doubt = False
-            elif isinstance(error, SessionWindow) and work.oldest:
+                slot_request.in_doubt = False
+            elif isinstance(error, SessionWindow) and slot_request.oldest_unacked:
                 # Later replies have filled the session. Only an acknowledgement beyond this number makes room, and bars it for good.
-                work.in_doubt = False
-            if not work.in_doubt:
-                _give_back(work)
-        if isinstance(error, NamespaceNotFound) and not work.in_doubt:
-            error = self._front.databases.refresh(work.client.namespace)
+                slot_request.in_doubt = False
+            if not slot_request.in_doubt:
+                _release_sequence(slot_request)
+        if isinstance(error, NamespaceNotFound) and not slot_request.in_doubt:
+            error = self._front.databases.refresh(slot_request.client.namespace)
         if native and isinstance(error, InvalidRequest):
-            work.shortcut = None
-            self.send(work)
-        elif not _may_pass(work, error):
-            self._fail(work, error)
-        elif self._gateway.clock.monotonic_ns() >= work.begun_ns + self._patience_ns:
-            work.client.lanes.give_up()
-            self._fail(work, DeadlineExpired(error.message))
-        elif isinstance(error, SessionWindow) and not (work.in_doubt or work.small_reply):
+            slot_request.native_op = None
+            self.send(slot_request)
+        elif not _should_retry(slot_request, error):
+            self._fail(slot_request, error)
+        elif self._gateway.clock.monotonic_ns() >= slot_request.begun_ns + self._timeout_ns:
+            slot_request.client.slot_queues.time_out_overflow()
+            self._fail(slot_request, DeadlineExpired(error.message))
+        elif isinstance(error, SessionWindow) and not (slot_request.in_doubt or slot_request.small_reply):
             # No pause: the outlet holds it back until the session has room.
-            self.send(work)
+            self.send(slot_request)
         else:
-            if not self._paused:
-                self._front.loop.call_later(PAUSE_SECONDS, self._resume)
-            self._paused.append(work)
+            if not self._backing_off:
+                self._front.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
+            self._backing_off.append(slot_request)
 
-    def _resume(self) -> None:
-        self._due += self._paused
-        self._paused = []
+    def _end_backoff(self) -> None:
+        self._due += self._backing_off
+        self._backing_off = []
         self._front.schedule()
 
-    def _succeed(self, work: Work, replies: list[bytes]) -> None:
-        _give_back(work)
-        work.succeed(replies)
-        work.client.lanes.ended(work.slot)
+    def _succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
+        _release_sequence(slot_request)
+        slot_request.succeed(replies)
+        slot_request.client.slot_queues.on_finished(slot_request.slot)
 
-    def _fail(self, work: Work, error: RaftCacheError) -> None:
-        _give_back(work)
-        work.fail(OutcomeUnknown(error.message) if work.in_doubt else error)
-        work.client.lanes.ended(work.slot)
+    def _fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        _release_sequence(slot_request)
+        slot_request.fail(OutcomeUnknown(error.message) if slot_request.in_doubt else error)
+        slot_request.client.slot_queues.on_finished(slot_request.slot)
 
 
-def _may_pass(work: Work, error: RaftCacheError) -> bool:
+def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
     """Whether another attempt is worth it."""
     if isinstance(error, SessionExpired):
-        return not work.in_doubt
+        return not slot_request.in_doubt
     if error.metadata == CONTENDED:
-        return work.in_doubt or not work.merged
+        return slot_request.in_doubt or not slot_request.merged
     if isinstance(error, (StorageFull, Overloaded)):
-        return work.in_doubt
+        return slot_request.in_doubt
     return error.retryable or isinstance(error, (OutcomeUnknown, DeadlineExpired, SessionWindow))
 
 
-def _stamp(work: Work) -> SessionStamp | None:
-    session = work.session
-    return None if session is None else SessionStamp(session.id, work.sequence, session.first_unacked)
+def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
+    session = slot_request.session
+    return None if session is None else SessionStamp(session.id, slot_request.sequence, session.first_unacked)
 
 
-def _give_back(work: Work) -> None:
-    if work.session is not None:
-        work.session.give_back(work)
+def _release_sequence(slot_request: SlotRequest) -> None:
+    if slot_request.session is not None:
+        slot_request.session.release_sequence(slot_request)
 
 
 def _error_of(reply: Reply) -> RaftCacheError:

@@ -16,56 +16,56 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, RaftCacheError, Unavailable
 from raftcache.gateway.grpc.kv.convert import failure_of
 from raftcache.gateway.grpc.kv.scan import all_shards
-from raftcache.gateway.redis.dispatch.attempts import SILENCE_NS
-from raftcache.gateway.redis.dispatch.dispatcher import PAUSE_SECONDS
-from raftcache.gateway.redis.execution.command_table import Later
+from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
+from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
+from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import Access, Operation
+from raftcache.statemachine.operations import KeyAccess, Operation
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
+    from raftcache.gateway.redis.dispatch.client import RedisClient
 
-Questions = list[tuple[ShardId, Operation]]
-Rounds = Generator[Questions, list[Reply], object]
+ShardOperations = list[tuple[ShardId, Operation]]
+FanoutRounds = Generator[ShardOperations, list[Reply], object]
 
 
-def in_rounds(client: Client, method: str, begin: Callable[[], Rounds]) -> Later:
+def fan_out(client: RedisClient, method: str, begin: Callable[[], FanoutRounds]) -> DeferredReply:
     """The reply of a command that reads the client's database. Raises: `PermissionDenied`."""
-    client.front.gateway.authorizer.authorize(client.connection, method, [Access(b"", None, True, False)])
-    return Later(lambda done: Errand(client, begin, done, client.front.settings.deadline_ms).attempt())
+    client.front.gateway.authorizer.authorize(client.connection, method, [KeyAccess(b"", None, True, False)])
+    return DeferredReply(lambda done: RedisFanout(client, begin, done, client.front.settings.deadline_ms).attempt())
 
 
-def shards_of(client: Client) -> list[ShardId]:
+def shards_served(client: RedisClient) -> list[ShardId]:
     """All shards. On the cluster port this node's own: its clients ask each master, and add up. Raises: `Unavailable`."""
     shards, topology = all_shards(client.front.gateway), client.front.topology
     if client.mode != "cluster":
         return shards
     if not topology.members:
         raise Unavailable("this node does not know its slots yet")
-    return [shard for shard in shards if shard in topology.own]
+    return [shard for shard in shards if shard in topology.own_shards]
 
 
-def may_pass(error: RaftCacheError) -> bool:
+def is_transient(error: RaftCacheError) -> bool:
     """Whether another attempt is worth it."""
     return error.retryable or not error.definite or isinstance(error, (DeadlineExpired, NamespaceNotFound))
 
 
-class Errand:
+class RedisFanout:
     """One such command in progress. `done` gets its reply or error."""
 
     def __init__(
-        self, client: Client, begin: Callable[[], Rounds], done: Callable[[object], None], patience_ms: int
+        self, client: RedisClient, begin: Callable[[], FanoutRounds], done: Callable[[object], None], timeout_ms: int
     ) -> None:
         self._client = client
         self._gateway = client.front.gateway
         self._begin = begin
         self._done = done
-        self._patience_ns = patience_ms * NS_PER_MS
-        self._deadline_ns = self._gateway.clock.monotonic_ns() + self._patience_ns
-        self._rounds: Rounds | None = None
-        self._questions: Questions = []
+        self._timeout_ns = timeout_ms * NS_PER_MS
+        self._deadline_ns = self._gateway.clock.monotonic_ns() + self._timeout_ns
+        self._rounds: FanoutRounds | None = None
+        self._operations: ShardOperations = []
         self._replies: dict[int, Reply] = {}
 
     def attempt(self) -> None:
@@ -76,23 +76,23 @@ class Errand:
             self._advance([])
         else:
             self._replies = {}
-            deadline_ns = min(self._deadline_ns, self._gateway.clock.monotonic_ns() + SILENCE_NS)
+            deadline_ns = min(self._deadline_ns, self._gateway.clock.monotonic_ns() + SILENCE_TIMEOUT_NS)
             requests = [
                 Request(number, operation, SHARD_WIDE, deadline_ns, shard)
-                for number, (shard, operation) in enumerate(self._questions)
+                for number, (shard, operation) in enumerate(self._operations)
             ]
             self._gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
         """See `ReplySink`."""
         self._replies.update({reply.token: reply for reply in replies})
-        if len(self._replies) < len(self._questions):
+        if len(self._replies) < len(self._operations):
             return
         for reply in self._replies.values():
             if (failure := failure_of(reply)) is not None:
                 self._on_error(failure)
                 return
-        self._deadline_ns = self._gateway.clock.monotonic_ns() + self._patience_ns
+        self._deadline_ns = self._gateway.clock.monotonic_ns() + self._timeout_ns
         self._client.front.pacer.call(partial(self._advance, [reply for _, reply in sorted(self._replies.items())]))
 
     def _advance(self, replies: list[Reply]) -> None:
@@ -100,11 +100,11 @@ class Errand:
             if self._rounds is None:
                 self._client.front.relay.require_cluster()
                 self._rounds = self._begin()
-                self._questions = next(self._rounds)
+                self._operations = next(self._rounds)
             else:
-                self._questions = self._rounds.send(replies)
-            while not self._questions:
-                self._questions = self._rounds.send([])
+                self._operations = self._rounds.send(replies)
+            while not self._operations:
+                self._operations = self._rounds.send([])
         except StopIteration as end:
             self._done(end.value)
         except RaftCacheError as error:
@@ -118,12 +118,12 @@ class Errand:
         if isinstance(error, NamespaceNotFound):
             self._abandon()
             error = front.databases.refresh(self._client.namespace)
-        if not may_pass(error):
+        if not is_transient(error):
             self._finish(error)
         elif self._gateway.clock.monotonic_ns() >= self._deadline_ns:
             self._finish(DeadlineExpired(error.message))
         else:
-            front.loop.call_later(PAUSE_SECONDS, self.attempt)
+            front.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _abandon(self) -> None:
         if self._rounds is not None:

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, RaftCacheError
-from raftcache.gateway.redis.dispatch.slot_request import Work, bytes_of
-from raftcache.gateway.redis.execution.command_table import Command
-from raftcache.gateway.redis.execution.leader_call import JOB_HEAD_BYTES, command_bytes
-from raftcache.gateway.redis.execution.limits import ReplyRoom, check_job
+from raftcache.gateway.redis.dispatch.slot_request import SlotRequest, command_memory
+from raftcache.gateway.redis.execution.command_table import RedisCommand
+from raftcache.gateway.redis.execution.leader_call import CALL_HEAD_BYTES, encoded_command_bytes
+from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import encode, is_error
 from raftcache.ids import Slot
@@ -20,25 +20,25 @@ from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTE
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
+    from raftcache.gateway.redis.dispatch.client import RedisClient
 
-SHARE_BYTES: Final = 512
-PIECE_BYTES: Final = 128
+SLOT_OVERHEAD_BYTES: Final = 512
+PIECE_OVERHEAD_BYTES: Final = 128
 """Memory for each slot, and for each key or command."""
 AT_ONCE_BYTES_MAX: Final = 1 << 20
 """Larger replies are put together within the time budget of the `Pacer`."""
 
 
 @dataclass(slots=True)
-class Call:
+class CommandCall:
     """A command with its checked arguments."""
 
-    command: Command
+    command: RedisCommand
     arguments: list[bytes]
     keys: list[bytes]
 
 
-def slots_of(calls: list[Call]) -> set[Slot]:
+def slots_of(calls: list[CommandCall]) -> set[Slot]:
     """Where their keys lie."""
     return {slot_of(key) for call in calls for key in call.keys}
 
@@ -52,7 +52,7 @@ class SlotSizes:
 
     def __init__(self) -> None:
         self._bytes: dict[Slot, int] = {}
-        self._keyless_bytes = JOB_HEAD_BYTES
+        self._keyless_bytes = CALL_HEAD_BYTES
         """The bytes that count for every slot: the fixed overhead, and scripts without keys, which may run in any
         slot."""
         self._key_bytes: dict[bytes, int] = {}
@@ -62,13 +62,13 @@ class SlotSizes:
         self._arguments: dict[Slot, int] = {}
         self._keyless_arguments = 0
 
-    def add(self, call: Call) -> Steps:
+    def add(self, call: CommandCall) -> Steps:
         """Adds the keys and arguments of one command to the estimates of their slots. It yields after each key."""
         command, arguments = call.command, call.arguments
         if not call.keys:
-            self._keyless_bytes += command_bytes(arguments)
+            self._keyless_bytes += encoded_command_bytes(arguments)
             self._keyless_arguments += len(arguments)
-        overhead, step = CONDITION_OVERHEAD_BYTES + command.writes * REQUEST_OVERHEAD_BYTES, command.positions[2]
+        overhead, step = CONDITION_OVERHEAD_BYTES + command.writes * REQUEST_OVERHEAD_BYTES, command.key_positions[2]
         for place, key in enumerate(call.keys):
             slot = slot_of(key)
             if key not in self._key_bytes:
@@ -79,8 +79,8 @@ class SlotSizes:
             if command.split is not None or place == 0:
                 piece = arguments
                 if command.split is not None:
-                    piece = [command.split.each, *arguments[1 + place * step : 1 + (place + 1) * step]]
-                size += command_bytes(piece)
+                    piece = [command.split.per_key_command, *arguments[1 + place * step : 1 + (place + 1) * step]]
+                size += encoded_command_bytes(piece)
                 self._arguments[slot] = self._arguments.get(slot, 0) + len(piece)
             self._bytes[slot] = self._bytes.get(slot, 0) + size
             yield
@@ -98,17 +98,17 @@ class SlotSizes:
                 f"the commands on one slot take about {size} bytes; limits.transaction_bytes_max allows {bytes_max}"
             )
         arguments = self._keyless_arguments + max(self._arguments.values(), default=0)
-        check_job(keys=max(self._keys.values(), default=0), arguments=arguments)
+        check_call_size(keys=max(self._keys.values(), default=0), arguments=arguments)
 
 
-def check_split(call: Call, limits: KvLimits) -> Steps:
+def check_multi_slot_write(call: CommandCall, limits: KvLimits) -> Steps:
     """Checks a write to several slots, such as an MSET, before any slot is written. It yields after each key that it
     counts.
 
     Raises: `BatchTooLarge` if the part for one of the slots is too large.
     """
     overhead = REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2)
-    if len(call.keys) > AT_ONCE_MAX or 2 * bytes_of(call.arguments) + overhead > limits.transaction_bytes_max:
+    if len(call.keys) > AT_ONCE_MAX or 2 * command_memory(call.arguments) + overhead > limits.transaction_bytes_max:
         sizes = SlotSizes()
         yield from sizes.add(call)
         if len(sizes.slots()) > 1:
@@ -116,32 +116,32 @@ def check_split(call: Call, limits: KvLimits) -> Steps:
     return None
 
 
-class _Share(Work):
+class _SlotPart(SlotRequest):
     """What one slot gets."""
 
-    def __init__(self, spread: Spread, client: Client, slot: Slot) -> None:
+    def __init__(self, parent: MultiSlotRequest, client: RedisClient, slot: Slot) -> None:
         super().__init__(client, slot, [], None, writes=False)
-        self.spread = spread
-        self.places: list[int] = []
+        self.parent = parent
+        self.positions: list[int] = []
         """Of its commands among all pieces."""
 
     def succeed(self, replies: list[bytes]) -> None:
-        self.spread.take(self, replies)
+        self.parent.on_part_done(self, replies)
 
     def fail(self, error: RaftCacheError) -> None:
-        self.spread.failure = error
-        self.spread.take(self, [encode(error, self.client.protocol)] * len(self.places))
+        self.parent.failure = error
+        self.parent.on_part_done(self, [encode(error, self.client.protocol)] * len(self.positions))
 
 
-class Spread:
+class MultiSlotRequest:
     """See the module. `done` is called when all slots have answered."""
 
-    def __init__(self, client: Client, calls: list[Call], done: Callable[[Spread], None]) -> None:
+    def __init__(self, client: RedisClient, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None]) -> None:
         self.failure: RaftCacheError | None = None
         """Of one of the slots."""
         self.replies: list[bytes] = []
         """The encoded reply of each command. The list is complete when `done` is called."""
-        self._room = ReplyRoom(client.front.gateway.settings.batch_reply_bytes_max)
+        self._reply_limit = RedisReplyLimit(client.front.gateway.settings.batch_reply_bytes_max)
         self._client = client
         self._calls = calls
         self._done = done
@@ -150,56 +150,56 @@ class Spread:
         self._held_bytes = 0
         self._awaited = 0
 
-    def start(self, expected: list[bytes] | None = None) -> Steps:
+    def start(self, watch_versions: list[bytes] | None = None) -> Steps:
         """Groups the commands by slot and sends each group to its leader, yielding between steps.
 
-        `expected` is passed on as `Job.expected`, and may be given only if all commands use one slot.
+        `watch_versions` is passed on as `Job.expected`, and may be given only if all commands use one slot.
         """
-        shares: dict[Slot, _Share] = {}
+        parts: dict[Slot, _SlotPart] = {}
         # A script without keys goes where the first key goes.
         anywhere = next((call.keys[0] for call in self._calls if call.keys), b"")
         for call in self._calls:
-            split, step = call.command.split, call.command.positions[2]
+            split, step = call.command.split, call.command.key_positions[2]
             if split is None:
-                self._add(shares, call.keys[0] if call.keys else anywhere, call.command, call.arguments)
+                self._add(parts, call.keys[0] if call.keys else anywhere, call.command, call.arguments)
                 yield
                 continue
-            each = self._client.table.commands[split.each]
+            each = self._client.table.commands[split.per_key_command]
             for at in range(1, len(call.arguments), step):
-                self._add(shares, call.arguments[at], each, [split.each, *call.arguments[at : at + step]])
+                self._add(parts, call.arguments[at], each, [split.per_key_command, *call.arguments[at : at + step]])
                 yield
-        self._awaited = len(shares)
-        for share in shares.values():
-            share.expected, share.alone = expected, bool(expected)
-            self._client.lanes.admit(share)
+        self._awaited = len(parts)
+        for part in parts.values():
+            part.watch_versions, part.unmergeable = watch_versions, bool(watch_versions)
+            self._client.slot_queues.add(part)
             yield
         return None
 
-    def _hold(self, size: int) -> None:
+    def _charge(self, size: int) -> None:
         self._held_bytes += size
-        self._client.hold(size)
+        self._client.charge(size)
 
-    def _add(self, shares: dict[Slot, _Share], key: bytes, command: Command, arguments: list[bytes]) -> None:
+    def _add(self, parts: dict[Slot, _SlotPart], key: bytes, command: RedisCommand, arguments: list[bytes]) -> None:
         slot = slot_of(key)
-        share = shares.get(slot)
-        if share is None:
-            share = shares[slot] = _Share(self, self._client, slot)
-            self._hold(SHARE_BYTES)
-        self._hold(PIECE_BYTES)
-        share.shortcut = None if share.commands else command.shortcut
-        share.writes = share.writes or command.writes
-        share.commands.append(arguments)
-        share.places.append(len(self._pieces))
+        part = parts.get(slot)
+        if part is None:
+            part = parts[slot] = _SlotPart(self, self._client, slot)
+            self._charge(SLOT_OVERHEAD_BYTES)
+        self._charge(PIECE_OVERHEAD_BYTES)
+        part.native_op = None if part.commands else command.native_op
+        part.writes = part.writes or command.writes
+        part.commands.append(arguments)
+        part.positions.append(len(self._pieces))
         self._pieces.append(b"")
 
-    def take(self, share: _Share, replies: list[bytes]) -> None:
+    def on_part_done(self, part: _SlotPart, replies: list[bytes]) -> None:
         """Notes the replies of one slot. Those for a client that is gone are dropped: no limit counts them."""
         if not self._client.connection.lost:
             size = 0
-            for place, reply in zip(share.places, replies, strict=False):
-                piece = self._pieces[place] = self._room.fit(reply, wrote=share.writes)
+            for place, reply in zip(part.positions, replies, strict=False):
+                piece = self._pieces[place] = self._reply_limit.fit(reply, wrote=part.writes)
                 size += len(piece)
-            self._hold(size)
+            self._charge(size)
         self._awaited -= 1
         if self._awaited:
             return
@@ -218,14 +218,14 @@ class Spread:
                 if is_error(piece):
                     errors.append(piece)
                 yield
-            self.replies.append(_merge(call.command, pieces, errors))
+            self.replies.append(_merge_replies(call.command, pieces, errors))
         self._pieces = []
-        self._hold(-self._held_bytes)
+        self._charge(-self._held_bytes)
         self._done(self)
         return None
 
 
-def _merge(command: Command, pieces: list[bytes], errors: list[bytes]) -> bytes:
+def _merge_replies(command: RedisCommand, pieces: list[bytes], errors: list[bytes]) -> bytes:
     if command.split is None:
         return pieces[0]
     if not errors:

@@ -15,21 +15,21 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from raftcache.errors import DeadlineExpired, RaftCacheError
-from raftcache.gateway.redis.dispatch.slot_request import Work
+from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.ids import Slot
 from raftcache.shard.request import Consistency
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.dispatcher import Courier
+    from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 
 IN_FLIGHT_MAX: Final = 128
 """Of one connection. Replies of 1 MiB each then take half of the default `limits.in_flight_bytes_max`."""
 
 
-class _Merged(Work):
+class _MergedRequest(SlotRequest):
     """Successive works of one slot."""
 
-    def __init__(self, parts: list[Work]) -> None:
+    def __init__(self, parts: list[SlotRequest]) -> None:
         commands = [command for part in parts for command in part.commands]
         super().__init__(parts[0].client, parts[0].slot, commands, None, writes=any(part.writes for part in parts))
         self.merged = True
@@ -43,61 +43,63 @@ class _Merged(Work):
 
     def fail(self, error: RaftCacheError) -> None:
         if error.definite and not isinstance(error, DeadlineExpired):
-            self.client.lanes.put_back(self.parts)
+            self.client.slot_queues.requeue_unmerged(self.parts)
             return
         for part in self.parts:
             part.fail(error if part.writes else DeadlineExpired(error.message))
 
 
-class Lanes:
+class SlotQueues:
     """See the module."""
 
-    def __init__(self, courier: Courier) -> None:
-        self._courier = courier
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
         self._busy: set[Slot] = set()
-        """A work has its turn there. Those beyond `IN_FLIGHT_MAX` are in `_surplus`."""
-        self._waiting: dict[Slot, deque[Work]] = {}
-        self._surplus: deque[Work] = deque()
+        """A work has its turn there. Those beyond `IN_FLIGHT_MAX` are in `_overflow`."""
+        self._waiting: dict[Slot, deque[SlotRequest]] = {}
+        self._overflow: deque[SlotRequest] = deque()
 
-    def admit(self, work: Work) -> None:
+    def add(self, request: SlotRequest) -> None:
         """Takes the connection's next work."""
-        if work.slot in self._busy:
+        if request.slot in self._busy:
             # A job would go to the leader.
-            work.alone = work.alone or (work.client.consistency is Consistency.STALE and not work.writes)
-            self._waiting.setdefault(work.slot, deque()).append(work)
+            request.unmergeable = request.unmergeable or (
+                request.client.consistency is Consistency.STALE and not request.writes
+            )
+            self._waiting.setdefault(request.slot, deque()).append(request)
         else:
-            self._start(work)
+            self._start(request)
 
-    def put_back(self, works: list[Work]) -> None:
+    def requeue_unmerged(self, requests: list[SlotRequest]) -> None:
         """These are next in their slot, one by one."""
-        for work in reversed(works):
-            work.alone = True
-            self._waiting.setdefault(work.slot, deque()).appendleft(work)
+        for request in reversed(requests):
+            request.unmergeable = True
+            self._waiting.setdefault(request.slot, deque()).appendleft(request)
 
-    def give_up(self) -> None:
+    def time_out_overflow(self) -> None:
         """A work has met its deadline, so the surplus fails too. Else a command on many slots would take many deadlines."""
-        for work in reversed(self._surplus):
-            if work.late:
+        for request in reversed(self._overflow):
+            if request.timed_out:
                 break
-            work.late = True
+            request.timed_out = True
 
-    def ended(self, slot: Slot) -> None:
+    def on_finished(self, slot: Slot) -> None:
         """A work of the slot has succeeded or failed."""
         if len(self._busy) > IN_FLIGHT_MAX:
-            self._courier.send(self._surplus.popleft())
+            self._dispatcher.send(self._overflow.popleft())
         self._busy.remove(slot)
         if self._waiting and slot in self._waiting:
             waiting = self._waiting[slot]
             parts = [waiting.popleft()]
-            while waiting and not (parts[0].alone or waiting[0].alone):
+            while waiting and not (parts[0].unmergeable or waiting[0].unmergeable):
                 parts.append(waiting.popleft())
             if not waiting:
                 del self._waiting[slot]
-            self._start(parts[0] if len(parts) == 1 else _Merged(parts))
+            self._start(parts[0] if len(parts) == 1 else _MergedRequest(parts))
 
-    def _start(self, work: Work) -> None:
-        self._busy.add(work.slot)
+    def _start(self, request: SlotRequest) -> None:
+        self._busy.add(request.slot)
         if len(self._busy) > IN_FLIGHT_MAX:
-            self._surplus.append(work)
+            self._overflow.append(request)
         else:
-            self._courier.send(work)
+            self._dispatcher.send(request)

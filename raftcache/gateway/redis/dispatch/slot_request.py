@@ -6,67 +6,67 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.execution.command_table import Shortcut
+from raftcache.gateway.redis.execution.command_table import NativeOp
 from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.operations import KeyOperation
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
+    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 
-class Session:
+class GatewaySession:
     """The front's session in one shard; see `statemachine.tables.sessions`."""
 
     def __init__(self, shard: ShardId, number: int) -> None:
         self.shard = shard
         self.id = number
-        self.next = 1
+        self.next_sequence = 1
         self.first_unacked = 1
         self.in_flight_bytes = 0
-        """The `Work.size` of all writes that have a number."""
-        self._returned: set[int] = set()
+        """The `SlotRequest.size` of all writes that have a number."""
+        self._released: set[int] = set()
         """Sequence numbers above `first_unacked` that were given back."""
 
-    def number(self, work: Work) -> None:
+    def assign_sequence(self, request: SlotRequest) -> None:
         """Gives a write the next sequence number."""
-        work.session, work.sequence = self, self.next
-        self.next += 1
-        self.in_flight_bytes += work.size
+        request.session, request.sequence = self, self.next_sequence
+        self.next_sequence += 1
+        self.in_flight_bytes += request.size
 
-    def give_back(self, work: Work) -> None:
+    def release_sequence(self, request: SlotRequest) -> None:
         """Releases the sequence number of a write whose result is no longer needed, and advances `first_unacked` if
         possible.
         """
-        sequence, work.session = work.sequence, None
-        self.in_flight_bytes -= work.size
+        sequence, request.session = request.sequence, None
+        self.in_flight_bytes -= request.size
         if sequence != self.first_unacked:
-            self._returned.add(sequence)
+            self._released.add(sequence)
             return
         self.first_unacked += 1
-        while self._returned and self.first_unacked in self._returned:
-            self._returned.remove(self.first_unacked)
+        while self._released and self.first_unacked in self._released:
+            self._released.remove(self.first_unacked)
             self.first_unacked += 1
 
 
-class Work:
+class SlotRequest:
     """See the module. Subclasses say where the replies go. The client's namespace and protocol stay as they are meanwhile."""
 
     def __init__(
-        self, client: Client, slot: Slot, commands: list[list[bytes]], shortcut: Shortcut | None, *, writes: bool
+        self, client: RedisClient, slot: Slot, commands: list[list[bytes]], native_op: NativeOp | None, *, writes: bool
     ) -> None:
         self.client = client
         self.slot = slot
         self.commands = commands
-        self.shortcut = shortcut
+        self.native_op = native_op
         """Only of a single command."""
         self.writes = writes
-        self.expected: list[bytes] | None = None
+        self.watch_versions: list[bytes] | None = None
         """See `Job.expected`."""
-        self.alone = False
+        self.unmergeable = False
         """It must not be merged with other work."""
         self.merged = False
         """It consists of works that could as well run one by one."""
-        self.late = False
+        self.timed_out = False
         """It is to fail without an attempt."""
 
         # The courier's.
@@ -78,9 +78,9 @@ class Work:
         """The bytes that a write takes on its way to the leader, roughly."""
         self.small_reply = False
         """Whether the reply of a write is small whatever is stored; see `write_queue`."""
-        self.session: Session | None = None
+        self.session: GatewaySession | None = None
         self.sequence = 0
-        self.oldest = False
+        self.oldest_unacked = False
         """Its last attempt acknowledged all lower numbers."""
         self.in_doubt = False
         """An attempt under `sequence` may have taken effect, or may still."""
@@ -94,7 +94,7 @@ class Work:
         raise NotImplementedError
 
 
-def bytes_of(arguments: list[bytes]) -> int:
+def command_memory(arguments: list[bytes]) -> int:
     """Memory that a command holds, roughly."""
     size = 64
     for argument in arguments:
@@ -102,6 +102,6 @@ def bytes_of(arguments: list[bytes]) -> int:
     return size
 
 
-def bytes_of_all(commands: list[list[bytes]]) -> int:
-    """Estimates the bytes of memory that the commands hold. It equals the sum of `bytes_of`, but is faster."""
+def commands_memory(commands: list[list[bytes]]) -> int:
+    """Estimates the bytes of memory that the commands hold. It equals the sum of `command_memory`, but is faster."""
     return 64 * len(commands) + 48 * sum(map(len, commands)) + sum(map(len, chain.from_iterable(commands)))

@@ -13,7 +13,7 @@ from bisect import insort
 from collections import deque
 from typing import Final
 
-from raftcache.gateway.redis.dispatch.slot_request import Session, Work
+from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.limits import KvLimits
 
@@ -24,32 +24,32 @@ IN_FLIGHT_BYTES_MAX: Final = 4 << 20
 deep queue waits in the outlet, where it can still be refused without effect."""
 
 
-class Outlet:
+class WriteQueue:
     """The queue of writes to one shard that wait for a sequence number of the session that deduplicates them."""
 
     def __init__(self, shard: ShardId, limits: KvLimits) -> None:
         self.shard = shard
-        self.session: Session | None = None
+        self.session: GatewaySession | None = None
         self.opening = False
         """Whether a request for a new session is in flight."""
-        self.waiting: deque[Work] = deque()
+        self.waiting: deque[SlotRequest] = deque()
         """The writes without a sequence number, oldest first."""
         self._limits = limits
         self._reply_bytes = 0
         """The size that the next reply is expected to have: the largest recent one."""
 
-    def add(self, work: Work) -> None:
+    def add(self, request: SlotRequest) -> None:
         """Queues a write in the order of start times, so that a retried write gets its old place."""
-        if self.waiting and work.begun_ns < self.waiting[-1].begun_ns:
-            insort(self.waiting, work, key=_begun_ns)
+        if self.waiting and request.begun_ns < self.waiting[-1].begun_ns:
+            insort(self.waiting, request, key=_begun_ns)
         else:
-            self.waiting.append(work)
+            self.waiting.append(request)
 
-    def take(self, session: Session) -> Work | None:
+    def pop_next(self, session: GatewaySession) -> SlotRequest | None:
         """Removes the oldest write, gives it the next sequence number of `session`, and returns it. Returns None if no
         write waits or the session is full.
         """
-        unacknowledged, limits = session.next - session.first_unacked, self._limits
+        unacknowledged, limits = session.next_sequence - session.first_unacked, self._limits
         if (
             not self.waiting
             or unacknowledged >= limits.session_window
@@ -57,16 +57,16 @@ class Outlet:
             or session.in_flight_bytes >= IN_FLIGHT_BYTES_MAX
         ):
             return None
-        work = self.waiting.popleft()
-        session.number(work)
-        return work
+        request = self.waiting.popleft()
+        session.assign_sequence(request)
+        return request
 
-    def note_reply(self, size: int) -> None:
+    def record_reply_size(self, size: int) -> None:
         """Updates the expected reply size with a reply of `size` bytes. The estimate rises at once, and decays over
         about a hundred small replies.
         """
         self._reply_bytes = max(size, self._reply_bytes * 15 // 16)
 
 
-def _begun_ns(work: Work) -> int:
-    return work.begun_ns
+def _begun_ns(request: SlotRequest) -> int:
+    return request.begun_ns

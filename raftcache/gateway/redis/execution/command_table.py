@@ -4,7 +4,7 @@ A command on keys has `run`: its one definition, which serves it alone, in MULTI
 runs on the node that the client is connected to. Both get the arguments with the command's name first, and return a reply (`replies`).
 
 A call of `run` or `serve` is one step of the event loop, and must take a few microseconds for each argument at most. A `serve` that
-takes longer returns `Pacer.later`. `limits` limits the rest.
+takes longer returns `Pacer.deferred_reply`. `limits` limits the rest.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimi
 from raftcache.statemachine.operations import KeyOperation, Result
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
-    from raftcache.gateway.redis.execution.slot_view import View
+    from raftcache.gateway.redis.dispatch.client import RedisClient
+    from raftcache.gateway.redis.execution.slot_view import SlotView
 
 NO_KEYS: Final = (0, 0, 0)
 ONE_KEY: Final = (1, 1, 1)
@@ -35,7 +35,7 @@ _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 
 
 @dataclass(slots=True)
-class Shortcut:
+class NativeOp:
     """A native operation with the same effect as `run`, for a command that is alone in its slot."""
 
     operation: Callable[[list[bytes]], KeyOperation | None]
@@ -44,21 +44,21 @@ class Shortcut:
 
 
 @dataclass(slots=True)
-class Split:
-    """How a command is served over several slots: as the command `each` for each key, whose replies are merged."""
+class SplitRule:
+    """How a command is served over several slots: as the command `per_key_command` for each key, whose replies are merged."""
 
-    each: bytes
+    per_key_command: bytes
     merge: Callable[[list[bytes]], bytes]
 
 
 @dataclass(slots=True)
-class Later:
+class DeferredReply:
     """What a command returns if it must wait. `start` gets a function to call once with the reply; connection or job wait until then."""
 
     start: Callable[[Callable[[object], None]], None]
 
 
-class Command:
+class RedisCommand:
     """See the module. Name, arity, flags and positions of keys are as `COMMAND INFO` shows them."""
 
     def __init__(
@@ -67,14 +67,14 @@ class Command:
         arity: int,
         flags: str = "",
         positions: tuple[int, int, int] = NO_KEYS,
-        run: Callable[[View, list[bytes]], object] | None = None,
+        run: Callable[[SlotView, list[bytes]], object] | None = None,
         *,
-        shortcut: Shortcut | None = None,
-        split: Split | None = None,
+        native_op: NativeOp | None = None,
+        split: SplitRule | None = None,
         check: Callable[[list[bytes], KvLimits], None] | None = None,
         find_keys: Callable[[list[bytes]], list[bytes]] | None = None,
-        rewrite: Callable[[Client, list[bytes]], list[bytes]] | None = None,
-        serve: Callable[[Client, list[bytes]], object] | None = None,
+        rewrite: Callable[[RedisClient, list[bytes]], list[bytes]] | None = None,
+        serve: Callable[[RedisClient, list[bytes]], object] | None = None,
         in_multi: str = "after",
         paced: bool = False,
     ) -> None:
@@ -85,9 +85,9 @@ class Command:
         self.arity = arity
         self.flags = flags.split()
         self.writes = "write" in self.flags or "may_replicate" in self.flags
-        self.positions = positions
+        self.key_positions = positions
         self.run = run
-        self.shortcut = shortcut
+        self.native_op = native_op
         self.split = split
         self.check = check
         """Raises `InvalidRequest` for arguments that Redis takes and raftcache does not. MULTI calls it when it queues the command."""
@@ -100,13 +100,13 @@ class Command:
         """When `serve` is called: `now`, unqueued; `after` the commands on keys; `between` those before it and those behind it."""
         self.paced = paced or split is not None
         """Whether it is checked and run a few arguments at a time, so that it may have more than `STEP_ARGUMENTS_MAX`."""
-        self.subcommands: dict[bytes, Command] = {}
+        self.subcommands: dict[bytes, RedisCommand] = {}
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
         """The keys among the arguments. Raises: `CommandError`."""
         if self.find_keys is not None:
             return self.find_keys(arguments)
-        first, last, step = self.positions
+        first, last, step = self.key_positions
         if last == 1:
             return [arguments[1]]
         if last < 0:
@@ -125,20 +125,22 @@ class Command:
         return keys
 
 
-class Table:
+class CommandTable:
     """The commands of a port. A later one replaces an earlier one of its name."""
 
-    def __init__(self, commands: list[Command]) -> None:
-        self.commands: dict[bytes, Command] = {}
+    def __init__(self, commands: list[RedisCommand]) -> None:
+        self.commands: dict[bytes, RedisCommand] = {}
         """By their names in upper case, as most clients send them."""
         for command in commands:
             name, _, subcommand = command.name.upper().encode().partition(b"|")
             if subcommand:
-                self.commands.setdefault(name, Command(name.decode().lower(), -2)).subcommands[subcommand] = command
+                self.commands.setdefault(name, RedisCommand(name.decode().lower(), -2)).subcommands[subcommand] = (
+                    command
+                )
             else:
                 self.commands[name] = command
 
-    def find(self, arguments: list[bytes]) -> Command:
+    def find(self, arguments: list[bytes]) -> RedisCommand:
         """The command that the arguments call. Raises: `CommandError` if it is unknown, or their number is wrong."""
         command = self.commands.get(arguments[0])
         if command is None:
@@ -173,7 +175,7 @@ def wrong_arity(name: str) -> CommandError:
     return CommandError(f"ERR wrong number of arguments for '{name}' command")
 
 
-def integer(argument: bytes, error: str = "ERR value is not an integer or out of range") -> int:
+def parse_integer(argument: bytes, error: str = "ERR value is not an integer or out of range") -> int:
     """A signed 64-bit number in its shortest form. Raises: `CommandError`."""
     if _INTEGER.fullmatch(argument) and INTEGER_MIN <= (number := int(argument)) <= INTEGER_MAX:
         return number

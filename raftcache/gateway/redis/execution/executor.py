@@ -1,6 +1,6 @@
 """Runs jobs at the leader of their slot. A job is a list of Redis commands on one slot that run atomically.
 
-    run the commands on a view ─► `Commit` ─► answer
+    run the commands on a view ─► `OptimisticCommit` ─► answer
       ▲    └ a key is unread ─► read ┐  └ conflict: forget all reads ┐
       └──────────────────────────────┴───────────────────────────────┘
 
@@ -9,9 +9,9 @@ Rules of this file:
 - a job that changes nothing, and has read everything at one moment, needs no log entry;
 - a repeated job always commits: only the log knows whether an earlier attempt did, and with which replies;
 - native writes cause conflicts. After one, the job makes them wait while it tries again (`shard.replica.latches`);
-- a command may answer `Later`, as a script does;
+- a command may answer `DeferredReply`, as a script does;
 - a command that raises a `RaftCacheError`, or answers one later, fails the whole job. Only Redis' own errors are replies;
-- a job pauses between two commands when the turn's time budget is spent. Its `Meter` limits its memory and its total work;
+- a job pauses between two commands when the turn's time budget is spent. Its `CostMeter` limits its memory and its total work;
 - errors go back to the job's sender, who decides about another attempt.
 """
 
@@ -26,21 +26,27 @@ from raftcache.errors import DeadlineExpired, InvalidRequest, Overloaded, RaftCa
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import failure_of
 from raftcache.gateway.grpc.server.handlers import BUG
-from raftcache.gateway.redis.dispatch.slot_request import bytes_of_all
-from raftcache.gateway.redis.execution.command_table import Later, Table
-from raftcache.gateway.redis.execution.leader_call import CONTENDED, Job, Outcome, decode_job, encode_outcome
-from raftcache.gateway.redis.execution.limits import Meter, check_job
-from raftcache.gateway.redis.execution.slot_view import Unread, View
+from raftcache.gateway.redis.dispatch.slot_request import commands_memory
+from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply
+from raftcache.gateway.redis.execution.leader_call import (
+    CONTENDED,
+    LeaderCall,
+    LeaderResult,
+    decode_leader_call,
+    encode_leader_result,
+)
+from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
+from raftcache.gateway.redis.execution.slot_view import KeyNotLoaded, SlotView
 from raftcache.gateway.redis.protocol.replies import error_text
 from raftcache.ids import Slot
-from raftcache.node.relay import Done, Relay
-from raftcache.shard.request import Hold, Reply, Request
+from raftcache.node.relay import Relay, RelayCallback
+from raftcache.shard.request import Latch, Reply, Request
 from raftcache.statemachine.operations import (
+    DeleteOnlyCommit,
     Get,
     GetResult,
     KeyEntry,
     Operation,
-    Removal,
     SessionStamp,
     WriteResult,
     result_bytes,
@@ -54,70 +60,70 @@ READS_AT_ONCE_MAX: Final = 128
 TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of answers that one event loop iteration produces. The limits on the memory of connections are
 checked only between iterations."""
-JOB_OVERHEAD_BYTES: Final = 2048
-HOLD_NS: Final[int] = 500 * NS_PER_MS
+CALL_OVERHEAD_BYTES: Final = 2048
+LATCH_NS: Final[int] = 500 * NS_PER_MS
 """The longest that other writes wait for a job: enough for a log entry, a read and the default `redis.script_cpu_ms`."""
 
-_HOLDING: Final = b"holding"
+_LATCH_TOKEN: Final = b"holding"
 """In the token of the empty commit that begins a hold."""
 
 
-class _Run:
+class _RunningCall:
     """A job in progress."""
 
-    def __init__(self, job: Job, done: Done, meter: Meter) -> None:
-        self.job = job
+    def __init__(self, call: LeaderCall, done: RelayCallback, meter: CostMeter) -> None:
+        self.call = call
         self.done = done
         self.meter = meter
-        self.read: dict[bytes, KeyEntry | None] = {}
-        self.moments: set[tuple[int, int, int]] = set()
+        self.loaded: dict[bytes, KeyEntry | None] = {}
+        self.read_points: set[tuple[int, int, int]] = set()
         """The round, `Reply.index` and `Reply.steps` of the reads."""
         self.round = 0
         self.revision = 0
-        self.unread: dict[bytes, None] = {}
+        self.missing_keys: dict[bytes, None] = {}
         """The keys to read before the commands run again."""
-        self.named = 0
-        """The number of commands whose keys have been added to `unread`."""
+        self.commands_scanned = 0
+        """The number of commands whose keys have been added to `missing_keys`."""
         self.awaited = 0
         """Requests at the node."""
         self.failure: RaftCacheError | None = None
         self.conflicts = 0
-        self.hold: Hold | None = None
-        self.view: View | None = None
+        self.latch: Latch | None = None
+        self.view: SlotView | None = None
         """While its commands run."""
         self.replies: list[bytes] = []
         """Of those that have run on `view`."""
-        self.computed = b""
+        self.tentative_response = b""
         """The answer, if the commit in flight succeeds."""
-        self.answer: bytes | None = None
+        self.response: bytes | None = None
         self.refused = False
-        """Whether `computed` is a refusal."""
+        """Whether `tentative_response` is a refusal."""
 
-    def note(self, reply: object) -> None:
+    def add_reply(self, reply: object) -> None:
         """Encodes the reply of the next command and appends it to `replies`. Raises: `BatchTooLarge` or `Overloaded` if
         it exceeds a memory limit.
         """
-        data = self.meter.encode(reply, self.job.protocol, kept=True)
-        place, expected = len(self.replies), self.job.expected
-        if place < len(expected) and _is_absence(data) and _is_absence(expected[place]):
+        data = self.meter.encode(reply, self.call.protocol, kept=True)
+        place, expected = len(self.replies), self.call.watch_versions
+        if place < len(expected) and _is_absent_version(data) and _is_absent_version(expected[place]):
             data = expected[place]
         self.replies.append(data)
 
     def has_next_command(self) -> bool:
-        count, expected = len(self.replies), self.job.expected
+        count, expected = len(self.replies), self.call.watch_versions
         if 0 < count <= len(expected) and self.replies[-1] != expected[count - 1]:
             return False
-        return count < len(self.job.commands)
+        return count < len(self.call.commands)
 
 
-class Executor:
+class LeaderExecutor:
     """See the module. One per node."""
 
     def __init__(
         self,
         gateway: Gateway,
         relay: Relay,
-        table: Table,
+        table: CommandTable,
         schedule: Callable[[], None],
         on_bug: Callable[[Exception], None],
         turn_ns: int,
@@ -131,25 +137,25 @@ class Executor:
         self._table = table
         self._schedule = schedule
         self._on_bug = on_bug
-        self._writers: dict[Slot, deque[_Run]] = {}
+        self._writers: dict[Slot, deque[_RunningCall]] = {}
         """The first of each slot is running."""
-        self._due: list[_Run] = []
+        self._due: list[_RunningCall] = []
         self._requests: list[Request] = []
 
-    def on_job(self, message: bytes, done: Done) -> None:
+    def on_call(self, message: bytes, done: RelayCallback) -> None:
         """Takes a job from the relay."""
         gateway = self._gateway
-        if gateway.unfinished.bytes > gateway.settings.unfinished_bytes_max:
+        if gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
             done(Overloaded("unfinished requests hold limits.in_flight_bytes_max at the leader"))
             return
-        job = decode_job(message, gateway.clock.monotonic_ns())
-        run = _Run(job, done, Meter(gateway, bytes_of_all(job.commands) + JOB_OVERHEAD_BYTES))
-        if run.job.stamp is not None:
-            writers = self._writers.setdefault(run.job.slot, deque())
+        call = decode_leader_call(message, gateway.clock.monotonic_ns())
+        run = _RunningCall(call, done, CostMeter(gateway, commands_memory(call.commands) + CALL_OVERHEAD_BYTES))
+        if run.call.stamp is not None:
+            writers = self._writers.setdefault(run.call.slot, deque())
             writers.append(run)
             if len(writers) > 1:
                 return
-        self._wake(run)
+        self._make_due(run)
 
     def turn(self) -> None:
         """Takes each job that can go on one step further."""
@@ -161,70 +167,72 @@ class Executor:
                 self._due = due[place:] + self._due
                 self._schedule()
                 break
-            self._attend(run)
-            size += len(run.answer or run.computed)
+            self._advance(run)
+            size += len(run.response or run.tentative_response)
         if self._requests:
             requests, self._requests = self._requests, []
             self._gateway.node.submit(requests, self)
 
-    def _attend(self, run: _Run) -> None:
+    def _advance(self, run: _RunningCall) -> None:
         try:
-            if run.failure is None and run.answer is None:
+            if run.failure is None and run.response is None:
                 self._step(run)
         except RaftCacheError as refusal:
             run.failure = refusal
         except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug must not block the slot
             self._on_bug(error)
             run.failure = RaftCacheError(BUG)
-        if isinstance(run.failure, InvalidRequest) and run.job.repeated and not run.refused:
+        if isinstance(run.failure, InvalidRequest) and run.call.is_retry and not run.refused:
             self._commit_refusal(run, run.failure)
-        outcome = run.failure or run.answer
+        outcome = run.failure or run.response
         if outcome is not None:
             self._finish(run, outcome)
 
-    def _commit_refusal(self, run: _Run, refusal: InvalidRequest) -> None:
+    def _commit_refusal(self, run: _RunningCall, refusal: InvalidRequest) -> None:
         """Refuses a retried job (the Redis commands of one slot) through the Raft log, instead of answering directly.
 
         An earlier attempt of the job may have committed. Applying the entry then finds the same sequence number in the
         client's session, and returns that attempt's result instead of the refusal.
         """
-        job = run.job
+        call = run.call
         run.failure, run.refused = None, True
-        run.computed = encode_outcome(Outcome([], [], error_text(refusal)))
-        self._ask(run, b"", Removal(job.slot, [], [], run.computed, job.namespace), job.stamp)
+        run.tentative_response = encode_leader_result(LeaderResult([], [], error_text(refusal)))
+        self._submit(run, b"", DeleteOnlyCommit(call.slot, [], [], run.tentative_response, call.namespace), call.stamp)
 
-    def _step(self, run: _Run) -> None:
-        job, gateway = run.job, self._gateway
-        if gateway.clock.monotonic_ns() >= job.deadline_ns:
-            raise DeadlineExpired(f"the deadline passed among the transactions of slot {job.slot}")
+    def _step(self, run: _RunningCall) -> None:
+        call, gateway = run.call, self._gateway
+        if gateway.clock.monotonic_ns() >= call.deadline_ns:
+            raise DeadlineExpired(f"the deadline passed among the transactions of slot {call.slot}")
         if run.conflicts == CONFLICTS_MAX:
             raise Overloaded("other clients keep changing the keys that it reads", metadata=CONTENDED)
-        if run.conflicts and run.hold is None:
-            run.hold = Hold(set(run.unread), gateway.clock.monotonic_ns() + HOLD_NS)
-            self._ask(run, _HOLDING, Removal(job.slot, [], [], b"", job.namespace), None)
+        if run.conflicts and run.latch is None:
+            run.latch = Latch(set(run.missing_keys), gateway.clock.monotonic_ns() + LATCH_NS)
+            self._submit(run, _LATCH_TOKEN, DeleteOnlyCommit(call.slot, [], [], b"", call.namespace), None)
             return
-        if not run.unread:
+        if not run.missing_keys:
             view = run.view = run.view or self._new_view(run)
             if not self._run_commands(run, view):
                 return
             replies = run.replies
             run.view, run.replies = None, []
-            if not view.unread:
-                if job.expected and not self._stayed_absent(job):
+            if not view.missing_keys:
+                if call.watch_versions and not self._stayed_absent(call):
                     # No change, and no mark: EXEC aborts.
                     view, replies = self._new_view(run), []
-                self._commit(run, view, encode_outcome(Outcome(replies, view.messages, "", view.hits, view.misses)))
+                self._commit(
+                    run, view, encode_leader_result(LeaderResult(replies, view.messages, "", view.hits, view.misses))
+                )
                 return
             run.meter.restart(keep_reads=True)
-            run.unread = dict.fromkeys(view.unread)
-        if not self._name_keys(run):
+            run.missing_keys = dict.fromkeys(view.missing_keys)
+        if not self._collect_keys(run):
             return
         run.round += 1
-        for key in list(islice(run.unread, READS_AT_ONCE_MAX)):
-            del run.unread[key]
-            self._ask(run, key, Get(key, job.namespace), None)
+        for key in list(islice(run.missing_keys, READS_AT_ONCE_MAX)):
+            del run.missing_keys[key]
+            self._submit(run, key, Get(key, call.namespace), None)
 
-    def _name_keys(self, run: _Run) -> bool:
+    def _collect_keys(self, run: _RunningCall) -> bool:
         """Adds the keys in the commands' arguments to `run.unread`, unless they were read already.
 
         Returns True when that is done, and False if the time budget is spent and it will continue in a later event loop
@@ -232,142 +240,150 @@ class Executor:
 
         Raises: `BatchTooLarge` if there are too many keys.
         """
-        commands = run.job.commands
-        while run.named < len(commands):
-            arguments = commands[run.named]
+        commands = run.call.commands
+        while run.commands_scanned < len(commands):
+            arguments = commands[run.commands_scanned]
             for key in self._table.find(arguments).keys(arguments):
-                if key not in run.read:
-                    run.unread[key] = None
-            run.named += 1
-            if run.named < len(commands) and self._budget.spent():
-                self._wake(run)
+                if key not in run.loaded:
+                    run.missing_keys[key] = None
+            run.commands_scanned += 1
+            if run.commands_scanned < len(commands) and self._budget.spent():
+                self._make_due(run)
                 return False
-        check_job(keys=len(run.read) + len(run.unread))
+        check_call_size(keys=len(run.loaded) + len(run.missing_keys))
         return True
 
-    def _new_view(self, run: _Run) -> View:
-        job, gateway = run.job, self._gateway
-        now_ms = self._relay.time_of_day_ms(job.shard)
-        view = View(self._table, gateway.kv_limits, run.meter, job.slot, run.read, now_ms=now_ms, protocol=job.protocol)
-        view.deadline_ns, view.revision, view.sender = job.deadline_ns, run.revision, job.sender
+    def _new_view(self, run: _RunningCall) -> SlotView:
+        call, gateway = run.call, self._gateway
+        now_ms = self._relay.time_of_day_ms(call.shard)
+        view = SlotView(
+            self._table, gateway.kv_limits, run.meter, call.slot, run.loaded, now_ms=now_ms, protocol=call.protocol
+        )
+        view.deadline_ns, view.revision, view.sender = call.deadline_ns, run.revision, call.sender
         return view
 
-    def _run_commands(self, run: _Run, view: View) -> bool:
+    def _run_commands(self, run: _RunningCall, view: SlotView) -> bool:
         """Runs the remaining commands of `run` on `view`. Returns True when all have run or one needs a key that is not
         read yet.
 
         Returns False if it will be called again later, because a command answers asynchronously or the time budget is
         spent.
         """
-        while not view.unread and run.has_next_command():
+        while not view.missing_keys and run.has_next_command():
             try:
-                reply = view.call(run.job.commands[len(run.replies)])
-            except Unread:
+                reply = view.call(run.call.commands[len(run.replies)])
+            except KeyNotLoaded:
                 return True
-            if isinstance(reply, Later):
-                reply.start(partial(self._on_later, run, view))
+            if isinstance(reply, DeferredReply):
+                reply.start(partial(self._on_deferred_reply, run, view))
                 return False
-            run.note(reply)
+            run.add_reply(reply)
             if self._budget.spent():
-                self._wake(run)
+                self._make_due(run)
                 return False
         return True
 
-    def _on_later(self, run: _Run, view: View, reply: object) -> None:
-        if isinstance(reply, RaftCacheError) and not view.unread:
+    def _on_deferred_reply(self, run: _RunningCall, view: SlotView, reply: object) -> None:
+        if isinstance(reply, RaftCacheError) and not view.missing_keys:
             run.failure = reply
-        elif not view.unread:
+        elif not view.missing_keys:
             try:
-                run.note(reply)
+                run.add_reply(reply)
             except RaftCacheError as failure:
                 run.failure = failure
         if self._budget.spent():
-            self._wake(run)
+            self._make_due(run)
         else:
             # At once: else each script of a pipeline would cost a turn of the event loop.
-            self._attend(run)
+            self._advance(run)
             self._schedule()
 
-    def _stayed_absent(self, job: Job) -> bool:
+    def _stayed_absent(self, call: LeaderCall) -> bool:
         """Whether nobody has created a key since WATCH found it absent."""
-        since = {job.commands[place][1]: int(mark[1:]) for place, mark in enumerate(job.expected) if _is_absence(mark)}
-        history = self._relay.running().watches.histories.of(job.shard)
-        return not since or (history is not None and not history.may_have_put(job.namespace, since))
+        since = {
+            call.commands[place][1]: int(version[1:])
+            for place, version in enumerate(call.watch_versions)
+            if _is_absent_version(version)
+        }
+        history = self._relay.require_engine().watches.histories.of(call.shard)
+        return not since or (history is not None and not history.may_have_put(call.namespace, since))
 
-    def _commit(self, run: _Run, view: View, answer: bytes) -> None:
-        job = run.job
-        commit = view.commit(job.namespace)
-        if commit.changes or job.repeated:
-            assert job.stamp is not None, "a command writes, and its flags do not say so"
-            commit.reply = answer
-        elif len(run.moments) <= 1 and run.hold is None:
-            run.answer = answer
+    def _commit(self, run: _RunningCall, view: SlotView, response: bytes) -> None:
+        call = run.call
+        commit = view.build_commit(call.namespace)
+        if commit.changes or call.is_retry:
+            assert call.stamp is not None, "a command writes, and its flags do not say so"
+            commit.reply = response
+        elif len(run.read_points) <= 1 and run.latch is None:
+            run.response = response
             return
         commit.check(self._gateway.kv_limits)
-        run.computed = answer
-        self._ask(run, b"", commit, job.stamp if commit.reply else None)
+        run.tentative_response = response
+        self._submit(run, b"", commit, call.stamp if commit.reply else None)
 
-    def _ask(self, run: _Run, key: bytes, operation: Operation, stamp: SessionStamp | None) -> None:
-        job = run.job
+    def _submit(self, run: _RunningCall, key: bytes, operation: Operation, stamp: SessionStamp | None) -> None:
+        call = run.call
         run.awaited += 1
         self._requests.append(
-            Request((run, key), operation, job.slot, job.deadline_ns, job.shard, stamp, here_only=True, hold=run.hold)
+            Request(
+                (run, key), operation, call.slot, call.deadline_ns, call.shard, stamp, local_only=True, latch=run.latch
+            )
         )
 
     def deliver(self, replies: list[Reply]) -> None:
         """See `ReplySink`."""
         for reply in replies:
-            run: _Run = reply.token[0]
+            run: _RunningCall = reply.token[0]
             result = reply.result
             if isinstance(result, GetResult):
-                self._keep(run, reply.token[1], result, (run.round, reply.index, reply.steps))
+                self._store_read(run, reply.token[1], result, (run.round, reply.index, reply.steps))
             elif not isinstance(result, WriteResult):
                 run.failure = failure_of(reply)
-            elif reply.token[1] == _HOLDING:
+            elif reply.token[1] == _LATCH_TOKEN:
                 pass
             elif result.previous is not None:
-                run.answer = result.previous.value or run.computed
+                run.response = result.previous.value or run.tentative_response
             else:
                 run.conflicts += 1
-                run.hold = None
-                run.unread, run.read, run.moments = dict.fromkeys(run.read), {}, set()
+                run.latch = None
+                run.missing_keys, run.loaded, run.read_points = dict.fromkeys(run.loaded), {}, set()
                 run.meter.restart(keep_reads=False)
             run.awaited -= 1
             if not run.awaited:
-                self._wake(run)
+                self._make_due(run)
 
-    def _keep(self, run: _Run, key: bytes, result: GetResult, moment: tuple[int, int, int]) -> None:
+    def _store_read(self, run: _RunningCall, key: bytes, result: GetResult, read_point: tuple[int, int, int]) -> None:
         if run.failure is not None:
             return
         try:
-            run.meter.read(result_bytes(result))
+            run.meter.count_read(result_bytes(result))
         except RaftCacheError as failure:
             run.failure = failure
             return
-        if not run.read:
+        if not run.loaded:
             run.revision = result.revision
-        run.read[key] = result.entry
-        run.moments.add(moment)
+        run.loaded[key] = result.entry
+        run.read_points.add(read_point)
 
-    def _wake(self, run: _Run) -> None:
+    def _make_due(self, run: _RunningCall) -> None:
         self._due.append(run)
         self._schedule()
 
-    def _finish(self, run: _Run, outcome: bytes | RaftCacheError) -> None:
+    def _finish(self, run: _RunningCall, outcome: bytes | RaftCacheError) -> None:
         run.meter.close()
-        run.read, run.view, run.replies = {}, None, []
-        if run.hold is not None:
-            run.hold.deadline_ns = 0
-        if run.job.stamp is not None:
-            writers = self._writers[run.job.slot]
+        run.loaded, run.view, run.replies = {}, None, []
+        if run.latch is not None:
+            run.latch.deadline_ns = 0
+        if run.call.stamp is not None:
+            writers = self._writers[run.call.slot]
             writers.popleft()
             if writers:
-                self._wake(writers[0])
+                self._make_due(writers[0])
             else:
-                del self._writers[run.job.slot]
+                del self._writers[run.call.slot]
         run.done(outcome)
 
 
-def _is_absence(mark: bytes) -> bool:
+def _is_absent_version(version: bytes) -> bool:
     """Such a mark is a revision; see `transactions`."""
-    return mark.startswith(b":")
+    return version.startswith(b":")

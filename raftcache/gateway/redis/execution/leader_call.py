@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Final
 
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.execution.limits import check_job
+from raftcache.gateway.redis.execution.limits import check_call_size
 from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
 
@@ -18,15 +18,15 @@ TOPIC: Final = b"redis.job"
 CONTENDED: Final = {"job": "contended"}
 """Metadata of the refusal of a job whose keys others kept changing."""
 
-JOB_HEAD_BYTES: Final = 512
+CALL_HEAD_BYTES: Final = 512
 """An upper bound on the bytes that an encoded job, or its commit, takes without any command."""
 
 _HEAD: Final = struct.Struct("<IHIBQ?QQQQ")
-_OUTCOME_HEAD: Final = struct.Struct("<III")
+_RESULT_HEAD: Final = struct.Struct("<III")
 
 
 @dataclass(slots=True)
-class Job:
+class LeaderCall:
     """See the module."""
 
     shard: ShardId
@@ -34,11 +34,11 @@ class Job:
     namespace: int
     protocol: int
     deadline_ns: int
-    repeated: bool
+    is_retry: bool
     """An earlier attempt under `stamp` may have committed, or may still."""
     stamp: SessionStamp | None
     """None if no command writes."""
-    expected: list[bytes]
+    watch_versions: list[bytes]
     """The marks that the first commands, WATCH of one key each, must give. The job ends with the first that differs."""
     commands: list[list[bytes]]
     sender: int
@@ -46,7 +46,7 @@ class Job:
 
 
 @dataclass(slots=True)
-class Outcome:
+class LeaderResult:
     """The result of running the commands of one slot at its leader: their replies, or the reason why all were
     refused.
     """
@@ -62,48 +62,53 @@ class Outcome:
     misses: int = 0
 
 
-def encode_outcome(outcome: Outcome) -> bytes:
-    """Serializes an `Outcome` for the node that sent the commands."""
-    head = _OUTCOME_HEAD.pack(len(outcome.replies), outcome.hits, outcome.misses)
-    head += outcome.refusal.encode("utf-8", "surrogateescape")
-    return pack([head, *outcome.replies, *outcome.messages])
+def encode_leader_result(result: LeaderResult) -> bytes:
+    """Serializes an `LeaderResult` for the node that sent the commands."""
+    head = _RESULT_HEAD.pack(len(result.replies), result.hits, result.misses)
+    head += result.refusal.encode("utf-8", "surrogateescape")
+    return pack([head, *result.replies, *result.messages])
 
 
-def decode_outcome(data: bytes) -> Outcome:
-    """Parses the bytes that `encode_outcome` has made. Raises: `ValueError` or `struct.error` if they are malformed."""
+def decode_leader_result(data: bytes) -> LeaderResult:
+    """Parses the bytes that `encode_leader_result` has made. Raises: `ValueError` or `struct.error` if they are malformed."""
     head, *parts = unpack(data)
-    count, hits, misses = _OUTCOME_HEAD.unpack_from(head)
-    refusal = head[_OUTCOME_HEAD.size :].decode("utf-8", "surrogateescape")
-    return Outcome(parts[:count], parts[count:], refusal, hits, misses)
+    count, hits, misses = _RESULT_HEAD.unpack_from(head)
+    refusal = head[_RESULT_HEAD.size :].decode("utf-8", "surrogateescape")
+    return LeaderResult(parts[:count], parts[count:], refusal, hits, misses)
 
 
-def encode_job(job: Job, now_ns: int, bytes_max: int) -> bytes:
+def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
     """Serializes a job (the commands of one slot) for the slot's leader. The deadline is sent as the time that is left
     after `now_ns`.
 
     Raises: `BatchTooLarge` if the job has too many arguments, or more than `bytes_max` bytes. Nothing is copied then.
     """
-    counts = list(map(len, job.commands))
-    check_job(arguments=sum(counts))
-    arguments = list(chain.from_iterable(job.commands))
-    size = JOB_HEAD_BYTES + sum(map(len, job.expected)) + 4 * (len(counts) + len(arguments)) + sum(map(len, arguments))
+    counts = list(map(len, call.commands))
+    check_call_size(arguments=sum(counts))
+    arguments = list(chain.from_iterable(call.commands))
+    size = (
+        CALL_HEAD_BYTES
+        + sum(map(len, call.watch_versions))
+        + 4 * (len(counts) + len(arguments))
+        + sum(map(len, arguments))
+    )
     if size > bytes_max:
         raise BatchTooLarge(
             f"the commands on one slot have {size} bytes; limits.transaction_bytes_max allows {bytes_max}"
         )
-    stamp = job.stamp or SessionStamp(0, 0, 0)
-    numbers = (stamp.session, stamp.sequence, stamp.first_unacked, job.sender)
-    left_ns = max(0, job.deadline_ns - now_ns)
-    head = _HEAD.pack(job.shard, job.slot, job.namespace, job.protocol, left_ns, job.repeated, *numbers)
-    return pack([head, pack(job.expected), struct.pack(f"<{len(counts)}I", *counts), *arguments])
+    stamp = call.stamp or SessionStamp(0, 0, 0)
+    numbers = (stamp.session, stamp.sequence, stamp.first_unacked, call.sender)
+    left_ns = max(0, call.deadline_ns - now_ns)
+    head = _HEAD.pack(call.shard, call.slot, call.namespace, call.protocol, left_ns, call.is_retry, *numbers)
+    return pack([head, pack(call.watch_versions), struct.pack(f"<{len(counts)}I", *counts), *arguments])
 
 
-def command_bytes(arguments: list[bytes]) -> int:
-    """Returns the number of bytes that a command with these arguments adds to the result of `encode_job`."""
+def encoded_command_bytes(arguments: list[bytes]) -> int:
+    """Returns the number of bytes that a command with these arguments adds to the result of `encode_leader_call`."""
     return 4 + 4 * len(arguments) + sum(map(len, arguments))
 
 
-def decode_job(data: bytes, now_ns: int) -> Job:
+def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
     """Raises: `ValueError`, `struct.error`."""
     parts = unpack(data)
     head, expected, counts = parts[:3]
@@ -113,7 +118,9 @@ def decode_job(data: bytes, now_ns: int) -> Job:
     for count in struct.unpack(f"<{len(counts) // 4}I", counts):
         commands.append(parts[at : at + count])
         at += count
-    return Job(shard, slot, namespace, protocol, now_ns + left_ns, repeated, stamp, unpack(expected), commands, sender)
+    return LeaderCall(
+        shard, slot, namespace, protocol, now_ns + left_ns, repeated, stamp, unpack(expected), commands, sender
+    )
 
 
 def pack(parts: list[bytes]) -> bytes:

@@ -2,9 +2,9 @@
 commands of one slot that its leader runs atomically.
 
 - `Command.checked_keys` limits the arguments that one step handles (`command_table.STEP_ARGUMENTS_MAX`).
-- `Meter` charges a job for the keys and bytes that its commands read, write and return. Commands reach keys only through a `View`,
+- `CostMeter` charges a job for the keys and bytes that its commands read, write and return. Commands reach keys only through a `SlotView`,
   and their replies are encoded only by the meter, so they cannot avoid it.
-- `ReplyRoom` limits a reply that is put together from several slots or commands.
+- `RedisReplyLimit` limits a reply that is put together from several slots or commands.
 
 The limits of a job count keys and bytes, never time. So every leader refuses the same jobs, and a refusal is final.
 """
@@ -15,10 +15,10 @@ from raftcache.errors import BatchTooLarge, OutcomeUnknown, Overloaded
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.protocol.replies import encode, encoded_bytes
 
-JOB_KEYS_MAX: Final = 5_000
+CALL_KEYS_MAX: Final = 5_000
 """The maximum number of distinct keys that one job may read, and that it may change. Every replica applies the job's
 commit in one step."""
-JOB_ARGUMENTS_MAX: Final = 50_000
+CALL_ARGUMENTS_MAX: Final = 50_000
 """The maximum number of arguments of all commands of one job, because a job is encoded and decoded in one step. That takes
 about a microsecond for each argument."""
 COPIED_BYTES_MAX: Final = 1 << 30
@@ -28,13 +28,13 @@ SHORT_REPLY_BYTES_MAX: Final = 256
 """A reply of this size is no longer than the error that would replace it."""
 
 
-class Meter:
+class CostMeter:
     """Counts the bytes that one job reads, writes and returns, and enforces the limits on them. A job is the Redis
     commands of one slot that its leader runs atomically.
 
-    The job's memory is added to `Gateway.unfinished` until `close` is called.
+    The job's memory is added to `Gateway.in_flight` until `close` is called.
 
-    `read`, `write` and `encode` raise `BatchTooLarge` if the job exceeds a per-job limit. They raise `Overloaded` if
+    `count_read`, `count_write` and `encode` raise `BatchTooLarge` if the job exceeds a per-job limit. They raise `Overloaded` if
     the job is large and other requests already hold half of `limits.in_flight_bytes_max`, because the other half is
     kept for small requests.
     """
@@ -47,18 +47,18 @@ class Meter:
         self._reply_bytes = 0
         self._copied_bytes = 0
         self.held_bytes = request_bytes
-        """What the job has added to `Gateway.unfinished`."""
-        gateway.unfinished.bytes += request_bytes
+        """What the job has added to `Gateway.in_flight`."""
+        gateway.in_flight.bytes += request_bytes
 
-    def read(self, size: int) -> None:
+    def count_read(self, size: int) -> None:
         """Counts `size` bytes that were read from the shard. Call it before keeping them. Raises: `BatchTooLarge` or
         `Overloaded` beyond a limit.
         """
         self._read_bytes += size
         check_reply_bytes(self._read_bytes, self._gateway.settings.batch_reply_bytes_max)
-        self._hold()
+        self._reserve_memory()
 
-    def write(self, size: int, *, replaced: int) -> None:
+    def count_write(self, size: int, *, replaced: int) -> None:
         """Counts `size` bytes that the commands write, in place of `replaced` bytes that were counted earlier.
 
         Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
@@ -68,8 +68,8 @@ class Meter:
             raise BatchTooLarge(
                 f"the commands on one slot write more than limits.transaction_bytes_max allows, {bytes_max} bytes"
             )
-        self._copy(size)
-        self._hold()
+        self._count_copy(size)
+        self._reserve_memory()
 
     def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
         """Counts the size of a reply, and returns the reply encoded in RESP version `protocol`.
@@ -80,10 +80,10 @@ class Meter:
         """
         size = encoded_bytes(reply)
         check_reply_bytes(size + (self._reply_bytes if kept else 0), self._gateway.settings.batch_reply_bytes_max)
-        self._copy(size)
+        self._count_copy(size)
         if kept:
             self._reply_bytes += size
-            self._hold()
+            self._reserve_memory()
         return encode(reply, protocol)
 
     def restart(self, *, keep_reads: bool) -> None:
@@ -93,32 +93,32 @@ class Meter:
         self._written_bytes = self._reply_bytes = self._copied_bytes = 0
         if not keep_reads:
             self._read_bytes = 0
-        self._settle(self._request_bytes + self._read_bytes)
+        self._set_held_bytes(self._request_bytes + self._read_bytes)
 
     def close(self) -> None:
-        """Subtracts all bytes that this meter has added to `Gateway.unfinished`."""
-        self._settle(0)
+        """Subtracts all bytes that this meter has added to `Gateway.in_flight`."""
+        self._set_held_bytes(0)
 
-    def _copy(self, size: int) -> None:
+    def _count_copy(self, size: int) -> None:
         self._copied_bytes += size
         if self._copied_bytes > COPIED_BYTES_MAX:
             raise BatchTooLarge(
                 f"the commands on one slot copy more than {COPIED_BYTES_MAX} bytes of values: send fewer at a time"
             )
 
-    def _hold(self) -> None:
+    def _reserve_memory(self) -> None:
         gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
-        others_bytes = gateway.unfinished.bytes - self.held_bytes
-        if size > gateway.kv_limits.transaction_bytes_max and others_bytes > gateway.settings.unfinished_bytes_max // 2:
+        others_bytes = gateway.in_flight.bytes - self.held_bytes
+        if size > gateway.kv_limits.transaction_bytes_max and others_bytes > gateway.settings.in_flight_bytes_max // 2:
             raise Overloaded("other large requests hold half of limits.in_flight_bytes_max at the leader")
-        self._settle(size)
+        self._set_held_bytes(size)
 
-    def _settle(self, size: int) -> None:
-        self._gateway.unfinished.bytes += size - self.held_bytes
+    def _set_held_bytes(self, size: int) -> None:
+        self._gateway.in_flight.bytes += size - self.held_bytes
         self.held_bytes = size
 
 
-class ReplyRoom:
+class RedisReplyLimit:
     """Limits the total size of a reply that is assembled from many parts to `limits.batch_reply_bytes_max`."""
 
     def __init__(self, bytes_max: int) -> None:
@@ -150,11 +150,11 @@ def check_reply_bytes(size: int, bytes_max: int) -> None:
         )
 
 
-def check_job(*, keys: int = 0, arguments: int = 0) -> None:
+def check_call_size(*, keys: int = 0, arguments: int = 0) -> None:
     """Raises `BatchTooLarge` if the commands that run together on one slot have too many distinct keys or too many
     arguments.
     """
-    if keys > JOB_KEYS_MAX:
-        raise BatchTooLarge(f"a command, script or transaction may use {JOB_KEYS_MAX} keys of one slot: split it")
-    if arguments > JOB_ARGUMENTS_MAX:
-        raise BatchTooLarge(f"the commands on one slot may have {JOB_ARGUMENTS_MAX} arguments together: split them")
+    if keys > CALL_KEYS_MAX:
+        raise BatchTooLarge(f"a command, script or transaction may use {CALL_KEYS_MAX} keys of one slot: split it")
+    if arguments > CALL_ARGUMENTS_MAX:
+        raise BatchTooLarge(f"the commands on one slot may have {CALL_ARGUMENTS_MAX} arguments together: split them")

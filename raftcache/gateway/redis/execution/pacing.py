@@ -12,8 +12,8 @@ from typing import Any, Final
 from raftcache.clock import Clock
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.grpc.server.handlers import BUG
-from raftcache.gateway.redis.execution.command_table import Later
-from raftcache.gateway.redis.protocol.replies import CommandError, Encoded
+from raftcache.gateway.redis.execution.command_table import DeferredReply
+from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply
 from raftcache.time_budget import SharedBudget
 
 Steps = Generator[None, None, object]
@@ -64,11 +64,11 @@ class Pacer:
         """Runs the generator `steps` like `run`, and discards its result or error."""
         self.run(steps, _ignore)
 
-    def later(self, steps: Steps) -> Later:
+    def deferred_reply(self, steps: Steps) -> DeferredReply:
         """Returns a deferred reply. When it is started, it runs the generator `steps` and answers with its return
         value.
         """
-        return Later(partial(self.run, steps))
+        return DeferredReply(partial(self.run, steps))
 
     def call(self, step: Callable[[], None]) -> None:
         """Calls the slow function `step` now if this event loop iteration has time left, and otherwise in a later
@@ -81,13 +81,13 @@ class Pacer:
 
 
 def array_in_steps(replies: list[bytes]) -> Steps:
-    """Returns the `Encoded` array of encoded replies, and yields after every few. Joining 200,000 at once would take 50 ms."""
+    """Returns the `EncodedReply` array of encoded replies, and yields after every few. Joining 200,000 at once would take 50 ms."""
     data = BytesIO()
     data.write(b"*%d\r\n" % len(replies))
     for at in range(0, len(replies), AT_ONCE_MAX):
         data.writelines(replies[at : at + AT_ONCE_MAX])
         yield
-    return Encoded(data.getvalue())
+    return EncodedReply(data.getvalue())
 
 
 def clear_in_steps(items: list[Any]) -> Steps:

@@ -14,7 +14,7 @@ from raftcache.gateway.redis.execution.leader_call import pack, unpack
 from raftcache.gateway.redis.execution.limits import check_reply_bytes
 
 
-class Child:
+class LuaProcess:
     """The process ends with its socket, so also when the node is killed."""
 
     def __init__(self, *, cpu_ms: int, memory_bytes: int, message_bytes_max: int) -> None:
@@ -31,7 +31,7 @@ class Child:
             self._process = subprocess.Popen(
                 command, stdin=theirs.fileno(), stdout=theirs.fileno(), env=environment, start_new_session=True
             )
-        self._end = weakref.finalize(self, _end, self._process, self._socket)
+        self._end = weakref.finalize(self, _kill, self._process, self._socket)
         self._socket.setblocking(False)
         self._poll = select.poll()
         self._unsent = memoryview(b"")
@@ -78,7 +78,7 @@ class Child:
         return self._process.wait()
 
 
-def _end(child: "subprocess.Popen[bytes]", connection: socket.socket) -> None:
+def _kill(child: "subprocess.Popen[bytes]", connection: socket.socket) -> None:
     child.kill()
     child.wait()
     connection.close()

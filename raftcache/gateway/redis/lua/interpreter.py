@@ -22,8 +22,8 @@ from typing import Final
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, Unavailable
 from raftcache.gateway.grpc.server.handlers import BUG
-from raftcache.gateway.redis.lua.child_process import Child
-from raftcache.gateway.redis.protocol.replies import Encoded
+from raftcache.gateway.redis.lua.child_process import LuaProcess
+from raftcache.gateway.redis.protocol.replies import EncodedReply
 from raftcache.time_budget import TimeBudget
 
 SLICE_NS: Final[int] = 2 * NS_PER_MS
@@ -34,7 +34,7 @@ EXIT_NO_MEMORY: Final = 3
 
 
 @dataclass(slots=True)
-class Script:
+class ScriptRun:
     """One run of a script."""
 
     request: list[bytes]
@@ -42,12 +42,12 @@ class Script:
     """A number that identifies the client's connection. The scripts of different connections take turns."""
     deadline_ns: int
     """After this it does not begin, and is told to give up."""
-    answer: Callable[[list[bytes]], list[bytes]]
+    respond: Callable[[list[bytes]], list[bytes]]
     """Answers a question. A `RaftCacheError` ends the script."""
-    done: Callable[[Encoded | RaftCacheError], None]
+    done: Callable[[EncodedReply | RaftCacheError], None]
 
 
-class Interpreter:
+class LuaInterpreter:
     """See the module. One per node."""
 
     def __init__(
@@ -73,14 +73,14 @@ class Interpreter:
         self._cpu_ms = cpu_ms
         self._memory_bytes = memory_bytes
         self._message_bytes_max = message_bytes_max
-        self._child: Child | None = None
-        self._scripts: OrderedDict[int, deque[Script]] = OrderedDict()
+        self._child: LuaProcess | None = None
+        self._scripts: OrderedDict[int, deque[ScriptRun]] = OrderedDict()
         """The waiting scripts by client connection, in the order in which the connections are served. The limit on
         waiting requests bounds their number."""
         self._begun = False
         """The process has the first of them."""
 
-    def run(self, script: Script) -> None:
+    def run(self, script: ScriptRun) -> None:
         """`script.done` is called once, by `turn`."""
         self._scripts.setdefault(script.sender, deque()).append(script)
         self._schedule()
@@ -96,7 +96,7 @@ class Interpreter:
                 outcome = self._step(scripts[0], self._clock.monotonic_ns())
             except Exception as error:  # noqa: BLE001 - the supervisor of scripts: the next one gets a new process
                 process, self._child = self._child, None
-                outcome = self._explain(error, 0 if process is None else process.end())
+                outcome = self._translate_error(error, 0 if process is None else process.end())
             if outcome is not None:
                 self._begun = False
                 script = scripts.popleft()
@@ -110,14 +110,14 @@ class Interpreter:
         if self._scripts:
             self._schedule()
 
-    def _step(self, script: Script, now_ns: int) -> Encoded | RaftCacheError | None:
+    def _step(self, script: ScriptRun, now_ns: int) -> EncodedReply | RaftCacheError | None:
         late = now_ns >= script.deadline_ns
         if late and not self._begun:
             return DeadlineExpired("the deadline passed while other scripts ran")
         if now_ns >= script.deadline_ns + STUCK_NS:
             raise DeadlineExpired("the process that runs scripts did not answer")
         if self._child is None:
-            self._child = Child(
+            self._child = LuaProcess(
                 cpu_ms=self._cpu_ms, memory_bytes=self._memory_bytes, message_bytes_max=self._message_bytes_max
             )
         if not self._begun:
@@ -126,11 +126,11 @@ class Interpreter:
         message = self._child.receive()
         if message is not None:
             if message[0] == b"reply":
-                return DeadlineExpired("the deadline passed while the script ran") if late else Encoded(message[1])
-            self._child.send([] if late and message[0] == b"call" else script.answer(message))
+                return DeadlineExpired("the deadline passed while the script ran") if late else EncodedReply(message[1])
+            self._child.send([] if late and message[0] == b"call" else script.respond(message))
         return None
 
-    def _explain(self, error: Exception, status: int) -> RaftCacheError:
+    def _translate_error(self, error: Exception, status: int) -> RaftCacheError:
         if isinstance(error, RaftCacheError):
             return error
         if not isinstance(error, OSError):

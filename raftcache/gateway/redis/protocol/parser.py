@@ -20,7 +20,7 @@ ARGUMENT_BYTES_MAX: Final = 20 << 20
 merely too large gets an error on a connection that stays open."""
 STEP_ARGUMENTS: Final = 1024
 STEP_BYTES: Final = 1 << 20
-"""After so many arguments or bytes of one command, `Parser.next` returns, so that its caller can look at the time budget."""
+"""After so many arguments or bytes of one command, `RespParser.next` returns, so that its caller can look at the time budget."""
 ARGUMENT_OVERHEAD_BYTES: Final = 48
 
 WRONG_PORT: Final = "this is raftcache's Redis port; gRPC is at listen.client, HTTP at listen.admin"
@@ -37,7 +37,7 @@ _HTTP: Final = re.compile(rb"(?i)host:|post |(?:GET|PRI|PUT|HEAD|OPTIONS) \S+ HT
 """Ends the connection before the body: a web page can make a browser post commands to a loopback port."""
 
 
-class Parser:
+class RespParser:
     """Of one connection."""
 
     def __init__(self) -> None:
@@ -76,11 +76,11 @@ class Parser:
                 self._buffer = self._next_read()
             first = self._buffer[self._at]
             if first == 0x16:  # a handshake record
-                raise _malformed("this port has no TLS; tls.client_cert turns it on")
+                raise _protocol_error("this port has no TLS; tls.client_cert turns it on")
             if first != _ARRAY:
-                line = self._line()
-                return None if line is None else _inline(line)
-            count = self._announced(_ARRAY, ARGUMENTS_MAX)
+                line = self._read_line()
+                return None if line is None else _parse_inline(line)
+            count = self._read_length(_ARRAY, ARGUMENTS_MAX)
             if count == _INCOMPLETE:
                 return None
             self._missing = count
@@ -92,7 +92,7 @@ class Parser:
             if self._missing <= missing_min or self._size > size_max:
                 return []
             if self._length == _INCOMPLETE:
-                self._length = self._announced(_BULK, min(ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX - self._size))
+                self._length = self._read_length(_BULK, min(ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX - self._size))
             if self._length == _INCOMPLETE:
                 return None
             end = self._at + self._length
@@ -105,7 +105,7 @@ class Parser:
             else:
                 return None
             if not _ends_line(self._buffer, end):
-                raise _malformed("a bulk string does not end where it was announced to")
+                raise _protocol_error("a bulk string does not end where it was announced to")
             self._at = end + 2
             self._size += self._length + ARGUMENT_OVERHEAD_BYTES
             self._missing -= 1
@@ -114,27 +114,27 @@ class Parser:
         self._arguments, self._size = [], 0
         return arguments
 
-    def _announced(self, kind: int, most: int) -> int:
+    def _read_length(self, type_byte: int, length_max: int) -> int:
         """Reads a line such as `$5`. The usual one, which is whole and valid, makes no object."""
         buffer, at, length = self._buffer, self._at + 1, 0
         last = len(buffer) - 2
-        while at < last and length <= most:
+        while at < last and length <= length_max:
             digit = buffer[at] - 0x30
             if not 0 <= digit <= 9 or not (digit or length):
                 break
             length = 10 * length + digit
             at += 1
-        if 0 < length <= most and buffer[self._at] == kind and _ends_line(buffer, at):
+        if 0 < length <= length_max and buffer[self._at] == type_byte and _ends_line(buffer, at):
             self._at = at + 2
             return length
-        line = self._line()
-        return _INCOMPLETE if line is None else _length_of(line, kind, most)
+        line = self._read_line()
+        return _INCOMPLETE if line is None else _parse_length(line, type_byte, length_max)
 
-    def _line(self) -> bytes | None:
+    def _read_line(self) -> bytes | None:
         while (end := self._buffer.find(b"\n", self._at, self._at + LINE_BYTES_MAX)) < 0:
             size = len(self._buffer) - self._at
             if size >= LINE_BYTES_MAX:
-                raise _malformed("too big inline request")
+                raise _protocol_error("too big inline request")
             if not self._fill(size + 1):
                 return None
         line = self._buffer[self._at : end]
@@ -177,39 +177,39 @@ def _ends_line(buffer: bytes, at: int) -> bool:
     return buffer[at] == 0x0D and buffer[at + 1] == 0x0A
 
 
-def _length_of(line: bytes, kind: int, most: int) -> int:
-    if kind == _BULK and not line.startswith(b"$"):
-        raise _malformed(f"expected '$', got '{text(line[:1])}'")
+def _parse_length(line: bytes, type_byte: int, length_max: int) -> int:
+    if type_byte == _BULK and not line.startswith(b"$"):
+        raise _protocol_error(f"expected '$', got '{text(line[:1])}'")
     if _NEGATIVE.fullmatch(line):
         return 0
-    what = "bulk" if kind == _BULK else "multibulk"
+    what = "bulk" if type_byte == _BULK else "multibulk"
     if not _LENGTH.fullmatch(line):
-        raise _malformed(f"invalid {what} length")
+        raise _protocol_error(f"invalid {what} length")
     length = int(line[1:])
-    if length > most:
-        raise _malformed(f"invalid {what} length (at most {most})")
+    if length > length_max:
+        raise _protocol_error(f"invalid {what} length (at most {length_max})")
     return length
 
 
-def _inline(line: bytes) -> list[bytes]:
+def _parse_inline(line: bytes) -> list[bytes]:
     if _HTTP.match(line):
-        raise _malformed(WRONG_PORT)
+        raise _protocol_error(WRONG_PORT)
     line, at = line.strip(), 0
     words: list[bytes] = []
     while at < len(line):
         word = _WORD.match(line, at)
         if word is None:
-            raise _malformed("unbalanced quotes in request")
+            raise _protocol_error("unbalanced quotes in request")
         bare, double, single = word.groups(b"")
-        words.append(bare + _ESCAPE.sub(_unescaped, double) + single.replace(b"\\'", b"'"))
+        words.append(bare + _ESCAPE.sub(_unescape, double) + single.replace(b"\\'", b"'"))
         at = word.end()
     return words
 
 
-def _unescaped(escape: re.Match[bytes]) -> bytes:
+def _unescape(escape: re.Match[bytes]) -> bytes:
     code = escape[1]
     return bytes([int(code[1:], 16)]) if len(code) > 1 else _ESCAPED.get(code, code)
 
 
-def _malformed(what: str) -> CommandError:
+def _protocol_error(what: str) -> CommandError:
     return CommandError(f"ERR Protocol error: {what}")

@@ -22,23 +22,23 @@ def check_pattern(glob: bytes) -> None:
         raise refusal(f"ERR a pattern may have {PATTERN_BYTES_MAX} bytes")
 
 
-class Pattern:
+class GlobPattern:
     """See the module."""
 
     def __init__(self, glob: bytes) -> None:
         """Compiles a Redis glob pattern. Raises: `InvalidRequest` if it is longer than `PATTERN_BYTES_MAX` bytes."""
         check_pattern(glob)
         self.glob = glob
-        self.prefix: bytes = prefix_of(glob)
+        self.prefix: bytes = literal_prefix(glob)
         parts = [b""]
         for token in _TOKEN.finditer(glob):
             if token[0] == b"*":
                 parts.append(b"")
             elif token[0].startswith(b"["):
-                parts[-1] += _one_of(token[2], negated=bool(token[1]))
+                parts[-1] += _character_class(token[2], negated=bool(token[1]))
             else:
                 parts[-1] += b"." if token[0] == b"?" else re.escape(token[0][-1:])
-        self.effort: int = 1 + max([len(part) for part in parts[1:]], default=0) // 32
+        self.match_cost: int = 1 + max([len(part) for part in parts[1:]], default=0) // 32
         """A match may take about so many times as long as a usual one: a part behind a star is tried at every byte."""
         middle = b"".join([b"(?>.*?" + part + b")" for part in parts[1:-1] if part])
         self._regex = re.compile(parts[0] + middle + (b".*" + parts[-1] if len(parts) > 1 else b""), re.DOTALL)
@@ -48,14 +48,14 @@ class Pattern:
         return self._regex.fullmatch(name) is not None
 
 
-def prefix_of(glob: bytes) -> bytes:
+def literal_prefix(glob: bytes) -> bytes:
     """Returns the literal start of a glob pattern, up to its first special character. Every matching name begins with
     it.
     """
     return _SPECIAL.split(glob, maxsplit=1)[0]
 
 
-def _one_of(members: bytes, *, negated: bool) -> bytes:
+def _character_class(members: bytes, *, negated: bool) -> bytes:
     ranges = [b"".join(groups) for groups in _MEMBER.findall(members)]
     if not ranges:
         return b"." if negated else b"(?!)"

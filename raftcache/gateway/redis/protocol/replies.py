@@ -1,7 +1,7 @@
 """Replies: the values that commands return, and their bytes in RESP2 and RESP3.
 
 None  nil          bytes  bulk string      list  array      `CommandError`  error
-int   integer      str    simple string    dict  map        `Encoded`       anything else
+int   integer      str    simple string    dict  map        `EncodedReply`       anything else
 """
 
 from typing import Final
@@ -17,10 +17,10 @@ from raftcache.errors import (
 )
 
 OK: Final = b"+OK\r\n"
-SYNTAX: Final = "ERR syntax error"
+SYNTAX_ERROR: Final = "ERR syntax error"
 CROSSSLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 
-_WORDED: Final = {"redis": "worded"}
+_VERBATIM: Final = {"redis": "worded"}
 """Metadata of an error whose message is the whole text of a reply."""
 
 _HEAD_BYTES: Final = 12
@@ -44,10 +44,10 @@ def refusal(reply: str) -> InvalidRequest:
     Programs written for Redis do not expect such an error. So, like every `RaftCacheError`, it undoes everything that
     the script or transaction did in that slot.
     """
-    return InvalidRequest(reply, metadata=_WORDED)
+    return InvalidRequest(reply, metadata=_VERBATIM)
 
 
-class Encoded:
+class EncodedReply:
     """A reply that is bytes already."""
 
     def __init__(self, data: bytes) -> None:
@@ -65,7 +65,7 @@ def encode(value: object, protocol: int) -> bytes:
         return b":%d\r\n" % value
     if isinstance(value, str):
         return OK if value == "OK" else b"+" + _line(value)
-    if isinstance(value, Encoded):
+    if isinstance(value, EncodedReply):
         return value.data
     if isinstance(value, list):
         return array([encode(each, protocol) for each in value])
@@ -82,7 +82,7 @@ def encoded_bytes(value: object) -> int:
     """Estimates the length of `encode(value)` in bytes, without copying any value."""
     if isinstance(value, bytes):
         return len(value) + _HEAD_BYTES
-    if isinstance(value, Encoded):
+    if isinstance(value, EncodedReply):
         return len(value.data)
     if isinstance(value, list):
         return sum([encoded_bytes(each) for each in value]) + _HEAD_BYTES
@@ -99,7 +99,7 @@ def array(replies: list[bytes]) -> bytes:
 def verbatim(lines: str, protocol: int) -> object:
     """Text for people, which RESP3 marks as such."""
     data = lines.encode()
-    return Encoded(b"=%d\r\ntxt:%b\r\n" % (len(data) + 4, data)) if protocol == 3 else data
+    return EncodedReply(b"=%d\r\ntxt:%b\r\n" % (len(data) + 4, data)) if protocol == 3 else data
 
 
 def is_error(reply: bytes) -> bool:
@@ -111,7 +111,7 @@ def error_text(error: RaftCacheError) -> str:
     """One of our errors under the prefix by which clients decide. No client knows UNCERTAIN, so none repeats the command."""
     if not error.definite:
         return f"UNCERTAIN the command may have taken effect, or may still: {error.message}"
-    if error.metadata == _WORDED:
+    if error.metadata == _VERBATIM:
         return error.message
     if isinstance(error, (QuotaExceeded, StorageFull)):
         return f"OOM {error.message}"

@@ -12,34 +12,34 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.ids import NodeId
-from raftcache.node.relay import Done, Relay
+from raftcache.node.relay import Relay, RelayCallback
 
-Handler = Callable[[bytes, Done], None]
+BroadcastHandler = Callable[[bytes, RelayCallback], None]
 """A function that handles a message on a node. It calls its second argument once with the answer, now or later."""
 
 
-def at_once(answer: Callable[[bytes], bytes]) -> Handler:
+def sync_handler(response: Callable[[bytes], bytes]) -> BroadcastHandler:
     """Turns a function that returns its answer synchronously into a relay handler, which answers through a callback."""
-    return lambda message, done: done(answer(message))
+    return lambda message, done: done(response(message))
 
 
 class Broadcast:
     """See the module. One per node and topic."""
 
     def __init__(
-        self, gateway: Gateway, relay: Relay, topic: bytes, handler: Handler, patience_ms: int = 2_000
+        self, gateway: Gateway, relay: Relay, topic: bytes, handler: BroadcastHandler, timeout_ms: int = 2_000
     ) -> None:
-        """Registers `handler` for the messages of `topic`. `patience_ms` is how long `ask` waits for a node; the
+        """Registers `handler` for the messages of `topic`. `timeout_ms` is how long `send` waits for a node; the
         default is well below clients' timeouts of 5 s.
         """
         self._gateway = gateway
         self._relay = relay
         self._topic = topic
-        self._patience_ns = patience_ms * NS_PER_MS
+        self._timeout_ns = timeout_ms * NS_PER_MS
         self._silent: set[NodeId] = set()
         relay.handlers[topic] = handler
 
-    def ask(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
+    def send(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
         """Sends `message` to every node, this one included, and calls `done` once with the answers by node id.
 
         Nodes that fail or time out are missing from the answers. A node that timed out before is not waited for until
@@ -50,19 +50,19 @@ class Broadcast:
         self._relay.require_cluster()
         clock, table = self._gateway.clock, self._gateway.routes.table()
         nodes = {each.node for each in table.nodes} | {table.this_node}
-        awaited, deadline_ns = nodes - self._silent, clock.monotonic_ns() + self._patience_ns
-        answers: dict[NodeId, bytes] = {}
+        awaited, deadline_ns = nodes - self._silent, clock.monotonic_ns() + self._timeout_ns
+        responses: dict[NodeId, bytes] = {}
 
-        def answered(node: NodeId, outcome: bytes | RaftCacheError) -> None:
+        def on_response(node: NodeId, outcome: bytes | RaftCacheError) -> None:
             if isinstance(outcome, bytes):
                 self._silent.discard(node)
-                answers[node] = outcome
+                responses[node] = outcome
             elif clock.monotonic_ns() >= deadline_ns:
                 self._silent.add(node)
             if node in awaited:
                 awaited.remove(node)
                 if not awaited:
-                    done(dict(answers))
+                    done(dict(responses))
 
         for target in sorted(nodes):
-            self._relay.ask(target, self._topic, message, partial(answered, target), deadline_ns)
+            self._relay.send(target, self._topic, message, partial(on_response, target), deadline_ns)

@@ -21,7 +21,7 @@ class CommandStats:
         """The sum of the times from the arrival of a call to its reply, waiting included."""
 
 
-class Stats:
+class RedisStats:
     """The counters of one node's Redis ports that INFO reports."""
 
     def __init__(self) -> None:

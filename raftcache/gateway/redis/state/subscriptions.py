@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Final
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.redis.execution.leader_call import pack, unpack
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
-from raftcache.gateway.redis.protocol.patterns import Pattern, prefix_of
+from raftcache.gateway.redis.protocol.patterns import GlobPattern, literal_prefix
 from raftcache.gateway.redis.protocol.replies import encode
 from raftcache.gateway.redis.state.broadcast import Broadcast
-from raftcache.node.relay import Done
+from raftcache.node.relay import RelayCallback
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import Client
-    from raftcache.gateway.redis.server import RedisFront
+    from raftcache.gateway.redis.dispatch.client import RedisClient
+    from raftcache.gateway.redis.server import RedisServer
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.
 PLAIN: Final = b""
@@ -45,21 +45,21 @@ TOO_MANY: Final = b"too many"
 """The answer to a survey whose names would not fit into a reply."""
 
 
-def pushed(parts: list[object], protocol: int) -> bytes:
+def encode_push(parts: list[object], protocol: int) -> bytes:
     """An array, which RESP3 marks as being no reply."""
     data = encode(parts, protocol)
     return b">" + data[1:] if protocol == 3 else data
 
 
-class Channels:
+class PubSub:
     """See the module. One per node."""
 
-    def __init__(self, front: RedisFront) -> None:
+    def __init__(self, front: RedisServer) -> None:
         self.keyspace_subscriptions = 0
         """Those that begin with `KEYSPACE_PREFIX`."""
-        self._audiences: dict[bytes, dict[bytes, dict[Client, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
+        self._subscribers: dict[bytes, dict[bytes, dict[RedisClient, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
         self._front = front
-        self._patterns: dict[int, dict[bytes, dict[bytes, Pattern]]] = {}
+        self._patterns: dict[int, dict[bytes, dict[bytes, GlobPattern]]] = {}
         """The subscribed patterns by the length of their literal prefix, then by that prefix, then by their text. A
         channel is matched only against the patterns whose prefix it begins with."""
         self._queue: deque[tuple[Steps, int, Callable[[object], None]]] = deque()
@@ -67,58 +67,58 @@ class Channels:
         self._queued_bytes = 0
         self._draining = False
         self._messages = Broadcast(front.gateway, front.relay, b"redis.publish", self._on_messages)
-        self.surveys = Broadcast(front.gateway, front.relay, b"redis.channels", self.survey)
+        self.count_requests = Broadcast(front.gateway, front.relay, b"redis.channels", self.count_subscribers)
 
-    def subscribe(self, client: Client, kind: bytes, name: bytes) -> None:
+    def subscribe(self, client: RedisClient, kind: bytes, name: bytes) -> None:
         """May be called again."""
         if name in client.subscriptions.get(kind, {}):
             return
-        if kind == PATTERN and name not in self._audiences[PATTERN]:
-            pattern = Pattern(name)
+        if kind == PATTERN and name not in self._subscribers[PATTERN]:
+            pattern = GlobPattern(name)
             self._patterns.setdefault(len(pattern.prefix), {}).setdefault(pattern.prefix, {})[name] = pattern
         client.subscriptions.setdefault(kind, {})[name] = None
-        self._audiences[kind].setdefault(name, {})[client] = None
+        self._subscribers[kind].setdefault(name, {})[client] = None
         self.keyspace_subscriptions += int(name.startswith(KEYSPACE_PREFIX))
-        _hold(client, _bytes_of(kind, name))
+        _charge_subscription(client, _subscription_bytes(kind, name))
 
-    def unsubscribe(self, client: Client, kind: bytes, name: bytes) -> None:
+    def unsubscribe(self, client: RedisClient, kind: bytes, name: bytes) -> None:
         """Also from what it has not subscribed to."""
         names = client.subscriptions.get(kind, {})
         if name in names:
             del names[name]
             if not names:
                 del client.subscriptions[kind]
-            _hold(client, -_bytes_of(kind, name))
+            _charge_subscription(client, -_subscription_bytes(kind, name))
             self._remove(client, kind, name)
 
-    def forget(self, client: Client) -> None:
+    def unsubscribe_all(self, client: RedisClient) -> None:
         """Ends all subscriptions of `client`. It gets no further message, and its table entries are removed in the
         background.
         """
         if client.subscriptions:
             subscriptions, client.subscriptions = client.subscriptions, {}
-            _hold(client, -client.subscriptions_bytes)
+            _charge_subscription(client, -client.subscriptions_bytes)
             self._front.pacer.start(self._remove_all(client, subscriptions))
 
-    def _remove_all(self, client: Client, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
+    def _remove_all(self, client: RedisClient, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
         for kind, names in subscriptions.items():
             for name in names:
                 self._remove(client, kind, name)
                 yield
         return None
 
-    def _remove(self, client: Client, kind: bytes, name: bytes) -> None:
+    def _remove(self, client: RedisClient, kind: bytes, name: bytes) -> None:
         """Takes a subscription that has ended out of the tables, unless the client has subscribed again since."""
         self.keyspace_subscriptions -= int(name.startswith(KEYSPACE_PREFIX))
-        audience = self._audiences[kind].get(name, {})
-        if client not in audience or name in client.subscriptions.get(kind, {}):
+        subscribers = self._subscribers[kind].get(name, {})
+        if client not in subscribers or name in client.subscriptions.get(kind, {}):
             return
-        del audience[client]
-        if audience:
+        del subscribers[client]
+        if subscribers:
             return
-        del self._audiences[kind][name]
+        del self._subscribers[kind][name]
         if kind == PATTERN:
-            prefix = prefix_of(name)
+            prefix = literal_prefix(name)
             by_prefix = self._patterns[len(prefix)]
             del by_prefix[prefix][name]
             if not by_prefix[prefix]:
@@ -128,25 +128,25 @@ class Channels:
 
     def subscribed_count(self, kind: bytes) -> int:
         """Returns how many channels or patterns of this kind have a subscriber on this node."""
-        return len(self._audiences[kind])
+        return len(self._subscribers[kind])
 
-    def survey(self, question: bytes, done: Done) -> None:
+    def count_subscribers(self, request: bytes, done: RelayCallback) -> None:
         """Counts the subscribers of channels or patterns on this node, and calls `done` with the answer.
 
         The question is a packed list of a kind, a pattern and, instead of it, names. The answer is `TOO_MANY`, or a packed list of
         pages. Each page is a packed list in which names and their numbers of subscribers alternate.
         """
-        self._front.pacer.run(self._survey(question), partial(_pass_on, done))
+        self._front.pacer.run(self._count_in_steps(request), partial(_respond, done))
 
-    def _survey(self, question: bytes) -> Steps:
-        kind, glob, *names = unpack(question)
-        audiences, pattern = self._audiences[kind], Pattern(glob)
+    def _count_in_steps(self, request: bytes) -> Steps:
+        kind, glob, *names = unpack(request)
+        subscribers, pattern = self._subscribers[kind], GlobPattern(glob)
         pages: list[bytes] = []
         page: list[bytes] = []
         size = 0
-        for name in list(dict.fromkeys(names) or audiences):
+        for name in list(dict.fromkeys(names) or subscribers):
             if names or pattern.matches(name):
-                page += [name, b"%d" % len(audiences.get(name, {}))]
+                page += [name, b"%d" % len(subscribers.get(name, {}))]
                 size += len(name)
             if size > self._front.gateway.settings.batch_reply_bytes_max:
                 return TOO_MANY
@@ -162,29 +162,29 @@ class Channels:
         """Sends messages to the subscribers on all nodes, and calls `done` with the number of receivers. Each message
         is a packed list of kind, channel and text.
 
-        Raises: `Overloaded` if too many messages wait at this node; see also `Broadcast.ask`.
+        Raises: `Overloaded` if too many messages wait at this node; see also `Broadcast.send`.
         """
-        if self._queued_bytes > self._front.gateway.settings.unfinished_bytes_max // 4:
+        if self._queued_bytes > self._front.gateway.settings.in_flight_bytes_max // 4:
             raise Overloaded(
                 "published messages wait for their delivery, and hold a quarter of limits.in_flight_bytes_max"
             )
         self._broadcast(messages, done)
 
-    def publish_unawaited(self, messages: list[bytes]) -> None:
+    def publish_in_background(self, messages: list[bytes]) -> None:
         """For a script, whose reply stands whatever becomes of them."""
         with suppress(RaftCacheError):
             self._broadcast(messages, lambda _: None)
 
     def _broadcast(self, messages: list[bytes], done: Callable[[int], None]) -> None:
-        self._messages.ask(pack(messages), lambda answers: done(sum(map(int, answers.values()))))
+        self._messages.send(pack(messages), lambda answers: done(sum(map(int, answers.values()))))
 
-    def _on_messages(self, messages: bytes, done: Done) -> None:
-        if self._queued_bytes > self._front.gateway.settings.unfinished_bytes_max // 2:
+    def _on_messages(self, messages: bytes, done: RelayCallback) -> None:
+        if self._queued_bytes > self._front.gateway.settings.in_flight_bytes_max // 2:
             reason = "a published message is dropped: those that wait hold half of limits.in_flight_bytes_max"
-            self._front.clients.on_refused("", "", reason)
+            self._front.limiter.on_refused("", "", reason)
             done(Overloaded(reason))
         else:
-            self.enqueue(self._deliver_all(messages), len(messages), partial(_pass_on, done))
+            self.enqueue(self._deliver_all(messages), len(messages), partial(_respond, done))
 
     def _deliver_all(self, messages: bytes) -> Steps:
         receivers = [0]
@@ -227,55 +227,57 @@ class Channels:
 
     def _count_queued(self, size: int) -> None:
         self._queued_bytes += size
-        self._front.gateway.unfinished.bytes += size
+        self._front.gateway.in_flight.bytes += size
 
-    def deliver(self, kind: bytes, channel: bytes, text: bytes, stem: bytes, receivers: list[int]) -> Steps:
+    def deliver(self, kind: bytes, channel: bytes, text: bytes, pattern_prefix: bytes, receivers: list[int]) -> Steps:
         """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
 
-        Pattern subscriptions get the message only if their pattern begins with `stem`.
+        Pattern subscriptions get the message only if their pattern begins with `pattern_prefix`.
         """
-        yield from self._tell(kind, channel, [kind + b"message", channel, text], receivers)
+        yield from self._push_to_subscribers(kind, channel, [kind + b"message", channel, text], receivers)
         for length in list(self._patterns) if kind == PLAIN else []:
             if length > len(channel):
                 continue
             for pattern in list(self._patterns.get(length, {}).get(channel[:length], {}).values()):
-                if pattern.glob.startswith(stem) and pattern.matches(channel):
-                    yield from self._tell(PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], receivers)
+                if pattern.glob.startswith(pattern_prefix) and pattern.matches(channel):
+                    yield from self._push_to_subscribers(
+                        PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], receivers
+                    )
                 yield
         yield
         return None
 
-    def _tell(self, kind: bytes, name: bytes, parts: list[object], receivers: list[int]) -> Steps:
+    def _push_to_subscribers(self, kind: bytes, name: bytes, parts: list[object], receivers: list[int]) -> Steps:
         encoded: dict[int, bytes] = {}
-        for client in list(self._audiences[kind].get(name, {})):
+        for client in list(self._subscribers[kind].get(name, {})):
             connection = client.connection
             if name not in client.subscriptions.get(kind, {}):
                 continue
             if connection.buffered_bytes() + client.held_bytes - client.subscriptions_bytes > BACKLOG_BYTES_MAX:
                 reason = f"a subscriber is more than {BACKLOG_BYTES_MAX} bytes behind"
-                client.front.clients.on_refused(connection.address, "", reason)
-                self.forget(client)
+                client.front.limiter.on_refused(connection.address, "", reason)
+                self.unsubscribe_all(client)
                 connection.abort()
                 continue
             if client.protocol not in encoded:
-                encoded[client.protocol] = pushed(parts, client.protocol)
+                encoded[client.protocol] = encode_push(parts, client.protocol)
             client.push(encoded[client.protocol])
             receivers[0] += 1
             yield
         return None
 
 
-def _bytes_of(kind: bytes, name: bytes) -> int:
+def _subscription_bytes(kind: bytes, name: bytes) -> int:
     if kind == PATTERN:
         return 3 * SUBSCRIPTION_BYTES + COMPILED_BYTES_PER_BYTE * len(name)
     return SUBSCRIPTION_BYTES + len(name)
 
 
-def _hold(client: Client, size: int) -> None:
+def _charge_subscription(client: RedisClient, size: int) -> None:
     client.subscriptions_bytes += size
-    client.hold(size)
+    client.charge(size)
 
 
-def _pass_on(done: Done, result: object) -> None:
+def _respond(done: RelayCallback, result: object) -> None:
     assert isinstance(result, (bytes, RaftCacheError)), f"{result!r} is no answer to another node"
     done(result)

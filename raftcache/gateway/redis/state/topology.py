@@ -17,31 +17,31 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.state.broadcast import Broadcast, at_once
+from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.gateway.routes import ShardRoute
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import parse_address
 
 if TYPE_CHECKING:
-    from raftcache.gateway.redis.server import RedisFront
+    from raftcache.gateway.redis.server import RedisServer
 
-CENSUS_MS: Final = 500
+POLL_INTERVAL_MS: Final = 500
 """Between two rounds of questions, and the wait for answers: ioredis gives CLUSTER SLOTS one second."""
-CUT_OFF_MS: Final = 3 * CENSUS_MS
+CUT_OFF_MS: Final = 3 * POLL_INTERVAL_MS
 """One round without answers proves nothing: this node may have stalled."""
 
 
-class Member:
+class TopologyNode:
     """A node with a cluster port."""
 
     def __init__(self, node: NodeId, address: str) -> None:
         self.node = node
-        self.id: str = id_of(node)
+        self.id: str = redis_node_id(node)
         self.host: str = parse_address(address)[0]
         self.port: int = parse_address(address)[1]
         self.shards: list[ShardRoute] = []
         """Of which it is the master."""
-        self.master: Member | None = None
+        self.master: TopologyNode | None = None
         """Of a node that has no shards of its own, and a replica of one."""
 
     def ranges(self) -> list[tuple[int, int]]:
@@ -49,42 +49,44 @@ class Member:
         return sorted([(lo, hi - 1) for shard in self.shards for lo, hi in shard.ranges])
 
 
-def id_of(node: NodeId) -> str:
+def redis_node_id(node: NodeId) -> str:
     """Redis' ids have 40 hexadecimal digits."""
     return format(node, "040x")
 
 
-class Topology:
+class RedisTopology:
     """See the module. One per node."""
 
-    def __init__(self, front: RedisFront) -> None:
-        self.members: dict[NodeId, Member] = {}
-        self.leaders: dict[ShardId, Member] = {}
+    def __init__(self, front: RedisServer) -> None:
+        self.members: dict[NodeId, TopologyNode] = {}
+        self.leaders: dict[ShardId, TopologyNode] = {}
         """Without stand-ins, and without this node."""
-        self.own: set[ShardId] = set()
+        self.own_shards: set[ShardId] = set()
         """Of which this node is the master."""
-        self.held: set[ShardId] = set()
+        self.replica_shards: set[ShardId] = set()
         """Of which this node has a replica."""
         self._front = front
         self._address = ""
-        self._alone_since_ns: int | None = None
+        self._minority_since_ns: int | None = None
         """Since when only a minority answers, which lacks a leader."""
         self._waiting: list[Callable[[], None]] = []
-        self._census = Broadcast(front.gateway, front.relay, b"redis.census", at_once(self._introduce), CENSUS_MS)
+        self._poll = Broadcast(
+            front.gateway, front.relay, b"redis.census", sync_handler(self._describe_self), POLL_INTERVAL_MS
+        )
 
     def advertise(self, address: str) -> None:
         """This node has a cluster port, which clients dial so."""
         self._address = address
-        self._keep_asking()
+        self._poll_periodically()
 
     def is_cut_off(self) -> bool:
         """Whether clients are better off at another node."""
-        since_ns = self._alone_since_ns
+        since_ns = self._minority_since_ns
         return since_ns is not None and self._front.gateway.clock.monotonic_ns() - since_ns > CUT_OFF_MS * NS_PER_MS
 
     def is_partial(self) -> bool:
         """Whether the last round has missed the majority. A client that is told so forgets the other nodes."""
-        return self._alone_since_ns is not None
+        return self._minority_since_ns is not None
 
     def refresh(self, done: Callable[[], None]) -> None:
         """Asks all nodes to describe themselves, and calls `done` when the answers are in. Concurrent callers share one
@@ -95,42 +97,42 @@ class Topology:
         self._front.relay.require_cluster()
         self._waiting.append(done)
         if len(self._waiting) == 1:
-            self._census.ask(b"", self._on_answers)
+            self._poll.send(b"", self._on_responses)
 
-    def _keep_asking(self) -> None:
-        self._front.loop.call_later(CENSUS_MS / 1000, self._keep_asking)
+    def _poll_periodically(self) -> None:
+        self._front.loop.call_later(POLL_INTERVAL_MS / 1000, self._poll_periodically)
         with suppress(RaftCacheError):
             self.refresh(lambda: None)
 
-    def _introduce(self, question: bytes) -> bytes:
+    def _describe_self(self, request: bytes) -> bytes:
         table = self._front.gateway.routes.table()
         led = [str(shard.shard) for shard in table.shards if shard.leader_node == table.this_node]
         return " ".join([self._address, *led]).encode()
 
-    def _on_answers(self, answers: dict[NodeId, bytes]) -> None:
+    def _on_responses(self, responses: dict[NodeId, bytes]) -> None:
         table = self._front.gateway.routes.table()
         self.members = {}
-        leaders: dict[ShardId, Member] = {}
-        for node, answer in sorted(answers.items()):
-            address, *led = answer.decode().split(" ")
+        leaders: dict[ShardId, TopologyNode] = {}
+        for node, response in sorted(responses.items()):
+            address, *led = response.decode().split(" ")
             if address:
-                self.members[node] = Member(node, address)
+                self.members[node] = TopologyNode(node, address)
                 leaders.update({ShardId(int(number)): self.members[node] for number in led})
-        if 2 * len(answers) > len(table.nodes) or len(leaders) == len(table.shards):
-            self._alone_since_ns = None
-        elif self._alone_since_ns is None:
-            self._alone_since_ns = self._front.gateway.clock.monotonic_ns()
+        if 2 * len(responses) > len(table.nodes) or len(leaders) == len(table.shards):
+            self._minority_since_ns = None
+        elif self._minority_since_ns is None:
+            self._minority_since_ns = self._front.gateway.clock.monotonic_ns()
         _assign_roles(self.members, leaders, table.shards)
         self.leaders = {shard: member for shard, member in leaders.items() if member.node != table.this_node}
-        self.own = {route.shard for route in self.members[table.this_node].shards}
-        self.held = {route.shard for route in table.shards if table.this_node in route.replica_nodes}
+        self.own_shards = {route.shard for route in self.members[table.this_node].shards}
+        self.replica_shards = {route.shard for route in table.shards if table.this_node in route.replica_nodes}
         waiting, self._waiting = self._waiting, []
         for done in waiting:
             done()
 
 
 def _assign_roles(
-    members: dict[NodeId, Member], leaders: dict[ShardId, Member], shards: tuple[ShardRoute, ...]
+    members: dict[NodeId, TopologyNode], leaders: dict[ShardId, TopologyNode], shards: tuple[ShardRoute, ...]
 ) -> None:
     """Nodes that have the same answers choose alike."""
     for shard in shards:

@@ -6,14 +6,14 @@ from struct import Struct
 from raftcache.ids import Revision, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.operations.fields import FieldReader, FieldWriter
-from raftcache.statemachine.operations.internal.expiry import KeyUpkeep, read_upkeep
+from raftcache.statemachine.operations.internal.expiry import MaintenanceOperation, read_maintenance
 from raftcache.statemachine.tables.keys import KeyTable
 
 _REVISION = Struct(">Q")
 
 
 @dataclass(slots=True)
-class Evict(KeyUpkeep):
+class Evict(MaintenanceOperation):
     """Remove keys in their order, at one revision, until the namespace fits; see `KeyTable.evict` for those that stay.
 
     Without keys it says that the leader finds nothing to evict. Until the next one the namespace does not grow while it is beyond
@@ -26,17 +26,17 @@ class Evict(KeyUpkeep):
     chosen_at: Revision = Revision(0)
     """The shard's revision when the leader chose."""
 
-    def carry_out(self, table: KeyTable) -> None:
+    def execute(self, table: KeyTable) -> None:
         namespaces = table.namespaces
         if self.namespace in namespaces.evicting:
             table.evict(self.keys, self.namespace, self.chosen_at)
-            namespaces.activity[self.namespace].exhausted = not self.keys and namespaces.is_over(self.namespace)
+            namespaces.stats[self.namespace].exhausted = not self.keys and namespaces.is_over_share(self.namespace)
 
     def encode(self, writer: FieldWriter) -> None:
-        KeyUpkeep.encode(self, writer)
+        MaintenanceOperation.encode(self, writer)
         writer.parts.append(_REVISION.pack(self.chosen_at))
 
     @staticmethod
     def decode(reader: FieldReader) -> "Evict":
-        term, keys, namespace = read_upkeep(reader)
+        term, keys, namespace = read_maintenance(reader)
         return Evict(term, keys, namespace, reader.unpack(_REVISION)[0])

@@ -14,9 +14,9 @@ from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits, check_key
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.model.ttl import continued
+from raftcache.statemachine.model.ttl import lifetime_after_use
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
@@ -28,7 +28,7 @@ _HEAD = Struct(">QH")
 """Term, count of keys. Their lengths follow, u16 each, then the keys."""
 
 
-class KeyUpkeep(Operation):
+class MaintenanceOperation(Operation):
     """See the module. Without keys it only carries the shard's time into the log. Result: `WriteResult`."""
 
     __slots__ = ()
@@ -38,7 +38,7 @@ class KeyUpkeep(Operation):
     keys: list[bytes]
     namespace: int
 
-    def carry_out(self, table: KeyTable) -> None:
+    def execute(self, table: KeyTable) -> None:
         """Do it. Nothing can refuse it."""
         raise NotImplementedError
 
@@ -53,8 +53,8 @@ class KeyUpkeep(Operation):
             check_key(key, limits)
         return SHARD_WIDE
 
-    def accesses(self) -> Sequence[Access]:
-        return [Access(key, key + b"\0", reads=False, writes=True) for key in self.keys]
+    def accesses(self) -> Sequence[KeyAccess]:
+        return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
@@ -64,8 +64,8 @@ class KeyUpkeep(Operation):
         writer.write(body=(_HEAD.pack(self.term, len(keys)), encode_column(keys)), namespace=self.namespace)
 
 
-def read_upkeep(reader: FieldReader) -> tuple[Term, list[bytes], int]:
-    """The inverse of `KeyUpkeep.encode`: term, keys and namespace. Raises: `MalformedBytes`, `struct.error`."""
+def read_maintenance(reader: FieldReader) -> tuple[Term, list[bytes], int]:
+    """The inverse of `MaintenanceOperation.encode`: term, keys and namespace. Raises: `MalformedBytes`, `struct.error`."""
     reader.allow(STAMPED | EXTENDED)
     term, count = reader.unpack(_HEAD)
     keys, reader.at = read_column(reader.data, reader.at, count)
@@ -73,40 +73,40 @@ def read_upkeep(reader: FieldReader) -> tuple[Term, list[bytes], int]:
 
 
 @dataclass(slots=True)
-class Expire(KeyUpkeep):
+class Expire(MaintenanceOperation):
     """Remove those of the keys that are expired, at one revision."""
 
     term: Term
     keys: list[bytes]
     namespace: int = DEFAULT_NAMESPACE
 
-    def carry_out(self, table: KeyTable) -> None:
-        keys = table.within_one_step(self.keys, self.namespace)
+    def execute(self, table: KeyTable) -> None:
+        keys = table.limit_by_record_bytes(self.keys, self.namespace)
         expired = [key for key in keys if table.is_expired(key, self.namespace)]
         if self.namespace == leases.LEASES:
-            table.rest = leases.expire(table, expired)
+            table.pending_work = leases.expire(table, expired)
         else:
             table.remove(expired, self.namespace, ChangeKind.EXPIRED)
 
     @staticmethod
     def decode(reader: FieldReader) -> "Expire":
-        return Expire(*read_upkeep(reader))
+        return Expire(*read_maintenance(reader))
 
 
 @dataclass(slots=True)
-class Renew(KeyUpkeep):
+class Renew(MaintenanceOperation):
     """Begin the sliding TTL anew, of those keys that have one and are not expired."""
 
     term: Term
     keys: list[bytes]
     namespace: int = DEFAULT_NAMESPACE
 
-    def carry_out(self, table: KeyTable) -> None:
-        for key in table.within_one_step(self.keys, self.namespace):
+    def execute(self, table: KeyTable) -> None:
+        for key in table.limit_by_record_bytes(self.keys, self.namespace):
             entry = table.get(key, self.namespace)
             if entry is not None and entry.sliding_ms:
-                table.retime(key, self.namespace, continued(entry, table.clock_ms))
+                table.set_lifetime(key, self.namespace, lifetime_after_use(entry, table.clock_ms))
 
     @staticmethod
     def decode(reader: FieldReader) -> "Renew":
-        return Renew(*read_upkeep(reader))
+        return Renew(*read_maintenance(reader))

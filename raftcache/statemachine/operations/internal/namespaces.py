@@ -8,23 +8,23 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
-from raftcache.statemachine.operations.internal.expiry import KeyUpkeep, read_upkeep
+from raftcache.statemachine.operations.internal.expiry import MaintenanceOperation, read_maintenance
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.namespaces import Allotment, Namespaces, read_allotment
+from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, read_allocation
 
 
 @dataclass(slots=True)
 class SetNamespaces(SystemOperation):
     """From here on the shard has exactly these namespaces and shares. Result: `WriteResult`, which fails if it came too late."""
 
-    allotment: Allotment
+    allotment: QuotaAllocation
 
-    def carry_out(self, namespaces: Namespaces) -> bool:
+    def execute(self, namespaces: NamespaceTable) -> bool:
         """Whether it follows directly on what the shard has. An older list would bring dropped namespaces back."""
-        new, old = self.allotment, namespaces.allotment
+        new, old = self.allotment, namespaces.allocation
         if new.stamp[0] < old.stamp[0] or new.stamp[1] != old.stamp[1] + 1 or new.epoch < old.epoch:
             return False
         namespaces.adopt(new)
@@ -47,24 +47,24 @@ class SetNamespaces(SystemOperation):
     @staticmethod
     def decode(reader: FieldReader) -> "SetNamespaces":
         reader.allow(STAMPED)
-        allotment, reader.at = read_allotment(reader.data, reader.at)
+        allotment, reader.at = read_allocation(reader.data, reader.at)
         return SetNamespaces(allotment)
 
 
 @dataclass(slots=True)
-class Purge(KeyUpkeep):
+class Purge(MaintenanceOperation):
     """Remove the keys, at one revision, if their namespace is dropped."""
 
     term: Term
     keys: list[bytes]
     namespace: int = DEFAULT_NAMESPACE
 
-    def carry_out(self, table: KeyTable) -> None:
+    def execute(self, table: KeyTable) -> None:
         if table.namespaces.is_dropped(self.namespace):
-            keys = table.within_one_step(self.keys, self.namespace)
+            keys = table.limit_by_record_bytes(self.keys, self.namespace)
             stored = [key for key in keys if table.stored(key, self.namespace) is not None]
             table.remove(stored, self.namespace, ChangeKind.DELETED)
 
     @staticmethod
     def decode(reader: FieldReader) -> "Purge":
-        return Purge(*read_upkeep(reader))
+        return Purge(*read_maintenance(reader))

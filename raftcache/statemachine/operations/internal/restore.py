@@ -46,13 +46,13 @@ class Restore(Operation):
     keys: list[SavedKey]
     namespace: int = DEFAULT_NAMESPACE
 
-    def carry_out(self, table: KeyTable) -> WriteResult:
+    def execute(self, table: KeyTable) -> WriteResult:
         """Do it."""
         owned = all(table.owned[slot_of(saved.key)] for saved in self.keys)
         if not owned or table.revision >= self.revision + LOADING_REVISIONS:
             return WriteResult(table.revision, succeeded=False)
         if table.revision < self.revision:
-            table.revision = table.compacted = Revision(self.revision)
+            table.revision = table.compacted_revision = Revision(self.revision)
         alive = [saved for saved in self.keys if not 0 < saved.expire_at_ms <= table.time_of_day_ms]
         if alive:
             table.next_revision()
@@ -60,7 +60,7 @@ class Restore(Operation):
             lifetime = FOREVER
             if saved.expire_at_ms:
                 lifetime = Lifetime(table.clock_ms + saved.expire_at_ms - table.time_of_day_ms, saved.sliding_ms)
-            table.note(saved.key, self.namespace, saved.value, lifetime, saved.version)
+            table.put_record(saved.key, self.namespace, saved.value, lifetime, saved.version)
         return WriteResult(table.revision)
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:

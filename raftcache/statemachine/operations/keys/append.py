@@ -6,13 +6,13 @@ from struct import Struct
 from raftcache.errors import ValueTooLarge
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import VALUE_BYTES_CEILING, KvLimits, check_value, shown
+from raftcache.statemachine.model.limits import VALUE_BYTES_CEILING, KvLimits, check_value, describe_key
 from raftcache.statemachine.model.results import IncrementResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 _LIMIT = Struct(">I")
 
@@ -37,12 +37,12 @@ class Append(TimedWrite):
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
 
-    def evaluate(self, state: Evaluation) -> IncrementResult:
+    def evaluate(self, state: WriteSet) -> IncrementResult:
         entry = state.get(self.key)
         value = self.value if entry is None else entry.value + self.value
         if len(value) > self.value_bytes_max:
             raise ValueTooLarge(
-                f"the value of {shown(self.key)} would grow to {len(value)} bytes; limits.value_bytes_max allows "
+                f"the value of {describe_key(self.key)} would grow to {len(value)} bytes; limits.value_bytes_max allows "
                 f"{self.value_bytes_max}: go on under another key. Nothing was changed"
             )
         state.put(self.key, value, self.lifetime_if_new(state, entry))

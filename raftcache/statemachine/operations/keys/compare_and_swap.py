@@ -12,7 +12,7 @@ from raftcache.statemachine.operations.fields import EXTENDED, KEY, LEASE, STAMP
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.leases import check_lease
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 _LENGTH = Struct(">I")
 _EXPECTED = 0x01
@@ -41,7 +41,7 @@ class CompareAndSwap(TimedWrite):
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value) + len(self.expected or b"")
 
-    def evaluate(self, state: Evaluation) -> WriteResult:
+    def evaluate(self, state: WriteSet) -> WriteResult:
         entry = state.get(self.key)
         if (None if entry is None else entry.value) != self.expected:
             return WriteResult(state.revision, False, None, entry)
@@ -65,7 +65,7 @@ class CompareAndSwap(TimedWrite):
     def decode(reader: FieldReader) -> "CompareAndSwap":
         reader.allow(STAMPED | EXTENDED | TTL | LEASE | KEY | VALUE | _EXPECTED)
         expected = None
-        if reader.found & _EXPECTED:
+        if reader.present & _EXPECTED:
             (size,) = reader.unpack(_LENGTH)
             expected = reader.take(size)
         key, value = reader.key_and_value()

@@ -11,13 +11,13 @@ from raftcache.statemachine.operations.conditions import (
     ConditionalWrite,
     Conditions,
     all_hold,
-    bytes_of,
+    conditions_bytes,
     encode_conditions,
     read_conditions,
 )
 from raftcache.statemachine.operations.fields import CONDITIONED, EXTENDED, KEY, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 
 @dataclass(slots=True)
@@ -38,9 +38,9 @@ class Delete(ConditionalWrite):
         return self.check_key(limits, internal=internal)
 
     def request_bytes(self) -> int:
-        return REQUEST_OVERHEAD_BYTES + len(self.key) + bytes_of(self.conditions)
+        return REQUEST_OVERHEAD_BYTES + len(self.key) + conditions_bytes(self.conditions)
 
-    def evaluate(self, state: Evaluation) -> WriteResult:
+    def evaluate(self, state: WriteSet) -> WriteResult:
         entry = state.get(self.key)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
@@ -62,4 +62,4 @@ class Delete(ConditionalWrite):
         reader.allow(STAMPED | EXTENDED | CONDITIONED | KEY | RETURN_PREVIOUS)
         conditions = read_conditions(reader)
         key, _ = reader.key_and_value()
-        return Delete(key, conditions, bool(reader.found & RETURN_PREVIOUS), reader.namespace)
+        return Delete(key, conditions, bool(reader.present & RETURN_PREVIOUS), reader.namespace)

@@ -7,7 +7,7 @@ from raftcache.statemachine.model.results import GetResult
 from raftcache.statemachine.model.ttl import TtlKind, needs_renewal
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, TTL_MS, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KeyOperation
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 
 @dataclass(slots=True)
@@ -27,10 +27,10 @@ class Get(KeyOperation):
     def grows() -> bool:
         return False
 
-    def evaluate(self, state: Evaluation) -> GetResult:
+    def evaluate(self, state: WriteSet) -> GetResult:
         entry = state.get(self.key)
         if entry is not None and needs_renewal(entry):
-            state.retime(self.key, state.lifetime(0, TtlKind.KEEP, entry))
+            state.set_lifetime(self.key, state.lifetime(0, TtlKind.KEEP, entry))
             entry = state.get(self.key)
         return GetResult(state.revision, entry)
 

@@ -6,12 +6,12 @@ from struct import Struct
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
-from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_integer, shown
+from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_integer, describe_key
 from raftcache.statemachine.model.results import IncrementResult, KeyEntry, WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 INTEGER_DIGITS_MAX = len(str(INTEGER_MIN))
 
@@ -53,12 +53,12 @@ class Increment(TimedWrite):
     def reply_bytes_max(self, value_bytes_max: int) -> int:
         return INTEGER_DIGITS_MAX if self.has_conditions() else 0
 
-    def evaluate(self, state: Evaluation) -> IncrementResult | WriteResult:
+    def evaluate(self, state: WriteSet) -> IncrementResult | WriteResult:
         entry = state.get(self.key)
         number = self.delta + (self.initial if entry is None else number_of(entry))
         if not INTEGER_MIN <= number <= INTEGER_MAX:
             raise InvalidRequest(
-                f"adding {self.delta} to {shown(self.key)} gives {number}, which does not fit into a signed 64-bit number; "
+                f"adding {self.delta} to {describe_key(self.key)} gives {number}, which does not fit into a signed 64-bit number; "
                 f"nothing was changed"
             )
         if (self.delta > 0 and number > self.maximum) or (self.delta < 0 and number < self.minimum):
@@ -80,7 +80,7 @@ class Increment(TimedWrite):
         reader.allow(STAMPED | EXTENDED | TTL | KEY | _BOUNDED)
         delta, initial = reader.unpack(_NUMBERS)
         increment = Increment(b"", delta, initial, reader.namespace, reader.ttl_ms, reader.ttl_kind())
-        if reader.found & _BOUNDED:
+        if reader.present & _BOUNDED:
             increment.minimum, increment.maximum = reader.unpack(_NUMBERS)
             if not increment.has_conditions():
                 raise MalformedBytes(f"increment before {reader.at}: bounds that bound nothing")
@@ -104,5 +104,5 @@ def number_of(entry: KeyEntry) -> int:
             if b"%d" % number == value and INTEGER_MIN <= number <= INTEGER_MAX:
                 return number
     raise InvalidRequest(
-        f"the value of {shown(entry.key)} ({len(value)} bytes) is not a decimal number of 64 bits; nothing was changed"
+        f"the value of {describe_key(entry.key)} ({len(value)} bytes) is not a decimal number of 64 bits; nothing was changed"
     )

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED, MalformedBytes
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE, MalformedBytes
 from raftcache.statemachine.model.limits import (
     KEY_BYTES_CEILING,
     VALUE_BYTES_CEILING,
@@ -25,7 +25,7 @@ from raftcache.statemachine.operations.conditions import (
     ConditionalWrite,
     Conditions,
     all_hold,
-    bytes_of,
+    conditions_bytes,
     encode_conditions,
     read_conditions,
 )
@@ -41,9 +41,9 @@ from raftcache.statemachine.operations.fields import (
     FieldReader,
     FieldWriter,
 )
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.leases import check_lease
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 PUT_OVERHEAD_BYTES: Final = 128
 """Of each put of a `PutMany`, beside its key and value."""
@@ -72,7 +72,7 @@ class Put(ConditionalWrite):
 
     def is_plain(self) -> bool:
         """Whether it is nothing but a key, a value and a fixed TTL within the ceilings, as `PutMany` has them: only its namespace can refuse it."""
-        if self.conditions or self.return_previous or self.lease or 0 < self.namespace < FIRST_NAMED:
+        if self.conditions or self.return_previous or self.lease or 0 < self.namespace < FIRST_NAMED_NAMESPACE:
             return False
         if self.ttl_kind is not TtlKind.FIXED or not 0 <= self.ttl_ms <= TTL_MS_MAX:
             return False
@@ -91,9 +91,9 @@ class Put(ConditionalWrite):
 
     def request_bytes(self) -> int:
         size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
-        return size + bytes_of(self.conditions) if self.conditions else size
+        return size + conditions_bytes(self.conditions) if self.conditions else size
 
-    def evaluate(self, state: Evaluation) -> WriteResult:
+    def evaluate(self, state: WriteSet) -> WriteResult:
         entry = state.get(self.key)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
@@ -117,7 +117,7 @@ class Put(ConditionalWrite):
         reader.allow(STAMPED | EXTENDED | TTL | LEASE | CONDITIONED | KEY | VALUE | RETURN_PREVIOUS)
         conditions = read_conditions(reader)
         key, value = reader.key_and_value()
-        previous = bool(reader.found & RETURN_PREVIOUS)
+        previous = bool(reader.present & RETURN_PREVIOUS)
         return Put(key, value, conditions, previous, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind())
 
 
@@ -153,8 +153,8 @@ class PutMany(Operation):
         check_namespace(self.namespace, internal=False)
         return SHARD_WIDE
 
-    def accesses(self) -> Sequence[Access]:
-        return [Access(key, key + b"\0", reads=False, writes=True) for key in self.keys]
+    def accesses(self) -> Sequence[KeyAccess]:
+        return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
 
     def request_bytes(self) -> int:
         size = sum(map(len, self.keys)) + sum(map(len, self.values))
@@ -182,7 +182,7 @@ class PutMany(Operation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "PutMany":
-        reader.allow(EXTENDED | TTL_MS | (STAMPED | NUMBERED if reader.found & STAMPED else 0))
+        reader.allow(EXTENDED | TTL_MS | (STAMPED | NUMBERED if reader.present & STAMPED else 0))
         (count,) = reader.unpack(_COUNT)
         if not count:
             raise MalformedBytes(f"many puts before {reader.at} are announced, and none follows")

@@ -5,7 +5,7 @@ from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.ttl import Lifetime, TtlKind, check_ttl
 from raftcache.statemachine.operations.operation import KeyOperation
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 
 class TimedWrite(KeyOperation):
@@ -20,6 +20,6 @@ class TimedWrite(KeyOperation):
         check_ttl(self.ttl_ms, self.ttl_kind)
         return KeyOperation.check_key(self, limits, internal=internal)
 
-    def lifetime_if_new(self, state: Evaluation, entry: KeyEntry | None) -> Lifetime:
+    def lifetime_if_new(self, state: WriteSet, entry: KeyEntry | None) -> Lifetime:
         """For a write that changes a value in place: its TTL counts only where it creates the key."""
         return state.lifetime(self.ttl_ms, self.ttl_kind if entry is None else TtlKind.KEEP, entry)

@@ -12,7 +12,7 @@ from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMPED, TTL, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import KeyOperation
-from raftcache.statemachine.tables.write_set import Evaluation
+from raftcache.statemachine.tables.write_set import WriteSet
 
 _RETURN_ENTRY: Final = 0x01
 
@@ -40,10 +40,10 @@ class Touch(TimedWrite):
             raise InvalidRequest("a touch needs the key's new TTL, or `no_ttl`", metadata={"field": "expiry"})
         return self.check_key(limits, internal=internal)
 
-    def evaluate(self, state: Evaluation) -> WriteResult:
+    def evaluate(self, state: WriteSet) -> WriteResult:
         entry = state.get(self.key)
         if entry is not None:
-            state.retime(self.key, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, entry.lease))
+            state.set_lifetime(self.key, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, entry.lease))
         return WriteResult(state.revision, entry is not None, entry if self.return_entry else None)
 
     def encode(self, writer: FieldWriter) -> None:
@@ -54,7 +54,7 @@ class Touch(TimedWrite):
     def decode(reader: FieldReader) -> "Touch":
         reader.allow(STAMPED | EXTENDED | TTL | KEY | _RETURN_ENTRY)
         key, _ = reader.key_and_value()
-        return Touch(key, reader.ttl_ms, reader.ttl_kind(), bool(reader.found & _RETURN_ENTRY), reader.namespace)
+        return Touch(key, reader.ttl_ms, reader.ttl_kind(), bool(reader.present & _RETURN_ENTRY), reader.namespace)
 
 
 @dataclass(slots=True)
@@ -72,7 +72,7 @@ class TimeToLive(KeyOperation):
     def grows() -> bool:
         return False
 
-    def evaluate(self, state: Evaluation) -> GetResult:
+    def evaluate(self, state: WriteSet) -> GetResult:
         entry = state.get(self.key)
         return GetResult(state.revision, None if entry is None else entry.without_value())
 

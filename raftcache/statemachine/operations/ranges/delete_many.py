@@ -12,7 +12,7 @@ from raftcache.statemachine.model.results import IncrementResult, ScanResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.internal.expiry import KEY_OVERHEAD_BYTES
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 
@@ -32,7 +32,7 @@ class DeleteMany(Operation):
     as_of: Revision
     namespace: int = DEFAULT_NAMESPACE
 
-    def carry_out(self, table: KeyTable) -> IncrementResult:
+    def execute(self, table: KeyTable) -> IncrementResult:
         """Do it. Nothing can refuse it."""
         found = [table.get(key, self.namespace) for key in dict.fromkeys(self.keys) if table.owned[slot_of(key)]]
         keys = [entry.key for entry in found if entry is not None and entry.create_revision <= self.as_of]
@@ -49,8 +49,8 @@ class DeleteMany(Operation):
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
-    def accesses(self) -> Sequence[Access]:
-        return [Access(key, key + b"\0", reads=False, writes=True) for key in self.keys]
+    def accesses(self) -> Sequence[KeyAccess]:
+        return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
@@ -85,7 +85,7 @@ class PickKey(Operation):
         used = table.usage.get(self.namespace)
         if used is None:
             return ScanResult(table.revision)
-        key = table.fingerprints.pick(data_prefix(self.namespace), data_prefix(self.namespace + 1), self.draw)
+        key = table.fingerprints.pick_random(data_prefix(self.namespace), data_prefix(self.namespace + 1), self.draw)
         return ScanResult(table.revision, [], used.keys, True, key[DATA_PREFIX_BYTES:])
 
     @staticmethod
@@ -100,8 +100,8 @@ class PickKey(Operation):
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
-    def accesses(self) -> Sequence[Access]:
-        return (Access(b"", None, reads=True, writes=False),)
+    def accesses(self) -> Sequence[KeyAccess]:
+        return (KeyAccess(b"", None, reads=True, writes=False),)
 
     def encode(self, writer: FieldWriter) -> None:
         writer.write(body=(_DRAW.pack(self.draw),), namespace=self.namespace)

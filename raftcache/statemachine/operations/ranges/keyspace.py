@@ -5,14 +5,14 @@ from struct import Struct
 from typing import Final
 
 from raftcache.ids import Slot
-from raftcache.statemachine.indexes.slot_index import SlotOrder
+from raftcache.statemachine.indexes.slot_index import SlotIndex
 from raftcache.statemachine.model.limits import KvLimits, check_namespace
 from raftcache.statemachine.model.results import IncrementResult, Result, ScanResult, TransactionResult
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import Operation
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.namespaces import Activity
+from raftcache.statemachine.tables.namespaces import NamespaceStats
 
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 4 << 20
@@ -21,7 +21,7 @@ PAGE_BYTES_MAX: Final = 4 << 20
 _PAGE = Struct(">QQQ")
 
 
-class Census(Operation):
+class KeyspaceRead(Operation):
     """What both have in common."""
 
     __slots__ = ()
@@ -46,7 +46,7 @@ class Census(Operation):
 
 
 @dataclass(slots=True)
-class CountKeys(Census):
+class CountKeys(KeyspaceRead):
     """A read that counts the keys of one namespace in one shard.
 
     Its result is a `TransactionResult` of five `IncrementResult`s. In order, their values are: the number of stored
@@ -58,7 +58,7 @@ class CountKeys(Census):
 
     def read(self, table: KeyTable) -> Result:
         used = table.namespaces.usage(self.namespace)
-        activity = table.namespaces.activity.get(self.namespace) or Activity()
+        activity = table.namespaces.stats.get(self.namespace) or NamespaceStats()
         counts = [used.keys, used.expiring, used.record_bytes, activity.expirations, activity.evictions]
         return TransactionResult(table.revision, True, [IncrementResult(table.revision, count) for count in counts])
 
@@ -72,7 +72,7 @@ class CountKeys(Census):
 
 
 @dataclass(slots=True)
-class ListKeys(Census):
+class ListKeys(KeyspaceRead):
     """Read about `limit` keys whose places (`slot_order`) are in `[lo, hi)`. A page never ends between keys of one place.
 
     Result: `ScanResult` without values. `next_key` is the place to go on at, big-endian: `lo` while the order is being collected.
@@ -84,16 +84,16 @@ class ListKeys(Census):
     namespace: int
 
     def read(self, table: KeyTable) -> Result:
-        order = table.slot_orders.get(self.namespace)
+        order = table.slot_indexes.get(self.namespace)
         if order is None:
-            order = table.slot_orders[self.namespace] = SlotOrder(self.namespace)
+            order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
         order.idle_ticks = 0
         page = ScanResult(table.revision)
         reached = self._fill(page, order, table) if order.extend(table.records, table.fingerprints) else self.lo
         page.count, page.more, page.next_key = len(page.entries), reached < self.hi, reached.to_bytes(8, "big")
         return page
 
-    def _fill(self, page: ScanResult, order: SlotOrder, table: KeyTable) -> int:
+    def _fill(self, page: ScanResult, order: SlotIndex, table: KeyTable) -> int:
         met = size = last = 0
         for place, key in order.keys.since(self.lo):
             if place >= self.hi:

@@ -7,10 +7,10 @@ from struct import Struct
 from raftcache.errors import InvalidRequest, KeyTooLong
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits, check_namespace, facts
+from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits, check_namespace, limit_metadata
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Access, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 
 _BOUNDED = 0x01
 _KEYS_ONLY = 0x02
@@ -50,25 +50,25 @@ class Scan(Operation):
                 raise KeyTooLong(
                     f"`{name}` of the scan has {len(bound)} bytes; limits.key_bytes_max allows keys of "
                     f"{limits.key_bytes_max}",
-                    metadata=facts("key_bytes_max", limits.key_bytes_max, len(bound)),
+                    metadata=limit_metadata("key_bytes_max", limits.key_bytes_max, len(bound)),
                 )
         if not 1 <= self.limit <= limits.scan_entries_max:
             raise InvalidRequest(
                 f"the scan's limit is {self.limit}; limits.scan_entries_max allows 1 to {limits.scan_entries_max}: "
                 f"ask for less and go on at `next_key`",
-                metadata=facts("scan_entries_max", limits.scan_entries_max, self.limit),
+                metadata=limit_metadata("scan_entries_max", limits.scan_entries_max, self.limit),
             )
         if not 1 <= self.bytes_max <= limits.scan_bytes_max:
             raise InvalidRequest(
                 f"the scan's bytes_max is {self.bytes_max}; limits.scan_bytes_max allows 1 to "
                 f"{limits.scan_bytes_max}: ask for less and go on at `next_key`",
-                metadata=facts("scan_bytes_max", limits.scan_bytes_max, self.bytes_max),
+                metadata=limit_metadata("scan_bytes_max", limits.scan_bytes_max, self.bytes_max),
             )
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
-    def accesses(self) -> Sequence[Access]:
-        return (Access(self.lo, self.hi, reads=True, writes=False),)
+    def accesses(self) -> Sequence[KeyAccess]:
+        return (KeyAccess(self.lo, self.hi, reads=True, writes=False),)
 
     def request_bytes(self) -> int:
         return REQUEST_OVERHEAD_BYTES + len(self.lo) + len(self.hi or b"")
@@ -91,7 +91,7 @@ class Scan(Operation):
         reader.allow(EXTENDED | KEY | VALUE | _BOUNDED | _KEYS_ONLY | _COUNT_ONLY)
         limit, bytes_max = reader.unpack(_LIMITS)
         lo, hi = reader.key_and_value()
-        found = reader.found
+        found = reader.present
         if hi and not found & _BOUNDED:
             raise MalformedBytes(f"scan before {reader.at}: an end without the flag that announces it")
         bound = hi if found & _BOUNDED else None

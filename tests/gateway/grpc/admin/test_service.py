@@ -4,10 +4,10 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.catalog.jobs import Origin, Replicas
+from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.errors import PreconditionFailed
 from raftcache.gateway.grpc.admin.service import AdminService
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Call, Refusal
+from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, ErrorStatus, GrpcCall
 from raftcache.ids import NodeId, ShardId
 from tests.framework.gateway.memory_node import (
     CLUSTER,
@@ -20,10 +20,10 @@ from tests.framework.gateway.memory_node import (
 from tests.gateway.grpc.server.test_status import details_of
 
 
-async def answer(administration: MemoryAdministration, method: str, request: Message) -> bytes | Refusal:
+async def answer(administration: MemoryAdministration, method: str, request: Message) -> bytes | ErrorStatus:
     full_name = f"/raftcache.admin.v1.AdminService/{method}"
     handler = AdminService(administration, MemoryNode().gateway()).methods()[full_name]
-    return await handler(Call(full_name, request.SerializeToString(), NO_DEADLINE, NobodyPeer(), None))
+    return await handler(GrpcCall(full_name, request.SerializeToString(), NO_DEADLINE, NobodyPeer(), None))
 
 
 async def test_the_cluster_is_described() -> None:
@@ -54,18 +54,18 @@ async def test_the_cluster_is_described() -> None:
         (
             "ReplaceNode",
             admin_pb2.ReplaceNodeRequest(nodes=[22], peer_address="a:1", key="k", reason="r", force=True),
-            ("node_replace", [NodeId(22)], "a:1", Origin(key="k", reason="r"), False, True),
+            ("node_replace", [NodeId(22)], "a:1", JobOrigin(key="k", reason="r"), False, True),
         ),
         ("RemoveNode", admin_pb2.RemoveNodeRequest(node=22, dry_run=True), ("node_remove", NodeId(22), True)),
         (
             "ChangeReplicas",
             admin_pb2.ChangeReplicasRequest(shard=2, action=admin_pb2.REPLICA_ACTION_MOVE, node=11, target_node=22),
-            ("change_replicas", Replicas(ShardId(2), "move", THIS_NODE, OTHER_NODE), Origin(), False),
+            ("change_replicas", ReplicaChangeSpec(ShardId(2), "move", THIS_NODE, OTHER_NODE), JobOrigin(), False),
         ),
         (
             "ChangeReplicas",
             admin_pb2.ChangeReplicasRequest(shard=2, action=admin_pb2.REPLICA_ACTION_ADD, node=11, dry_run=True),
-            ("change_replicas", Replicas(ShardId(2), "add", THIS_NODE), Origin(), True),
+            ("change_replicas", ReplicaChangeSpec(ShardId(2), "add", THIS_NODE), JobOrigin(), True),
         ),
         ("TransferLeader", admin_pb2.TransferLeaderRequest(shard=3), ("transfer_leader", ShardId(3), None)),
         (
@@ -94,7 +94,7 @@ async def test_a_refused_change_says_why() -> None:
     administration = MemoryAdministration()
     administration.error = PreconditionFailed("quorum would be lost", metadata={"failure_tolerance": "0"})
     refusal = await answer(administration, "RemoveNode", admin_pb2.RemoveNodeRequest(node=1))
-    assert isinstance(refusal, Refusal)
+    assert isinstance(refusal, ErrorStatus)
     assert "quorum would be lost" == refusal.message
     info = details_of(refusal.details)[1]["ErrorInfo"]
     assert ("PRECONDITION_FAILED", "0") == (info.reason, info.metadata["failure_tolerance"])  # type: ignore[attr-defined]
@@ -117,6 +117,6 @@ async def test_bad_requests_are_refused(method: str, request_: Message) -> None:
     """An unknown action, a move without a target, a target without a move and an empty key never get through."""
     administration = MemoryAdministration()
     refusal = await answer(administration, method, request_)
-    assert isinstance(refusal, Refusal)
+    assert isinstance(refusal, ErrorStatus)
     assert "INVALID_REQUEST" == details_of(refusal.details)[1]["ErrorInfo"].reason  # type: ignore[attr-defined]
     assert [] == administration.asked

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.gateway.grpc.kv.fast_decode import plain_key, plain_put, plain_puts
+from raftcache.gateway.grpc.kv.fast_decode import fast_decode_get, fast_decode_put, fast_decode_put_batch
 from raftcache.statemachine.operations import SessionStamp
 from raftcache.v1 import kv_pb2, types_pb2
 
@@ -33,7 +33,7 @@ def batch_of(puts: list[kv_pb2.PutRequest]) -> bytes:
 def test_a_put_is_read_as_it_was_written(key: bytes, value: bytes, stamp: SessionStamp | None) -> None:
     """With and without a stamp, whatever its numbers."""
     for ttl_ms in (0, 60_000) if value else (0,):
-        assert (key, value, ttl_ms, stamp) == plain_put(message_of(key, value, ttl_ms, stamp).SerializeToString())
+        assert (key, value, ttl_ms, stamp) == fast_decode_put(message_of(key, value, ttl_ms, stamp).SerializeToString())
 
 
 @pytest.mark.slow
@@ -47,7 +47,7 @@ def test_a_batch_is_read_as_it_was_written(sizes: list[tuple[int, int, bytes]], 
         message_of(key, value, 0, stamps[at] if stamps else None)
         for at, (key, value) in enumerate(zip(keys, values, strict=True))
     ]
-    found = plain_puts(batch_of(puts))
+    found = fast_decode_put_batch(batch_of(puts))
     assert found is not None
     assert (keys, values, stamps or [None] * len(keys)) == (
         found.keys,
@@ -68,14 +68,14 @@ def test_other_bytes_are_never_misread(puts: list[kv_pb2.PutRequest], data: st.D
         del sent[at:]
     else:
         sent[at:at] = data.draw(st.binary(min_size=1, max_size=3))
-    found = plain_puts(bytes(sent))
+    found = fast_decode_put_batch(bytes(sent))
     if found is not None:
         operations = kv_pb2.BatchRequest.FromString(bytes(sent)).operations
         assert len(found.keys) == len(operations)
         for place, operation in enumerate(operations):
             assert message_of(found.keys[place], found.values[place], found.ttl_ms, found.stamp(place)) == operation.put
     one = bytes(sent)[4:]
-    put = plain_put(one)
+    put = fast_decode_put(one)
     if put is not None:
         assert message_of(*put) == kv_pb2.PutRequest.FromString(one)
 
@@ -86,7 +86,7 @@ def test_put_that_resembles_the_one_before_is_never_misread() -> None:
     changed = [one[:at] + bytes([one[at] ^ (1 << bit)]) + one[at + 1 :] for at in range(len(one)) for bit in range(8)]
     cut = [one[:at] for at in range(len(one))]
     for second in changed + cut:
-        found = plain_puts(one + second)
+        found = fast_decode_put_batch(one + second)
         if found is not None:
             puts = [message_of(key, value, 0, None) for key, value in zip(found.keys, found.values, strict=True)]
             assert one + second == batch_of(puts)
@@ -96,13 +96,13 @@ def test_put_that_resembles_the_one_before_is_never_misread() -> None:
 def test_a_batch_that_begins_with_any_byte_is_read_to_its_end(before: bytes) -> None:
     """One byte 0xff was once read as an endless number of empty puts, and the node hung."""
     for byte in range(256):
-        assert plain_puts(before + bytes([byte])) is None
-        assert plain_puts(before + bytes([byte]) * 7) is None
+        assert fast_decode_put_batch(before + bytes([byte])) is None
+        assert fast_decode_put_batch(before + bytes([byte]) * 7) is None
 
 
 @given(KEYS, st.integers(0, 3))
 def test_a_get_is_read_as_it_was_written(key: bytes, consistency: int) -> None:
     """Any other field leaves it to protobuf."""
     message = kv_pb2.GetRequest(key=key, consistency=consistency)  # type: ignore[arg-type]
-    assert (None if consistency else key) == plain_key(message.SerializeToString())
-    assert plain_key(message.SerializeToString()[:-1]) is None
+    assert (None if consistency else key) == fast_decode_get(message.SerializeToString())
+    assert fast_decode_get(message.SerializeToString()[:-1]) is None

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftcache.gateway.grpc.kv.convert import TRANSLATIONS, fill_header
-from raftcache.gateway.grpc.kv.fast_encode import plain_reply, put_results, varint
-from raftcache.gateway.routes import Hint
+from raftcache.gateway.grpc.kv.convert import CONVERTERS, fill_header
+from raftcache.gateway.grpc.kv.fast_encode import encode_put_results, fast_encode_response, varint
+from raftcache.gateway.routes import LeaderHint
 from raftcache.ids import Index, Revision, ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.operations import (
@@ -38,13 +38,13 @@ RESULTS = st.one_of(
     st.tuples(st.just(Put(b"key", b"")), st.builds(WriteResult, NUMBERS, st.booleans())),
 )
 REPLIES = st.tuples(
-    RESULTS, st.integers(0, 2**32 - 1), NUMBERS, NUMBERS, st.none() | st.builds(Hint, st.text(), NUMBERS)
+    RESULTS, st.integers(0, 2**32 - 1), NUMBERS, NUMBERS, st.none() | st.builds(LeaderHint, st.text(), NUMBERS)
 )
 
 
-def by_the_library(operation: Operation, reply: Reply, hint: Hint | None) -> bytes:
+def by_the_library(operation: Operation, reply: Reply, hint: LeaderHint | None) -> bytes:
     """The same reply, its message filled and serialised."""
-    translation = next(each for each in TRANSLATIONS if each.operation is type(operation))
+    translation = next(each for each in CONVERTERS if each.operation is type(operation))
     message = translation.response()
     result = reply.result
     assert isinstance(result, (GetResult, WriteResult))
@@ -55,14 +55,14 @@ def by_the_library(operation: Operation, reply: Reply, hint: Hint | None) -> byt
 
 
 @given(REPLIES)
-@example(((Get(b"key"), GetResult(Revision(0), ENTRY)), 0, 0, 0, Hint("", 0)))
+@example(((Get(b"key"), GetResult(Revision(0), ENTRY)), 0, 0, 0, LeaderHint("", 0)))
 def test_a_reply_is_what_the_library_writes(
-    drawn: tuple[tuple[Operation, GetResult | WriteResult], int, int, int, Hint | None],
+    drawn: tuple[tuple[Operation, GetResult | WriteResult], int, int, int, LeaderHint | None],
 ) -> None:
     """Every field, absent ones too, and every length of a number."""
     (operation, result), shard, index, age_ms, hint = drawn
     reply = Reply(None, result, ShardId(shard), Index(index), age_ms)
-    assert by_the_library(operation, reply, hint) == plain_reply(operation, reply, lambda _: hint)
+    assert by_the_library(operation, reply, hint) == fast_encode_response(operation, reply, lambda _: hint)
 
 
 @given(
@@ -70,12 +70,12 @@ def test_a_reply_is_what_the_library_writes(
     NUMBERS,
     st.integers(1, 2**40),
     st.integers(1, 300),
-    st.none() | st.builds(Hint, st.text(), NUMBERS),
+    st.none() | st.builds(LeaderHint, st.text(), NUMBERS),
 )
 @example(1, 1, 100, 200, None)
 @example(1, 1, 16_380, 10, None)
 def test_results_of_a_batch_are_what_the_library_writes(
-    shard: int, index: int, first: int, count: int, hint: Hint | None
+    shard: int, index: int, first: int, count: int, hint: LeaderHint | None
 ) -> None:
     """Where the revision gets a byte longer, too."""
     response = kv_pb2.BatchResponse()
@@ -85,7 +85,7 @@ def test_results_of_a_batch_are_what_the_library_writes(
         put = response.results.add().put
         fill_header(put.header, reply, revision, lambda _: hint)
         put.succeeded = True
-    assert response.SerializeToString() == b"".join(put_results(reply, revisions, hint))
+    assert response.SerializeToString() == b"".join(encode_put_results(reply, revisions, hint))
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_results_of_a_batch_are_what_the_library_writes(
 )
 def test_every_other_reply_is_left_to_the_library(operation: Operation, result: GetResult | WriteResult) -> None:
     """A Put that returns an entry, whatever else answers with a WriteResult, and a result of another operation."""
-    assert plain_reply(operation, Reply(None, result), lambda _: None) is None
+    assert fast_encode_response(operation, Reply(None, result), lambda _: None) is None
 
 
 def test_a_negative_number_is_refused() -> None:

@@ -4,9 +4,9 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.grpc.kv.pipeline import Pipeline
+from raftcache.gateway.grpc.kv.pipeline import PipelineStream
 from raftcache.gateway.grpc.kv.service import KvService
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Refusal
+from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, ErrorStatus
 from raftcache.v1 import kv_pb2
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.memory_node import MemoryNode, call_of, slow_key
@@ -28,11 +28,11 @@ class Client:
     def __init__(self, node: MemoryNode, *, gateway: Gateway | None = None, deadline_ns: int = NO_DEADLINE) -> None:
         self.node = node
         self.received: list[kv_pb2.PipelineResponse] = []
-        self.ends: list[Refusal | None] = []
+        self.ends: list[ErrorStatus | None] = []
         self.resumed = 0
         self.reads = True
         """Whether the client takes what is sent."""
-        self.stream: Pipeline = KvService(gateway or node.gateway(SETTINGS)).open(
+        self.stream: PipelineStream = KvService(gateway or node.gateway(SETTINGS)).open(
             call_of("Pipeline", b"", deadline_ns=deadline_ns), self
         )
 
@@ -42,7 +42,7 @@ class Client:
         if self.reads:
             self.stream.sent(len(messages))
 
-    def finish(self, refusal: Refusal | None) -> None:
+    def finish(self, refusal: ErrorStatus | None) -> None:
         self.ends.append(refusal)
 
     def resume(self) -> None:
@@ -251,7 +251,7 @@ def test_answers_of_unfinished_batches_close_the_window(given_up: bool) -> None:
         assert not client.stream.reading
         if given_up:
             client.stream.cancel()
-            assert 0 == client.stream._gateway.unfinished.bytes
+            assert 0 == client.stream._gateway.in_flight.bytes
     assert client.stream.reading is not given_up
     assert ([1] if given_up else [1, 2]) == client.answered
-    assert 0 == client.stream._gateway.unfinished.bytes
+    assert 0 == client.stream._gateway.in_flight.bytes

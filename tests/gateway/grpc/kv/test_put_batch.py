@@ -11,7 +11,7 @@ from raftcache.errors import DeadlineExpired, NotLeader, PermissionDenied
 from raftcache.gateway.gateway import GatewaySettings
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Access, Put, PutMany
+from raftcache.statemachine.operations import KeyAccess, Put, PutMany
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.memory_node import OTHER_ADDRESS, MemoryNode
 from tests.gateway.grpc.kv.test_service import Caller, get_item, put_item
@@ -103,7 +103,7 @@ def test_plain_puts_are_authorized() -> None:
     """Each key is: those that the caller may not write get their error in their place."""
 
     class NotThese:
-        def authorize(self, peer: object, method: str, accesses: Sequence[Access]) -> None:
+        def authorize(self, peer: object, method: str, accesses: Sequence[KeyAccess]) -> None:
             if any(access.lo == b"secret" for access in accesses):
                 raise PermissionDenied("not this key")
 
@@ -210,7 +210,7 @@ def test_puts_of_a_session_find_their_leader_by_themselves() -> None:
     caller = Caller(MemoryNode())
     keys = [b"{a}%d" % number for number in range(3)]
     session = opened(caller, keys[0])
-    caller.node.fail = lambda request: NotLeader("gone") if request.here_only else None
+    caller.node.fail = lambda request: NotLeader("gone") if request.local_only else None
     results = caller.batch(*stamped(session, 1, *keys))
     assert [1, 2, 3] == [result.put.header.revision for result in results]
     assert 1 + len(keys) == sum(request.stamp is not None for request in caller.node.requests)
@@ -234,7 +234,7 @@ def test_puts_that_are_sent_again_keep_their_ttl() -> None:
     items = stamped(opened(caller, b"{a}"), 1, b"{a}1", b"{a}2")
     for item in items:
         item.put.ttl_ms = 60_000
-    caller.node.fail = lambda request: NotLeader("gone") if request.here_only else None
+    caller.node.fail = lambda request: NotLeader("gone") if request.local_only else None
     caller.batch(*items)
     assert went_the_short_way(caller)
     assert [60_000] * len(items) == [caller.get(item.put.key).entry.ttl_ms for item in items]

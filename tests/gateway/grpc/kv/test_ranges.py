@@ -17,7 +17,7 @@ from raftcache.statemachine import scan
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes import fingerprints
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Access, DeleteMany, PickKey, Put, PutMany, ScanResult
+from raftcache.statemachine.operations import SYSTEM_NAMESPACE, DeleteMany, KeyAccess, PickKey, Put, PutMany, ScanResult
 from raftcache.v1 import kv_pb2
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.memory_node import MemoryNode
@@ -157,7 +157,7 @@ def test_ranges_are_authorized_as_a_whole() -> None:
     assert "PERMISSION_DENIED" == caller.refused("DeleteRange", kv_pb2.DeleteRangeRequest(lo=b"a", hi=b"b"))
     assert "PERMISSION_DENIED" == caller.refused("RandomKey", kv_pb2.RandomKeyRequest())
     asked = [call.args[2][0] for call in authorizer.authorize.call_args_list]
-    assert [Access(b"a", b"b", False, True), Access(b"", None, True, False)] == asked
+    assert [KeyAccess(b"a", b"b", False, True), KeyAccess(b"", None, True, False)] == asked
 
 
 def test_random_keys_are_even_though_shards_are_not() -> None:

@@ -6,9 +6,9 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.gateway.gateway import GatewaySettings
-from raftcache.gateway.grpc.kv.response_limit import REPLY_BYTES_DEFAULT, reply_bytes_max
+from raftcache.gateway.grpc.kv.response_limit import RESPONSE_BYTES_DEFAULT, response_bytes_max
 from raftcache.gateway.grpc.kv.service import KvService
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Call
+from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, GrpcCall
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import CollectingSink, MemoryNode, NobodyPeer
@@ -35,7 +35,7 @@ class Caller:
 
     def ask(self, method: str, request: Message) -> bytes:
         token = len(self.sink.answers)
-        call = Call(f"/raftcache.v1.KvService/{method}", request.SerializeToString(), NO_DEADLINE, self.peer, token)
+        call = GrpcCall(f"/raftcache.v1.KvService/{method}", request.SerializeToString(), NO_DEADLINE, self.peer, token)
         self.submit([call])
         answer = self.sink.answers[token]
         assert isinstance(answer, bytes), answer
@@ -55,7 +55,7 @@ def test_a_transaction_is_answered_whatever_it_returns(metadata: dict[str, str |
     if metadata:
         assert [] == left_out
     else:
-        assert len(data) <= REPLY_BYTES_DEFAULT
+        assert len(data) <= RESPONSE_BYTES_DEFAULT
         assert [("OUTCOME_UNKNOWN", False)] == [(error.reason, error.definite) for error in left_out]
         assert VALUE == answer.results[0].get.entry.value
 
@@ -64,16 +64,16 @@ def test_a_transaction_is_answered_whatever_it_returns(metadata: dict[str, str |
 def test_large_results_of_a_transaction_are_serialised_in_a_later_turn(has_room: bool) -> None:
     """They are counted while they wait. Without room for them the answer is given at once, so that memory stays bounded."""
     caller, later = Caller(dict.fromkeys(TAKES_MORE, str(32 << 20))), []
-    gateway = caller.node.gateway(GatewaySettings(unfinished_bytes_max=(64 if has_room else 4) << 20))
+    gateway = caller.node.gateway(GatewaySettings(in_flight_bytes_max=(64 if has_room else 4) << 20))
     gateway = replace(gateway, budget=SharedBudget(gateway.clock, later.append))
     request = kv_pb2.TransactionRequest(then=[*map(get_item, KEYS * 2)]).SerializeToString()
     submit = KvService(gateway).attach(caller.sink)
-    submit([Call("/raftcache.v1.KvService/Transaction", request, NO_DEADLINE, caller.peer, 99)])
-    assert (has_room, has_room) == (99 not in caller.sink.answers, gateway.unfinished.bytes > 0)
+    submit([GrpcCall("/raftcache.v1.KvService/Transaction", request, NO_DEADLINE, caller.peer, 99)])
+    assert (has_room, has_room) == (99 not in caller.sink.answers, gateway.in_flight.bytes > 0)
     while later:
         later.pop(0)()
     answer = kv_pb2.TransactionResponse.FromString(caller.sink.answers[99])
-    assert ([VALUE] * 10, 0) == ([result.get.entry.value for result in answer.results], gateway.unfinished.bytes)
+    assert ([VALUE] * 10, 0) == ([result.get.entry.value for result in answer.results], gateway.in_flight.bytes)
 
 
 def test_a_batch_is_answered_in_what_its_caller_takes() -> None:
@@ -81,14 +81,14 @@ def test_a_batch_is_answered_in_what_its_caller_takes() -> None:
     caller = Caller({})
     swap = kv_pb2.PutRequest(key=KEYS[4], value=b"new", return_previous=True)
     data = caller.ask("Batch", kv_pb2.BatchRequest(operations=[*map(get_item, KEYS[:4]), kv_pb2.Operation(put=swap)]))
-    assert len(data) <= REPLY_BYTES_DEFAULT
+    assert len(data) <= RESPONSE_BYTES_DEFAULT
     found = [result.error.reason for result in kv_pb2.BatchResponse.FromString(data).results]
     assert ["", "", "", "", "OUTCOME_UNKNOWN"] == found
-    exact = REPLY_BYTES_DEFAULT // 4
+    exact = RESPONSE_BYTES_DEFAULT // 4
     for key in KEYS:
         caller.ask("Put", kv_pb2.PutRequest(key=key, value=bytes(exact)))
     data = caller.ask("Batch", kv_pb2.BatchRequest(operations=list(map(get_item, KEYS[:4]))))
-    assert exact * 3 < len(data) <= REPLY_BYTES_DEFAULT
+    assert exact * 3 < len(data) <= RESPONSE_BYTES_DEFAULT
     found = [result.error.reason for result in kv_pb2.BatchResponse.FromString(data).results]
     assert ["", "", "", "OVERLOADED"] == found
 
@@ -105,7 +105,7 @@ def test_every_page_of_a_scan_fits(size: int) -> None:
     token, shown = b"", 0
     while not shown or token:
         data = caller.ask("Scan", kv_pb2.ScanRequest(lo=b"s", hi=b"t", page_token=token))
-        assert len(data) <= REPLY_BYTES_DEFAULT
+        assert len(data) <= RESPONSE_BYTES_DEFAULT
         page = kv_pb2.ScanResponse.FromString(data)
         shown, token = shown + len(page.entries), page.next_page_token
     assert count == shown
@@ -116,4 +116,4 @@ def test_nobody_takes_less_than_grpc_does() -> None:
     for asked in ("", "many", "-1", "5"):
         peer = NobodyPeer()
         peer.metadata = {"raftcache-reply-bytes-max": asked}
-        assert REPLY_BYTES_DEFAULT == reply_bytes_max(peer)
+        assert RESPONSE_BYTES_DEFAULT == response_bytes_max(peer)

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Unavailable
-from raftcache.gateway.grpc.kv.scan import merge
+from raftcache.gateway.grpc.kv.scan import merge_pages
 from raftcache.ids import Revision
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
@@ -78,7 +78,7 @@ def test_a_merged_page_stops_below_what_a_shard_has_not_shown(parts: list[tuple[
             entries, next_key = own, b""
         found = [KeyEntry(key, b"", 1, Revision(1), Revision(1)) for key in entries]
         pages.append(ScanResult(Revision(1), found, len(found), bool(next_key), next_key))
-    entries_, next_key = merge(pages, limit, 1 << 20)
+    entries_, next_key = merge_pages(pages, limit, 1 << 20)
     keys_ = [entry.key for entry in entries_]
     shown = sorted(entry.key for page in pages for entry in page.entries)
     assert shown[: len(keys_)] == keys_

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.gateway.grpc.kv.sequencer import SlotOrder
+from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
 from raftcache.ids import Slot
 from raftcache.shard.request import Request
 from raftcache.statemachine.operations import Get, Put
@@ -21,7 +21,7 @@ def read(slot: Slot = A, token: object = None) -> Request:
 
 def test_slots_do_not_wait_for_each_other() -> None:
     """Requests of different slots are ready at once, and free to be tried again by the node."""
-    order = SlotOrder()
+    order = SlotSequencer()
     first, second = write(A), read(B)
     order.admit(first)
     order.admit(second)
@@ -31,33 +31,33 @@ def test_slots_do_not_wait_for_each_other() -> None:
 
 def test_a_read_waits_for_the_write_before_it() -> None:
     """A read of a slot is handed out only when the writes before it are answered."""
-    order = SlotOrder()
+    order = SlotSequencer()
     before, after = write(), read()
     order.admit(before)
     order.admit(after)
     assert order.take_ready() == [before]
-    order.answered(A)
+    order.on_reply(A)
     assert order.take_ready() == [after]
 
 
 def test_a_write_waits_for_the_reads_before_it() -> None:
     """A write is handed out when the last of the reads before it is answered."""
-    order = SlotOrder()
+    order = SlotSequencer()
     reads = [read(), read()]
     for request in reads:
         order.admit(request)
     last = write()
     order.admit(last)
     assert order.take_ready() == reads
-    order.answered(A)
+    order.on_reply(A)
     assert order.take_ready() == []
-    order.answered(A)
+    order.on_reply(A)
     assert order.take_ready() == [last]
 
 
 def test_writes_that_come_together_go_together_and_in_order() -> None:
     """Several writes of one slot in one turn are all ready, and forbid the node to try one of them again."""
-    order = SlotOrder()
+    order = SlotSequencer()
     writes = [write(), write(), write()]
     for request in writes:
         order.admit(request)
@@ -67,7 +67,7 @@ def test_writes_that_come_together_go_together_and_in_order() -> None:
 
 def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
     """A write that is in flight alone stays free; those that come later wait, then go together."""
-    order = SlotOrder()
+    order = SlotSequencer()
     lone = write()
     order.admit(lone)
     assert order.take_ready() == [lone]
@@ -75,7 +75,7 @@ def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
     for request in later:
         order.admit(request)
     assert order.take_ready() == []
-    order.answered(A)
+    order.on_reply(A)
     assert order.take_ready() == later
     assert [False, True, True] == [request.ordered for request in (lone, *later)]
     joining = write()
@@ -85,12 +85,12 @@ def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
 
 def test_nothing_is_handed_out_after_the_stream_is_over() -> None:
     """What waited when the stream ended is dropped."""
-    order = SlotOrder()
+    order = SlotSequencer()
     order.admit(write())
     order.admit(read())
     order.take_ready()
-    order.forget_waiting()
-    order.answered(A)
+    order.drop_waiting()
+    order.on_reply(A)
     assert order.take_ready() == []
 
 
@@ -106,7 +106,7 @@ def test_nothing_is_handed_out_after_the_stream_is_over() -> None:
 )
 def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, int, bool]]) -> None:
     """Whatever comes when: reads and writes of a slot are never in flight together, free writes are alone, all get out in order."""
-    order = SlotOrder()
+    order = SlotSequencer()
     in_flight: list[tuple[Request, bool]] = []
     admitted: dict[Slot, list[int]] = {}
     handed: dict[Slot, list[int]] = {}
@@ -125,7 +125,7 @@ def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, 
 
     def answer(position: int) -> None:
         request, _ = in_flight.pop(position % len(in_flight))
-        order.answered(request.slot)
+        order.on_reply(request.slot)
 
     for what, argument, writes in steps:
         if what == "admit":

@@ -11,11 +11,11 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import NotLeader, OutcomeUnknown
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.grpc.kv.convert import TRANSLATIONS, Translation
-from raftcache.gateway.grpc.kv.service import READS_AT_ONCE, KvService
-from raftcache.gateway.grpc.server.handlers import Call, Refusal
-from raftcache.gateway.grpc.server.health import Health
-from raftcache.gateway.grpc.services import SERVICES, handlers_of
+from raftcache.gateway.grpc.kv.convert import CONVERTERS, Converter
+from raftcache.gateway.grpc.kv.service import READ_RESPONSES_PER_FLUSH, KvService
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
+from raftcache.gateway.grpc.server.health import HealthService
+from raftcache.gateway.grpc.services import SERVICES, build_handlers
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.model.slots import slot_of
@@ -57,7 +57,7 @@ class Caller:
         self.sink = CollectingSink()
         self.submit = KvService(gateway or node.gateway()).attach(self.sink)
 
-    def answer(self, method: str, request: Message | bytes, **options: int) -> bytes | Refusal:
+    def answer(self, method: str, request: Message | bytes, **options: int) -> bytes | ErrorStatus:
         data = request if isinstance(request, bytes) else request.SerializeToString()
         token = len(self.sink.answers)
         self.submit([call_of(method, data, token, **options)])
@@ -66,7 +66,7 @@ class Caller:
     def refused(self, method: str, request: Message | bytes, **options: int) -> str:
         """The reason that the call is refused for."""
         answer = self.answer(method, request, **options)
-        assert isinstance(answer, Refusal), f"{method} was answered"
+        assert isinstance(answer, ErrorStatus), f"{method} was answered"
         reason: str = details_of(answer.details)[1]["ErrorInfo"].reason  # type: ignore[attr-defined]
         return reason
 
@@ -108,7 +108,9 @@ def test_every_method_of_the_interface_has_a_handler() -> None:
     """The services' descriptors and the handlers name the same methods."""
     from raftcache.admin.v1 import admin_pb2
 
-    handlers = handlers_of(MemoryNode().gateway(), MemoryAdministration(), Health(SERVICES), MemoryNode.watches)
+    handlers = build_handlers(
+        MemoryNode().gateway(), MemoryAdministration(), HealthService(SERVICES), MemoryNode.watches
+    )
     services = (
         kv_pb2.DESCRIPTOR.services_by_name["KvService"],
         admin_pb2.DESCRIPTOR.services_by_name["AdminService"],
@@ -122,7 +124,7 @@ def test_every_method_of_the_interface_has_a_handler() -> None:
 def test_every_operation_of_the_interface_is_translated() -> None:
     """Whatever a batch may hold by its messages, the gateway understands."""
     declared = [field.name for field in kv_pb2.Operation.DESCRIPTOR.fields]
-    assert sorted(declared) == sorted(translation.field for translation in TRANSLATIONS if translation.field)
+    assert sorted(declared) == sorted(translation.field for translation in CONVERTERS if translation.field)
 
 
 def test_go_can_be_generated_from_the_interface_as_it_stands() -> None:
@@ -304,15 +306,15 @@ def test_large_results_of_a_batch_keep_their_places_and_give_way_from_the_end() 
 def test_what_waits_in_unfinished_batches_is_bounded() -> None:
     """One operation that waits holds the answers to all others of its batch; beyond the bound reads are to be asked for again."""
     node = MemoryNode()
-    gateway = node.gateway(GatewaySettings(unfinished_bytes_max=2_500))
+    gateway = node.gateway(GatewaySettings(in_flight_bytes_max=2_500))
     caller = Caller(node, gateway)
     caller.put(b"k", bytes(1_000))
     message = kv_pb2.BatchRequest(operations=[get_item(b"k"), get_item(b"k"), get_item(b"slow")]).SerializeToString()
     with slow_key(node, b"slow"):
         caller.submit([call_of("Batch", message, "first")])
-        assert 2_000 == gateway.unfinished.bytes
+        assert 2_000 == gateway.in_flight.bytes
         caller.submit([call_of("Batch", message, "second")])
-    assert 0 == gateway.unfinished.bytes
+    assert 0 == gateway.in_flight.bytes
     found = []
     for token in ("first", "second"):
         answer = caller.sink.answers[token]
@@ -324,7 +326,7 @@ def test_what_waits_in_unfinished_batches_is_bounded() -> None:
 def twelve_records(*, unfinished_bytes_max: int) -> tuple[MemoryNode, Gateway, Caller]:
     """Of 1,000 bytes each, over three shards, which from now on answer when they are told."""
     node = MemoryNode(shards=3)
-    gateway = node.gateway(GatewaySettings(unfinished_bytes_max=unfinished_bytes_max))
+    gateway = node.gateway(GatewaySettings(in_flight_bytes_max=unfinished_bytes_max))
     caller = Caller(node, gateway)
     for number in range(12):
         caller.put(b"k%d" % number, bytes(1_000))
@@ -342,14 +344,16 @@ def test_what_waits_in_unfinished_scans_is_bounded() -> None:
     slow = [(request, sink) for request, sink in node.held if request.shard == 3]
     node.held = [pair for pair in node.held if pair not in slow]
     node.release()
-    assert 20_000 < gateway.unfinished.bytes <= 25_000
+    assert 20_000 < gateway.in_flight.bytes <= 25_000
     assert not caller.sink.answers.keys() & set(tokens)
     node.held = slow
     node.release()
-    assert 0 == gateway.unfinished.bytes
+    assert 0 == gateway.in_flight.bytes
     answers = [caller.sink.answers[token] for token in tokens]
     pages = [kv_pb2.ScanResponse.FromString(answer) for answer in answers if isinstance(answer, bytes)]
-    refused = [details_of(answer.details)[1]["ErrorInfo"].reason for answer in answers if isinstance(answer, Refusal)]  # type: ignore[attr-defined]
+    refused = [
+        details_of(answer.details)[1]["ErrorInfo"].reason for answer in answers if isinstance(answer, ErrorStatus)
+    ]  # type: ignore[attr-defined]
     assert {12} == {len(page.entries) for page in pages}
     assert {"OVERLOADED"} == set(refused)
 
@@ -363,7 +367,7 @@ def test_a_scan_alone_may_hold_more_than_the_bound() -> None:
     answer = caller.sink.answers["alone"]
     assert isinstance(answer, bytes)
     assert 12 == len(kv_pb2.ScanResponse.FromString(answer).entries)
-    assert 0 == gateway.unfinished.bytes
+    assert 0 == gateway.in_flight.bytes
 
 
 def test_an_empty_batch_is_answered(caller: Caller) -> None:
@@ -388,11 +392,11 @@ def test_calls_of_one_turn_reach_the_node_in_one_list(caller: Caller) -> None:
 def test_reads_are_answered_in_pieces_and_writes_together(caller: Caller) -> None:
     """So that readers ask again while the rest is made, and writers come back at once, for one fdatasync."""
     get, put = kv_pb2.GetRequest(key=b"a").SerializeToString(), kv_pb2.PutRequest(key=b"a").SerializeToString()
-    caller.submit([call_of("Get", get, number) for number in range(2 * READS_AT_ONCE + 1)])
-    assert [READS_AT_ONCE, READS_AT_ONCE, 1] == caller.sink.pieces
+    caller.submit([call_of("Get", get, number) for number in range(2 * READ_RESPONSES_PER_FLUSH + 1)])
+    assert [READ_RESPONSES_PER_FLUSH, READ_RESPONSES_PER_FLUSH, 1] == caller.sink.pieces
     caller.sink.pieces.clear()
-    caller.submit([call_of("Put", put, -number) for number in range(1, 3 * READS_AT_ONCE)])
-    assert [3 * READS_AT_ONCE - 1] == caller.sink.pieces
+    caller.submit([call_of("Put", put, -number) for number in range(1, 3 * READ_RESPONSES_PER_FLUSH)])
+    assert [3 * READ_RESPONSES_PER_FLUSH - 1] == caller.sink.pieces
 
 
 @pytest.mark.parametrize(
@@ -459,7 +463,7 @@ def test_bad_requests_are_refused_before_the_node(
 def test_the_cross_slot_message_explains_tags(caller: Caller) -> None:
     """The refusal of a transaction over two slots names the keys and says what to do."""
     answer = caller.answer("Transaction", kv_pb2.TransactionRequest(then=[get_item(b"a"), get_item(b"b")]))
-    assert isinstance(answer, Refusal)
+    assert isinstance(answer, ErrorStatus)
     for part in ("b'a'", "b'b'", "braces"):
         assert part in answer.message
 
@@ -489,7 +493,7 @@ def test_errors_of_the_node_become_statuses(caller: Caller) -> None:
     """An error in a reply ends the call with its reason, shard and facts; in a batch it stands in the operation's place."""
     caller.node.fail = lambda _: NotLeader("elsewhere", metadata={"leader_address": OTHER_ADDRESS})
     answer = caller.answer("Put", kv_pb2.PutRequest(key=b"foo"))
-    assert isinstance(answer, Refusal)
+    assert isinstance(answer, ErrorStatus)
     info = details_of(answer.details)[1]["ErrorInfo"]
     assert ("NOT_LEADER", OTHER_ADDRESS, "3") == (
         info.reason,  # type: ignore[attr-defined]
@@ -545,7 +549,9 @@ def test_each_front_gets_the_answers_to_its_own_calls(caller: Caller) -> None:
     caller.node.hold = True
     message = kv_pb2.GetRequest(key=b"k").SerializeToString()
     first([call_of("Get", message, 1)])
-    second([call_of("Get", message, 2), Call("/raftcache.v1.KvService/Scan", b"", 1 << 62, call_of("", b"").peer, 3)])
+    second(
+        [call_of("Get", message, 2), GrpcCall("/raftcache.v1.KvService/Scan", b"", 1 << 62, call_of("", b"").peer, 3)]
+    )
     caller.node.release()
     assert ([1], [2, 3]) == (sorted(caller.sink.answers, key=str), sorted(other.answers, key=str))
 
@@ -558,8 +564,8 @@ def test_no_bytes_break_the_service(method: str, data: bytes) -> None:
     assert 1 == len(caller.sink.answers)
 
 
-@pytest.mark.parametrize("translation", TRANSLATIONS, ids=lambda translation: translation.operation.__name__)
-def test_whatever_a_request_says_stands_in_its_operation(translation: Translation) -> None:
+@pytest.mark.parametrize("translation", CONVERTERS, ids=lambda translation: translation.operation.__name__)
+def test_whatever_a_request_says_stands_in_its_operation(translation: Converter) -> None:
     """No field is forgotten; the namespace is looked up later, for all operations alike."""
     message = translation.request()
     for field in message.DESCRIPTOR.fields:

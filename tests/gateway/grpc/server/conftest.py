@@ -10,11 +10,11 @@ import pytest
 
 from raftcache.clock import SystemClock
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.grpc.server.health import Health
-from raftcache.gateway.grpc.services import SERVICES, handlers_of
-from raftcache.gateway.listener import ClientLimits, ClientPort, Clients, ServedConnection
+from raftcache.gateway.grpc.server.health import HealthService
+from raftcache.gateway.grpc.services import SERVICES, build_handlers
+from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener, ServedConnection
 from raftcache.net.tls import ClientPortTls
-from raftcache.server.listeners import Front, grpc_front
+from raftcache.server.listeners import ProtocolServer, build_grpc_server
 from raftcache.v1 import kv_pb2_grpc
 from tests.framework.gateway.memory_node import MemoryAdministration, MemoryNode
 
@@ -29,7 +29,7 @@ SETTINGS = GatewaySettings(
 
 
 @dataclass
-class Bench:
+class ServerHarness:
     """What a test works with. `start` it, `stop` it."""
 
     kind: str = "http2"
@@ -46,18 +46,18 @@ class Bench:
     bugs: list[Exception] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.health = Health(SERVICES)
-        self.clients = Clients(
+        self.health = HealthService(SERVICES)
+        self.clients = ClientLimiter(
             self.limits,
             self.node.clock,
             on_ended=lambda method, code, took_ns: self.ended.append((method, code)),
             on_refused=lambda *what: self.refused.append(what),
             on_bug=self.bugs.append,
         )
-        handlers = handlers_of(
+        handlers = build_handlers(
             self.gateway or self.node.gateway(SETTINGS), self.administration, self.health, self.node.watches
         )
-        self.front: Front = grpc_front(self.kind, handlers, self.clients, message_bytes_max=512 << 10)
+        self.front: ProtocolServer = build_grpc_server(self.kind, handlers, self.clients, message_bytes_max=512 << 10)
 
     async def start(self, tls: ClientPortTls | None = None) -> None:
         """Listens on a free port."""
@@ -82,13 +82,13 @@ class Bench:
     @property
     def connections(self) -> list[ServedConnection]:
         """Those that are open; of the HTTP/2 front."""
-        assert isinstance(self.front, ClientPort), self.front
+        assert isinstance(self.front, ClientListener), self.front
         return list(self.front.connections)
 
 
-async def serving(kind: str = "http2", *, tls: ClientPortTls | None = None, **what: Any) -> Bench:
-    """A front that has started; `what` are parameters of `Bench`."""
-    bench = Bench(kind, **what)
+async def serving(kind: str = "http2", *, tls: ClientPortTls | None = None, **what: Any) -> ServerHarness:
+    """A front that has started; `what` are parameters of `ServerHarness`."""
+    bench = ServerHarness(kind, **what)
     await bench.start(tls)
     return bench
 
@@ -101,7 +101,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-async def bench(kind: str) -> AsyncIterator[Bench]:
+async def bench(kind: str) -> AsyncIterator[ServerHarness]:
     """A front that serves."""
     bench = await serving(kind)
     yield bench

@@ -12,10 +12,10 @@ from raftcache.gateway.grpc.server import http2_connection
 from raftcache.gateway.grpc.server.http2_connection import LINGER_NS
 from raftcache.gateway.listener import ClientLimits
 from raftcache.net.http2 import frames
-from raftcache.net.http2.grpc_wire import framed
+from raftcache.net.http2.grpc_wire import frame_message
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.network.raw_http2_client import PUT, SHARD_MAP, WireClient, request_fields
-from tests.gateway.grpc.server.conftest import Bench, serving
+from tests.gateway.grpc.server.conftest import ServerHarness, serving
 from tests.gateway.grpc.server.test_servers import until
 
 H2LOAD, CURL = shutil.which("h2load"), shutil.which("curl")
@@ -31,7 +31,7 @@ async def command(*arguments: str, data: bytes = b"") -> tuple[bytes, bytes]:
         return await process.communicate(data)
 
 
-async def test_compressed_requests_are_read(bench: Bench) -> None:
+async def test_compressed_requests_are_read(bench: ServerHarness) -> None:
     """gzip, on single calls and on streams."""
     value = bytes(50_000)
     await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=value), compression=grpc.Compression.Gzip)
@@ -43,7 +43,7 @@ async def test_compressed_requests_are_read(bench: Bench) -> None:
     assert [value] == [response.results[0].get.entry.value async for response in call]
 
 
-async def test_a_stream_that_nobody_serves_ends_without_a_message(bench: Bench) -> None:
+async def test_a_stream_that_nobody_serves_ends_without_a_message(bench: ServerHarness) -> None:
     """A client that opens a stream to an unknown method and waits is told, though it sends nothing (RFC 9113 §8.1)."""
     method: grpc.aio.StreamStreamMultiCallable[bytes, bytes]
     method = bench.channel.stream_stream("/raftcache.v1.KvService/Nonsense")
@@ -54,7 +54,7 @@ async def test_a_stream_that_nobody_serves_ends_without_a_message(bench: Bench) 
 @pytest.mark.interpreted
 async def test_a_refused_stream_is_to_send_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """RFC 9113 §8.1: behind the answer, RST_STREAM with NO_ERROR; a call that was complete gets none. No look at deadlines helps."""
-    monkeypatch.setattr("raftcache.gateway.listener.LOOK_SECONDS", 3_600.0)
+    monkeypatch.setattr("raftcache.gateway.listener.TIMEOUT_CHECK_SECONDS", 3_600.0)
     bench = await serving()
     client = await WireClient.connect(bench.port)
     missing = request_fields(b"/raftcache.v1.KvService/Nonsense")
@@ -73,16 +73,16 @@ async def test_a_refused_stream_is_to_send_no_more(monkeypatch: pytest.MonkeyPat
     await bench.stop(0.2)
 
 
-async def test_compressed_requests_that_are_damaged_leave_nothing_behind(bench: Bench) -> None:
+async def test_compressed_requests_that_are_damaged_leave_nothing_behind(bench: ServerHarness) -> None:
     """They fail, and what they held is given back."""
     client = await WireClient.connect(bench.port)
     for _ in range(3):
         stream_id = client.open(request_fields(SHARD_MAP, (b"grpc-encoding", b"gzip")))
-        client.send(frames.frame(frames.DATA, frames.END_STREAM, stream_id, b"\x01" + framed(b"no gzip")[1:]))
+        client.send(frames.frame(frames.DATA, frames.END_STREAM, stream_id, b"\x01" + frame_message(b"no gzip")[1:]))
         fields, _ = await client.answer(stream_id)
         assert "0" != fields["grpc-status"]
     if bench.kind == "http2":
-        assert (0, 0) == (bench.clients.held, bench.clients.in_flight)
+        assert (0, 0) == (bench.clients.held_bytes, bench.clients.in_flight)
     await client.close()
 
 
@@ -94,7 +94,7 @@ async def test_a_message_above_the_window_is_let_in_wherever_it_is_cut(size: int
     whether or not it pads (§6.1), which counts against the window."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
-    message = framed(kv_pb2.PutRequest(key=b"k", value=bytes(size)).SerializeToString())
+    message = frame_message(kv_pb2.PutRequest(key=b"k", value=bytes(size)).SerializeToString())
     stream_id = client.open(request_fields(PUT))
     sent, window = 0, frames.WINDOW_DEFAULT
     settings = await client.until(frames.SETTINGS)
@@ -137,12 +137,12 @@ async def test_a_message_above_the_window_is_let_in_wherever_it_is_cut(size: int
 @pytest.mark.interpreted
 async def test_large_messages_are_let_in_in_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that would fit does not overtake one that waits: where many come, the others would wait until their deadline."""
-    monkeypatch.setattr(http2_connection, "PROMISED_BYTES_MAX", 300_000)
+    monkeypatch.setattr(http2_connection, "RESERVED_BYTES_MAX", 300_000)
     bench = await serving()
     client = await WireClient.connect(bench.port)
     sizes = {client.open(request_fields(PUT)): size for size in (190_000, 190_000, 80_000)}
     messages = {
-        stream_id: framed(kv_pb2.PutRequest(key=b"k", value=bytes(size)).SerializeToString())
+        stream_id: frame_message(kv_pb2.PutRequest(key=b"k", value=bytes(size)).SerializeToString())
         for stream_id, size in sizes.items()
     }
     for stream_id, message in messages.items():
@@ -165,7 +165,7 @@ async def test_large_messages_are_let_in_in_their_order(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-async def test_large_messages_both_ways_at_once(bench: Bench) -> None:
+async def test_large_messages_both_ways_at_once(bench: ServerHarness) -> None:
     """Many messages above every window, on one connection: they take turns, and all arrive."""
     values = {b"k%d" % number: bytes([number]) * (200 << 10) for number in range(40)}
 
@@ -178,10 +178,10 @@ async def test_large_messages_both_ways_at_once(bench: Bench) -> None:
         found = {key: tasks.create_task(put_and_get(key)) for key in values}
     assert values == {key: task.result() for key, task in found.items()}
     if bench.kind == "http2":
-        assert 0 == bench.clients.held
+        assert 0 == bench.clients.held_bytes
 
 
-async def test_a_deadline_ends_a_call_that_nobody_answers(bench: Bench) -> None:
+async def test_a_deadline_ends_a_call_that_nobody_answers(bench: ServerHarness) -> None:
     """The client gets DEADLINE_EXCEEDED, and the call counts no longer."""
     bench.node.hold = True
     with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -190,7 +190,7 @@ async def test_a_deadline_ends_a_call_that_nobody_answers(bench: Bench) -> None:
     await until(lambda: bench.clients.in_flight == 0)
 
 
-async def test_the_blocking_client_of_grpcio(bench: Bench) -> None:
+async def test_the_blocking_client_of_grpcio(bench: ServerHarness) -> None:
     """Calls and a stream from a thread, on a connection of their own."""
 
     def blocking() -> tuple[bytes, list[int]]:
@@ -207,10 +207,10 @@ async def test_the_blocking_client_of_grpcio(bench: Bench) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(H2LOAD is None, reason="no h2load here")
-async def test_h2load_finds_no_error(bench: Bench, tmp_path: Path) -> None:
+async def test_h2load_finds_no_error(bench: ServerHarness, tmp_path: Path) -> None:
     """2,000 requests on 8 connections: all succeed, and each reached the node once."""
     assert H2LOAD
-    (tmp_path / "body").write_bytes(framed(kv_pb2.GetRequest(key=b"k").SerializeToString()))
+    (tmp_path / "body").write_bytes(frame_message(kv_pb2.GetRequest(key=b"k").SerializeToString()))
     arguments = (
         "-n2000",
         "-c8",
@@ -227,12 +227,12 @@ async def test_h2load_finds_no_error(bench: Bench, tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(CURL is None, reason="no curl here")
-async def test_curl_sees_status_and_trailers(bench: Bench) -> None:
+async def test_curl_sees_status_and_trailers(bench: ServerHarness) -> None:
     """A call by hand; what is no gRPC is refused with an HTTP status."""
     assert CURL
     url = f"http://127.0.0.1:{bench.port}{GET}"
     options = (CURL, "-s", "-v", "--http2-prior-knowledge", "-o", "/dev/null")
-    body = framed(kv_pb2.GetRequest(key=b"k").SerializeToString())
+    body = frame_message(kv_pb2.GetRequest(key=b"k").SerializeToString())
     _, said = await command(
         *options, "-Hcontent-type: application/grpc", "-Hte: trailers", "--data-binary", "@-", url, data=body
     )
@@ -310,7 +310,7 @@ async def test_last_answers_reach_a_client_that_reads_slowly(pause: float) -> No
     )
     client.send(frames.window_update(0, 1 << 24))
     message = kv_pb2.GetRequest(key=b"k").SerializeToString()
-    with client.together():  # with answers under way that nobody reads, the server would not read further calls
+    with client.call_all():  # with answers under way that nobody reads, the server would not read further calls
         for _ in range(gets):
             client.call(message, request_fields(GET.encode()))
     await until(lambda: len(bench.node.requests) == 1 + gets)
@@ -361,7 +361,7 @@ async def test_what_a_head_may_be_refused_for(more: tuple[bytes, bytes], status:
     await bench.stop(0)
 
 
-@pytest.mark.parametrize("data", [b"", framed(b"") * 2, framed(b"abc")[:-1]])
+@pytest.mark.parametrize("data", [b"", frame_message(b"") * 2, frame_message(b"abc")[:-1]])
 async def test_a_unary_request_is_one_message(data: bytes) -> None:
     """None, two, or half of one: INTERNAL, and the handler is not asked."""
     bench = await serving()

@@ -19,12 +19,12 @@ from raftcache.net.http2.errors import (
     PROTOCOL_ERROR,
     REFUSED_STREAM,
 )
-from raftcache.net.http2.grpc_wire import framed
-from raftcache.net.http2.sender import Sender
-from raftcache.net.http2.stream import Stream
+from raftcache.net.http2.grpc_wire import frame_message
+from raftcache.net.http2.sender import Http2Sender
+from raftcache.net.http2.stream import Http2Stream
 from raftcache.v1 import kv_pb2
 from tests.framework.network.raw_http2_client import PUT, WireClient, request_fields
-from tests.gateway.grpc.server.conftest import Bench, serving
+from tests.gateway.grpc.server.conftest import ServerHarness, serving
 from tests.gateway.grpc.server.test_servers import until
 
 MEMORY_MAX = 64 << 20
@@ -35,7 +35,7 @@ MEMORY_MAX = 64 << 20
 class Scene:
     """A front, somebody who behaves, and how many calls of theirs were answered."""
 
-    bench: Bench
+    bench: ServerHarness
     answered: int = 0
     attackers: list[WireClient] = field(default_factory=list)
 
@@ -149,7 +149,7 @@ async def test_a_call_that_begins_and_ends_in_one_piece_is_none(path: bytes, end
     client = await WireClient.connect(bench.port)
     block = client.encoder.encode(request_fields(path))
     call = frames.headers(1, block, end_stream=False, frame_bytes_max=16_384)
-    call += frames.frame(frames.DATA, frames.END_STREAM, 1, framed(b""))
+    call += frames.frame(frames.DATA, frames.END_STREAM, 1, frame_message(b""))
     client.send(call + ENDS[end] + frames.frame(frames.PING, 0, 0, b"finished"))
     kinds = []
     while (found := await client.frame()) is not None:
@@ -229,13 +229,13 @@ async def test_settings_flood_cve_2019_9515() -> None:
 async def test_one_settings_frame_that_says_the_same_a_thousand_times(monkeypatch: pytest.MonkeyPatch) -> None:
     """Windows of all streams are moved once per frame, whatever is in it."""
     moved: list[int] = []
-    move = Sender.on_initial_window
+    move = Http2Sender.on_initial_window
 
-    def counted(self: Sender, size: int, streams: list[Stream]) -> None:
+    def counted(self: Http2Sender, size: int, streams: list[Http2Stream]) -> None:
         moved.append(size)
         move(self, size, streams)
 
-    monkeypatch.setattr(Sender, "on_initial_window", counted)
+    monkeypatch.setattr(Http2Sender, "on_initial_window", counted)
     async with scene() as found:
         client = await found.attacker()
         for _ in range(900):
@@ -307,7 +307,7 @@ async def test_internal_data_buffering_cve_2019_9517() -> None:
         client.send(frames.window_update(0, (1 << 31) - 1 - 65_535))
         put = kv_pb2.PutRequest(key=b"k", value=bytes(20 << 10)).SerializeToString()
         stream_id = client.open(request_fields(PUT))
-        send_data(client, stream_id, framed(put))
+        send_data(client, stream_id, frame_message(put))
         await client.answer(stream_id)
         client.writer.transport.pause_reading()  # type: ignore[attr-defined]
         # All are asked before the first is answered: once answers wait to be written, the server reads no more of this client.
@@ -318,7 +318,7 @@ async def test_internal_data_buffering_cve_2019_9517() -> None:
         found.bench.node.hold = False
         found.bench.node.release()
         await until(lambda: len(found.bench.connections) == 1)
-        assert found.bench.clients.held <= 4 << 20
+        assert found.bench.clients.held_bytes <= 4 << 20
 
 
 def send_data(client: WireClient, stream_id: int, data: bytes, *, end: bool = True) -> None:
@@ -340,7 +340,7 @@ async def test_the_connection_that_holds_most_goes_when_all_hold_too_much() -> N
             await client.round_trip()
         assert ENHANCE_YOUR_CALM == await clients[-1].goaway()
         assert await clients[0].round_trip()
-        assert found.bench.clients.held <= 1 << 20
+        assert found.bench.clients.held_bytes <= 1 << 20
         for client in clients:
             await client.close()
 
@@ -360,7 +360,7 @@ async def test_too_many_streams_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.interpreted
 async def test_slow_uploads_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     """A request that does not arrive is given up, and its stream with it."""
-    monkeypatch.setattr("raftcache.gateway.grpc.server.http2_calls.REQUEST_NS", 1)
+    monkeypatch.setattr("raftcache.gateway.grpc.server.http2_calls.REQUEST_TIMEOUT_NS", 1)
     async with scene() as found:
         client = await found.attacker()
         stream_id = client.open(request_fields(PUT))
@@ -374,7 +374,7 @@ async def test_slow_uploads_expire(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_silent_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who connects and says nothing, or does not answer pings, is cut off."""
     async with scene(behaved=False) as found:
-        monkeypatch.setattr(http2_connection, "SETTLE_NS", 1)
+        monkeypatch.setattr(http2_connection, "PREFACE_TIMEOUT_NS", 1)
         reader, writer = await asyncio.open_connection("127.0.0.1", found.bench.port)
         async with asyncio.timeout(60):
             with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):

@@ -11,7 +11,7 @@ import pytest
 
 from raftcache.errors import Overloaded
 from tests.framework.processes.nodejs import NODE, installed_example, needs_node
-from tests.gateway.grpc.server.conftest import Bench
+from tests.gateway.grpc.server.conftest import ServerHarness
 
 pytestmark = needs_node
 
@@ -22,7 +22,7 @@ def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return installed_example(tmp_path_factory.mktemp("nodejs"))
 
 
-async def run(example: Path, bench: Bench, *arguments: str) -> tuple[int, list[Any], list[Any]]:
+async def run(example: Path, bench: ServerHarness, *arguments: str) -> tuple[int, list[Any], list[Any]]:
     """Runs the client against the front; its exit code, and the JSON lines it wrote to both outputs."""
     assert NODE
     address = f"127.0.0.1:{bench.port}"
@@ -62,7 +62,7 @@ def test_usage_is_told_in_a_line(example: Path, argument: str, code: int) -> Non
     assert (done.stdout or done.stderr).splitlines()[-1].startswith("usage: ")
 
 
-async def test_a_value_is_written_and_read(example: Path, bench: Bench) -> None:
+async def test_a_value_is_written_and_read(example: Path, bench: ServerHarness) -> None:
     """Put and get of one key, and the get of a key that is not there."""
     code, (written,), _ = await run(example, bench, "put", "grüße", "wörld")
     assert (0, True) == (code, written["succeeded"])
@@ -73,7 +73,7 @@ async def test_a_value_is_written_and_read(example: Path, bench: Bench) -> None:
 
 
 @pytest.mark.slow
-async def test_error_details_are_decoded(example: Path, bench: Bench) -> None:
+async def test_error_details_are_decoded(example: Path, bench: ServerHarness) -> None:
     """A refused call ends with exit code 1 and the facts of google.rpc.Status."""
     bench.node.fail = lambda _: Overloaded("too much", metadata={"setting": "limits.x"})
     code, out, (facts,) = await run(example, bench, "put", "k", "v")
@@ -90,7 +90,7 @@ async def test_error_details_are_decoded(example: Path, bench: Bench) -> None:
 
 
 @pytest.mark.slow
-async def test_a_pipeline_keeps_its_order(example: Path, bench: Bench) -> None:
+async def test_a_pipeline_keeps_its_order(example: Path, bench: ServerHarness) -> None:
     """Each get on the stream sees the put that was sent before it."""
     code, answers, _ = await run(example, bench, "pipeline", "100")
     assert 0 == code
@@ -98,7 +98,7 @@ async def test_a_pipeline_keeps_its_order(example: Path, bench: Bench) -> None:
 
 
 @pytest.mark.slow
-async def test_load_prints_what_was_acknowledged(example: Path, bench: Bench) -> None:
+async def test_load_prints_what_was_acknowledged(example: Path, bench: ServerHarness) -> None:
     """Every key is printed once, when its write is acknowledged, however often it had to be sent."""
     failed: set[bytes] = set()
 

@@ -9,7 +9,7 @@ from raftcache.client import AmbiguousResult, AsyncClient, Client, ConditionFail
 from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.gateway.grpc.server import http2_connection
-from tests.gateway.grpc.server.conftest import SETTINGS, Bench, serving
+from tests.gateway.grpc.server.conftest import SETTINGS, ServerHarness, serving
 
 PATIENCE_SECONDS = 60.0
 
@@ -21,12 +21,12 @@ def transport(request: pytest.FixtureRequest) -> Transport:
     return found
 
 
-def endpoint(bench: Bench) -> str:
+def endpoint(bench: ServerHarness) -> str:
     return f"127.0.0.1:{bench.port}"
 
 
 @pytest.mark.slow
-async def test_calls_errors_and_streams_of_a_loop(bench: Bench, transport: Transport) -> None:
+async def test_calls_errors_and_streams_of_a_loop(bench: ServerHarness, transport: Transport) -> None:
     """Unary calls, a thousand at once; a condition that fails; a request that is refused; a pipeline."""
     rc = AsyncClient(endpoint(bench), timeout=PATIENCE_SECONDS, sessions=False, routing="gateway", transport=transport)
     async with rc:
@@ -48,7 +48,7 @@ async def test_calls_errors_and_streams_of_a_loop(bench: Bench, transport: Trans
         assert [b"v"] * 300 == [(await future).value for future in futures]
 
 
-async def test_calls_errors_and_streams_of_threads(bench: Bench, transport: Transport) -> None:
+async def test_calls_errors_and_streams_of_threads(bench: ServerHarness, transport: Transport) -> None:
     """The same, from a thread."""
 
     def work() -> None:

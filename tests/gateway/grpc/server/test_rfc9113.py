@@ -18,8 +18,15 @@ from raftcache.net.http2.errors import (
     STREAM_CLOSED,
 )
 from raftcache.net.http2.grpc_wire import OK_RESPONSE, RESPONSE_HEAD
-from raftcache.net.http2.server import ServerConnection
-from raftcache.net.http2.stream import ConnectionEnded, DataReceived, Event, HeadersReceived, Stream, StreamReset
+from raftcache.net.http2.server import Http2ServerConnection
+from raftcache.net.http2.stream import (
+    ConnectionEnded,
+    DataReceived,
+    HeadersReceived,
+    Http2Event,
+    Http2Stream,
+    StreamReset,
+)
 
 F = frames.frame
 BLOCK = b"\x83\x86\x84"
@@ -36,8 +43,8 @@ FULL = frames.WINDOW_MAX - frames.WINDOW_DEFAULT
 class Bench:
     """A server that has heard the preface and the first SETTINGS, and all that has happened since."""
 
-    server: ServerConnection = field(default_factory=lambda: ServerConnection(Http2Limits(), 0))
-    events: list[Event] = field(default_factory=list)
+    server: Http2ServerConnection = field(default_factory=lambda: Http2ServerConnection(Http2Limits(), 0))
+    events: list[Http2Event] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.receive(frames.PREFACE + frames.settings({}))
@@ -47,7 +54,7 @@ class Bench:
         self.events += self.server.receive(data, 0)
         return self
 
-    def stream(self, stream_id: int) -> Stream:
+    def stream(self, stream_id: int) -> Http2Stream:
         return self.server.streams[stream_id]
 
     def told(self) -> list[tuple[int, int, int, bytes]]:
@@ -78,7 +85,7 @@ class Bench:
 @pytest.fixture
 def bench() -> Bench:
     """A new connection, and no header field that was found good before."""
-    headers._good.clear()
+    headers._valid_fields.clear()
     return Bench()
 
 
@@ -149,7 +156,7 @@ def test_the_last_goaway_names_the_last_stream(bench: Bench) -> None:
 def test_a_goaway_never_names_a_later_stream_than_the_one_before(bench: Bench) -> None:
     """§6.8: what was told to have had no effect, the client may have sent elsewhere by now."""
     bench.receive(OPEN_1)
-    bench.server.accept_no_more()
+    bench.server.send_final_goaway()
     bench.receive(OPEN_5 + F(frames.PING, 0, 0, b""))
     told = [int.from_bytes(payload[:4], "big") for kind, _, _, payload in bench.told() if kind == frames.GOAWAY]
     assert [1, 1] == told
@@ -160,7 +167,7 @@ def test_a_goaway_never_names_a_later_stream_than_the_one_before(bench: Bench) -
 )
 def test_the_first_frame_is_settings(first: bytes) -> None:
     """§3.4: nothing else, be it an acknowledgement or a frame that would be ignored later."""
-    server = ServerConnection(Http2Limits(), 0)
+    server = Http2ServerConnection(Http2Limits(), 0)
     (event,) = server.receive(frames.PREFACE + first, 0)
     assert isinstance(event, ConnectionEnded)
     assert PROTOCOL_ERROR == event.code
@@ -315,7 +322,7 @@ def test_what_was_under_way_to_a_stream_that_we_reset(bench: Bench) -> None:
 def test_what_was_under_way_when_we_said_goodbye(bench: Bench) -> None:
     """§6.8: streams above the last one are ignored, with all that belongs to them; those below are finished."""
     bench.receive(OPEN_1)
-    bench.server.accept_no_more()
+    bench.server.send_final_goaway()
     bench.told()
     late = F(frames.HEADERS, frames.END_HEADERS, 3, BLOCK) + F(frames.DATA, 0, 3, b"x")
     bench.receive(late + F(frames.HEADERS, ALL, 3, b"\x40\x01a\x01b") + frames.rst_stream(3, 8))
@@ -387,11 +394,11 @@ def test_a_stream_that_is_over_gets_no_more_room(bench: Bench) -> None:
     first, fifth = bench.stream(1), bench.stream(5)
     bench.receive(frames.window_update(1, 0))
     bench.told()
-    bench.server.allow(first, 1 << 20)
+    bench.server.open_window(first, 1 << 20)
     assert [] == bench.told()
     bench.receive(F(frames.PING, 0, 0, b""))
     bench.told()
-    bench.server.allow(fifth, 1 << 20)
+    bench.server.open_window(fifth, 1 << 20)
     assert [] == bench.told()
 
 
@@ -409,7 +416,7 @@ def test_an_answer_before_the_end_of_the_request_asks_for_no_more(bench: Bench) 
 
 def test_the_first_frame_of_the_server_is_settings() -> None:
     """§3.4: before it has heard anything."""
-    data = ServerConnection(Http2Limits(), 0).sender.data_to_send()
+    data = Http2ServerConnection(Http2Limits(), 0).sender.data_to_send()
     assert (frames.SETTINGS, 0) == (data[3], data[4])
     told = dict(frames.settings_of(data[9 : 9 + data[2]]))
     assert frames.ENABLE_PUSH not in told, "a server says nothing of push (§6.5.2)"

@@ -11,17 +11,17 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 from raftcache.errors import OutcomeUnknown, PreconditionFailed
-from raftcache.gateway.grpc.kv.pipeline import Pipeline
+from raftcache.gateway.grpc.kv.pipeline import PipelineStream
 from raftcache.gateway.grpc.server import grpcio_server
 from raftcache.gateway.grpc.server.health import LIVENESS, READINESS
-from raftcache.gateway.grpc.server.http2_connection import FAREWELL_NS, Http2Connection
+from raftcache.gateway.grpc.server.http2_connection import GOAWAY_TIMEOUT_NS, GrpcConnection
 from raftcache.gateway.listener import ClientLimits
 from raftcache.shard.request import Request
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, shard_map_pb2
 from tests.framework.gateway.memory_node import CLUSTER, MemoryAdministration
 from tests.framework.network.grpc_errors import DETAILS_TRAILER
 from tests.gateway.grpc.kv.test_service import get_item, put_item
-from tests.gateway.grpc.server.conftest import SETTINGS, Bench, serving
+from tests.gateway.grpc.server.conftest import SETTINGS, ServerHarness, serving
 from tests.gateway.grpc.server.test_status import details_of
 
 
@@ -48,7 +48,7 @@ def batches(*numbers: int) -> list[kv_pb2.PipelineRequest]:
     ]
 
 
-async def test_every_unary_method_is_served(bench: Bench) -> None:
+async def test_every_unary_method_is_served(bench: ServerHarness) -> None:
     """Each method of the key-value service answers over a channel."""
     kv = bench.kv
     assert (await kv.Put(kv_pb2.PutRequest(key=b"k", value=b"1"))).succeeded
@@ -66,7 +66,7 @@ async def test_every_unary_method_is_served(bench: Bench) -> None:
     assert CLUSTER == (await kv.ShardMap(shard_map_pb2.ShardMapRequest())).cluster
 
 
-async def test_what_is_meant_for_another_cluster_is_refused(bench: Bench) -> None:
+async def test_what_is_meant_for_another_cluster_is_refused(bench: ServerHarness) -> None:
     """By each kind of method: the address has led to a stranger. Who names this cluster, or none, is served."""
     admin: admin_pb2_grpc.AdminServiceAsyncStub = admin_pb2_grpc.AdminServiceStub(bench.channel)
     put = kv_pb2.PutRequest(key=b"k", value=b"1")
@@ -90,7 +90,7 @@ async def test_what_is_meant_for_another_cluster_is_refused(bench: Bench) -> Non
     assert (2, []) == (len(bench.node.submitted), bench.administration.asked)
 
 
-async def test_admin_calls_are_served(bench: Bench) -> None:
+async def test_admin_calls_are_served(bench: ServerHarness) -> None:
     """The admin service answers on the same port, and its refusals carry details."""
     admin: admin_pb2_grpc.AdminServiceAsyncStub = admin_pb2_grpc.AdminServiceStub(bench.channel)
     assert CLUSTER == (await admin.GetCluster(admin_pb2.GetClusterRequest())).cluster
@@ -103,7 +103,7 @@ async def test_admin_calls_are_served(bench: Bench) -> None:
     )
 
 
-async def test_errors_arrive_with_code_message_and_details(bench: Bench) -> None:
+async def test_errors_arrive_with_code_message_and_details(bench: ServerHarness) -> None:
     """A refusal is a status with a message of any characters, and the details in the trailer."""
     bench.node.fail = lambda _: OutcomeUnknown("wer weiß?\n100 %")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -116,7 +116,7 @@ async def test_errors_arrive_with_code_message_and_details(bench: Bench) -> None
     )
 
 
-async def test_an_unknown_method_is_unimplemented(bench: Bench) -> None:
+async def test_an_unknown_method_is_unimplemented(bench: ServerHarness) -> None:
     """What no service has is UNIMPLEMENTED."""
     call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
     call = bench.channel.unary_unary("/raftcache.v1.KvService/Nonsense")
@@ -125,7 +125,7 @@ async def test_an_unknown_method_is_unimplemented(bench: Bench) -> None:
     assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-async def test_calls_of_one_turn_are_submitted_together(bench: Bench) -> None:
+async def test_calls_of_one_turn_are_submitted_together(bench: ServerHarness) -> None:
     """Many calls at once reach the node in far fewer lists."""
     for rounds in range(1, 11):
         async with asyncio.TaskGroup() as tasks:
@@ -138,11 +138,11 @@ async def test_calls_of_one_turn_are_submitted_together(bench: Bench) -> None:
     raise AssertionError("in ten rounds each call came alone")
 
 
-async def put(bench: Bench, key: bytes) -> None:
+async def put(bench: ServerHarness, key: bytes) -> None:
     await bench.kv.Put(kv_pb2.PutRequest(key=key, value=b"v"))
 
 
-async def test_a_callers_deadline_reaches_the_node(bench: Bench) -> None:
+async def test_a_callers_deadline_reaches_the_node(bench: ServerHarness) -> None:
     """The time that is left becomes a deadline of the node's clock."""
     before_ns = bench.node.clock.monotonic_ns()
     await bench.kv.Get(kv_pb2.GetRequest(key=b"k"), timeout=7)
@@ -154,7 +154,7 @@ async def test_a_callers_deadline_reaches_the_node(bench: Bench) -> None:
     assert before_ns + 10_000_000_000 <= second.deadline_ns <= after_ns + 10_000_000_000
 
 
-async def test_a_caller_that_hangs_up_is_forgotten(bench: Bench) -> None:
+async def test_a_caller_that_hangs_up_is_forgotten(bench: ServerHarness) -> None:
     """A cancelled call counts no longer, and its late reply is dropped."""
     bench.node.hold = True
     call = bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=b"1"))
@@ -190,7 +190,7 @@ async def test_calls_beyond_the_limit_are_refused(kind: str) -> None:
     await bench.stop()
 
 
-async def test_messages_that_are_too_large_are_told_the_limit_to_keep(bench: Bench) -> None:
+async def test_messages_that_are_too_large_are_told_the_limit_to_keep(bench: ServerHarness) -> None:
     """One value is told the limit of values: pieces within the limit of messages could be refused again. gRPC's own library says
     only how large a message may be."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -232,8 +232,8 @@ async def test_clients_leave_files_for_the_node() -> None:
         await put(bench, b"a")
     # On a busy machine the port has looked after it already, and it is gone.
     for connection in bench.connections:
-        connection.look_after(connection.born_ns + FAREWELL_NS + 1)
-        assert isinstance(connection, Http2Connection)
+        connection.check_timeouts(connection.opened_ns + GOAWAY_TIMEOUT_NS + 1)
+        assert isinstance(connection, GrpcConnection)
         assert connection._ended_ns, "it may stay for no longer than it takes to read why"
     await bench.stop()
     assert "LimitNOFILE" in (caught.value.details() or "")
@@ -243,9 +243,9 @@ async def test_clients_leave_files_for_the_node() -> None:
     ), "grpcio only counts"
 
 
-async def test_no_two_fronts_share_a_port(bench: Bench) -> None:
+async def test_no_two_fronts_share_a_port(bench: ServerHarness) -> None:
     """Each would silently get a part of the connections."""
-    second = Bench(bench.kind)
+    second = ServerHarness(bench.kind)
     with pytest.raises(OSError, match=str(bench.port)):
         await second.front.start("127.0.0.1", bench.port, None)
 
@@ -253,7 +253,7 @@ async def test_no_two_fronts_share_a_port(bench: Bench) -> None:
 # --- Streams --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_stream_answers_in_order_and_ends_on_half_close(bench: Bench) -> None:
+async def test_a_stream_answers_in_order_and_ends_on_half_close(bench: ServerHarness) -> None:
     """Batches on one key act in the order sent; after the client's half-close the stream ends with OK."""
     operations = [[put_item(b"k", b"%d" % number), get_item(b"k")] for number in range(50)]
     requests = [kv_pb2.PipelineRequest(request_id=n, operations=items) for n, items in enumerate(operations)]
@@ -264,7 +264,7 @@ async def test_a_stream_answers_in_order_and_ends_on_half_close(bench: Bench) ->
     await until(lambda: bench.clients.in_flight == 0)
 
 
-async def test_a_stream_works_both_ways_at_once(bench: Bench) -> None:
+async def test_a_stream_works_both_ways_at_once(bench: ServerHarness) -> None:
     """An answer comes while the client has not finished sending."""
     call = bench.kv.Pipeline()
     for request in batches(1, 2, 3):
@@ -276,7 +276,7 @@ async def test_a_stream_works_both_ways_at_once(bench: Bench) -> None:
     assert await call.read() is grpc.aio.EOF
 
 
-async def test_the_server_stops_reading_when_the_window_is_full(bench: Bench) -> None:
+async def test_the_server_stops_reading_when_the_window_is_full(bench: ServerHarness) -> None:
     """With nothing answered, only a window of batches (and one read ahead) leaves the client's stream for the node."""
     bench.node.hold = True
     window = SETTINGS.pipeline_batches_max
@@ -297,7 +297,7 @@ async def test_the_server_stops_reading_when_the_window_is_full(bench: Bench) ->
     assert list(range(1, 101)) == [response.request_id async for response in call]
 
 
-async def test_a_cancelled_stream_is_cleaned_up(bench: Bench) -> None:
+async def test_a_cancelled_stream_is_cleaned_up(bench: ServerHarness) -> None:
     """When the client cancels, the stream counts no longer and nothing more of it reaches the node."""
     bench.node.hold = True
     call = bench.kv.Pipeline()
@@ -310,7 +310,7 @@ async def test_a_cancelled_stream_is_cleaned_up(bench: Bench) -> None:
     assert "read /raftcache.v1.KvService/Pipeline" not in {task.get_name() for task in asyncio.all_tasks()}
 
 
-async def test_a_client_that_reads_nothing_stops_the_stream_and_may_hang_up(bench: Bench) -> None:
+async def test_a_client_that_reads_nothing_stops_the_stream_and_may_hang_up(bench: ServerHarness) -> None:
     """With its answers untaken, a client's further batches are not read; when it cancels, the stream is cleaned up."""
     await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(200 << 10)))
     call = bench.kv.Pipeline()
@@ -341,7 +341,7 @@ async def test_a_client_that_reads_nothing_stops_the_stream_and_may_hang_up(benc
     assert "read /raftcache.v1.KvService/Pipeline" not in {task.get_name() for task in asyncio.all_tasks()}
 
 
-async def test_a_bug_leaves_no_caller_waiting(bench: Bench) -> None:
+async def test_a_bug_leaves_no_caller_waiting(bench: ServerHarness) -> None:
     """What a handler raises is told to who keeps the log; the callers of that turn get INTERNAL, and others are served."""
 
     def broken(_: Request) -> None:
@@ -361,7 +361,7 @@ async def test_a_bug_leaves_no_caller_waiting(bench: Bench) -> None:
 
 
 async def test_an_awaited_handler_that_is_cancelled_from_within_is_a_bug(
-    monkeypatch: pytest.MonkeyPatch, bench: Bench
+    monkeypatch: pytest.MonkeyPatch, bench: ServerHarness
 ) -> None:
     """Nobody gave the call up, so its caller is answered; and it counts no longer."""
 
@@ -378,13 +378,13 @@ async def test_an_awaited_handler_that_is_cancelled_from_within_is_a_bug(
 
 
 @pytest.mark.parametrize("where", [pytest.param("__init__", marks=pytest.mark.interpreted), "receive", "half_close"])
-async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch, bench: Bench) -> None:
+async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch, bench: ServerHarness) -> None:
     """Without details, so that nobody takes what was not answered for not done."""
 
-    def broken(self: Pipeline, *_: object, **__: object) -> None:
+    def broken(self: PipelineStream, *_: object, **__: object) -> None:
         raise KeyError("a bug")
 
-    monkeypatch.setattr(Pipeline, where, broken)
+    monkeypatch.setattr(PipelineStream, where, broken)
     async with asyncio.timeout(60):
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             async for _ in bench.kv.Pipeline(iter(batches(1))):
@@ -427,7 +427,7 @@ async def test_every_call_is_counted(monkeypatch: pytest.MonkeyPatch, kind: str)
     assert seen == bench.ended
 
 
-async def test_a_stream_that_sends_nonsense_ends_with_details(bench: Bench) -> None:
+async def test_a_stream_that_sends_nonsense_ends_with_details(bench: ServerHarness) -> None:
     """A message that is no batch ends the stream as INVALID_ARGUMENT."""
     pipeline: grpc.aio.StreamStreamMultiCallable[bytes, bytes]
     pipeline = bench.channel.stream_stream("/raftcache.v1.KvService/Pipeline")
@@ -440,7 +440,7 @@ async def test_a_stream_that_sends_nonsense_ends_with_details(bench: Bench) -> N
 # --- Stopping -------------------------------------------------------------------------------------------------------
 
 
-async def test_stop_finishes_what_is_in_flight(bench: Bench) -> None:
+async def test_stop_finishes_what_is_in_flight(bench: ServerHarness) -> None:
     """A call and a batch in flight when the server stops are answered; the stream then ends as unavailable, definite."""
     bench.node.hold = True
     call = bench.kv.Put(kv_pb2.PutRequest(key=b"a", value=b"1"))
@@ -462,7 +462,7 @@ async def test_stop_finishes_what_is_in_flight(bench: Bench) -> None:
     assert 0 == bench.clients.in_flight
 
 
-async def test_stop_cuts_off_what_takes_too_long(bench: Bench) -> None:
+async def test_stop_cuts_off_what_takes_too_long(bench: ServerHarness) -> None:
     """After the grace a call that is not answered is cut off, and the server is down."""
     bench.node.hold = True
     call = bench.kv.Put(kv_pb2.PutRequest(key=b"a", value=b"1"))
@@ -476,7 +476,7 @@ async def test_stop_cuts_off_what_takes_too_long(bench: Bench) -> None:
 
 async def test_stop_is_idempotent(kind: str) -> None:
     """A front that never started, or has stopped, can be stopped."""
-    bench = Bench(kind)
+    bench = ServerHarness(kind)
     await bench.stop()
     await bench.start()
     await bench.stop()
@@ -486,14 +486,14 @@ async def test_stop_is_idempotent(kind: str) -> None:
 # --- Health, reflection, TLS ----------------------------------------------------------------------------------------
 
 
-async def health_of(bench: Bench, name: str) -> str:
+async def health_of(bench: ServerHarness, name: str) -> str:
     stub = health_pb2_grpc.HealthStub(bench.channel)
     reply = await stub.Check(health_pb2.HealthCheckRequest(service=name))
     status: str = health_pb2.HealthCheckResponse.ServingStatus.Name(reply.status)
     return status
 
 
-async def test_health_is_told_by_name(bench: Bench) -> None:
+async def test_health_is_told_by_name(bench: ServerHarness) -> None:
     """The services, "" and readiness follow the server; liveness does not; an unknown name is NOT_FOUND."""
     for healthy, status in ((True, "SERVING"), (False, "NOT_SERVING")):
         bench.health.set(serving=healthy, ready=healthy)
@@ -507,7 +507,7 @@ async def test_health_is_told_by_name(bench: Bench) -> None:
     assert caught.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-async def test_health_can_be_watched(bench: Bench) -> None:
+async def test_health_can_be_watched(bench: ServerHarness) -> None:
     """A watcher sees a change without asking again."""
     watch = health_pb2_grpc.HealthStub(bench.channel).Watch(health_pb2.HealthCheckRequest(service=READINESS))
     assert health_pb2.HealthCheckResponse.SERVING == (await watch.read()).status
@@ -516,7 +516,7 @@ async def test_health_can_be_watched(bench: Bench) -> None:
     watch.cancel()
 
 
-async def test_reflection_lists_the_services(bench: Bench) -> None:
+async def test_reflection_lists_the_services(bench: ServerHarness) -> None:
     """Tools find the services, and the descriptors of their methods, without the .proto files."""
     stub = reflection_pb2_grpc.ServerReflectionStub(bench.channel)
     asked = [

@@ -17,7 +17,7 @@ from raftcache.errors import (
     Unavailable,
     error_classes,
 )
-from raftcache.gateway.grpc.server.status import CODES, RETRY_DELAY_MS, fill_detail, refusal_of, status_code
+from raftcache.gateway.grpc.server.status import CODES, RETRY_DELAY_MS, error_status_of, fill_detail, status_code
 from raftcache.v1 import types_pb2
 
 DOCUMENT = Path(__file__).parents[4] / "docs" / "using" / "errors.md"
@@ -59,7 +59,7 @@ def test_the_documented_table_is_that_of_the_code() -> None:
 @pytest.mark.parametrize(("reason", "cls"), ERRORS)
 def test_details_say_what_may_be_concluded(reason: str, cls: type[RaftCacheError]) -> None:
     """The ErrorInfo of every error carries its reason, definiteness and facts; RetryInfo and BadRequest are where they belong."""
-    refusal = refusal_of(cls("a message", metadata={"leader_address": "h:1"}), shard=3)
+    refusal = error_status_of(cls("a message", metadata={"leader_address": "h:1"}), shard=3)
     status, details = details_of(refusal.details)
     info = details["ErrorInfo"]
     assert isinstance(info, error_details_pb2.ErrorInfo)
@@ -93,7 +93,7 @@ def test_a_class_without_a_row_has_the_code_of_its_ancestor() -> None:
 def test_trailers_stay_small(text: str) -> None:
     """However long the message and the facts, in whatever characters, trailers stay below what peers accept."""
     facts = {f"fact_{number}": text * 10_000 for number in range(100)}
-    refusal = refusal_of(InvalidRequest(text * 10_000, metadata=facts), shard=7)
+    refusal = error_status_of(InvalidRequest(text * 10_000, metadata=facts), shard=7)
     percent_encoded = sum(1 if 0x20 <= byte < 0x7F else 3 for byte in refusal.message.encode())
     in_base64 = -(-len(refusal.details) * 4 // 3)
     assert percent_encoded + in_base64 < TRAILERS_BYTES_MAX
@@ -122,7 +122,7 @@ def test_an_item_of_a_batch_carries_the_same_facts() -> None:
 def test_a_retry_is_told_when() -> None:
     """RetryInfo has the delay of the table."""
     for cls in (Unavailable, Overloaded, NotLeader):
-        _, details = details_of(refusal_of(cls("")).details)
+        _, details = details_of(error_status_of(cls("")).details)
         retry = details["RetryInfo"]
         assert isinstance(retry, error_details_pb2.RetryInfo)
         assert RETRY_DELAY_MS[cls] == retry.retry_delay.ToMilliseconds()

@@ -17,11 +17,11 @@ from raftcache.gateway.grpc.server.handlers import Peer
 from raftcache.net import tls_server
 from raftcache.net.http2.frames import PREFACE, settings
 from raftcache.net.tls import ClientPortTls
-from raftcache.statemachine.operations import Access
+from raftcache.statemachine.operations import KeyAccess
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.gateway.memory_node import MemoryNode
 from tests.framework.network.certificates import Authority
-from tests.gateway.grpc.server.conftest import Bench, serving
+from tests.gateway.grpc.server.conftest import ServerHarness, serving
 
 
 class Witness:
@@ -32,13 +32,13 @@ class Witness:
         self.metadata: dict[str, str | bytes] = {}
         self.address = ""
 
-    def authorize(self, peer: Peer, method: str, accesses: Sequence[Access]) -> None:
+    def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
         self.identities = list(peer.identities)
         self.metadata = dict(peer.metadata)
         self.address = peer.address
 
 
-async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[Bench, Witness]:
+async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[ServerHarness, Witness]:
     """A front, and who sees its callers."""
     node, witness = MemoryNode(clock=SystemClock()), Witness()
     gateway = Gateway(node, node, node.clock, node.limits, GatewaySettings(), witness)
@@ -131,7 +131,7 @@ async def test_a_refusal_is_told_to_both_sides() -> None:
     """The node says whose certificate it refused and why, the client reads why in a TLS alert."""
     authority, refused = Authority(), asyncio.Queue[tuple[str, str, str]]()
     server, stranger = authority.issue("node.test"), Authority().issue("stranger.test")
-    bench = Bench()
+    bench = ServerHarness()
     bench.clients.on_refused = lambda *what: refused.put_nowait(what)
     await bench.start(ClientPortTls(server.chain, server.key, authority.chain))
     credentials = grpc.ssl_channel_credentials(authority.chain, stranger.key, stranger.chain)
@@ -185,7 +185,7 @@ async def test_silent_handshakes_make_room_for_others(monkeypatch: pytest.Monkey
     """Or a few connections that stall in their handshakes would keep all clients waiting, for as long as somebody renews them."""
     monkeypatch.setattr(listener, "TLS_HANDSHAKES_MAX", 2)
     monkeypatch.setattr(listener, "TLS_HANDSHAKE_SECONDS", 600)
-    monkeypatch.setattr(tls_server, "CROWDED_SECONDS", 0.1)
+    monkeypatch.setattr(tls_server, "CONTENDED_HANDSHAKE_SECONDS", 0.1)
     server = Authority().issue("node.test")
     bench = await serving(tls=ClientPortTls(server.chain, server.key))
     silent = [await asyncio.open_connection("127.0.0.1", bench.port) for _ in range(2)]

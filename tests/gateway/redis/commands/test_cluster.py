@@ -1,18 +1,18 @@
 """The cluster port. Node i advertises the port 7000 + i."""
 
-from raftcache.gateway.listener import ClientPort
+from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
 from raftcache.ids import ShardId
-from tests.framework.gateway.redis_servers import Fronts, Wire
-from tests.framework.nodes.cluster import Node
+from tests.framework.gateway.redis_servers import RedisServers, Wire
+from tests.framework.nodes.cluster import InProcessNode
 
 
-def opened(fronts: Fronts, *nodes: Node) -> list[Wire]:
+def opened(fronts: RedisServers, *nodes: InProcessNode) -> list[Wire]:
     """Opens their ports, and connects to each."""
     chosen = [fronts.fronts[node] for node in nodes]
     for number, front in enumerate(chosen):
         front.topology.advertise(f"host:{7000 + number}")
-    wires = [Wire(fronts, each.connect_cluster(ClientPort(each.clients, each.connect_cluster))) for each in chosen]
+    wires = [Wire(fronts, each.connect_cluster(ClientListener(each.limiter, each.connect_cluster))) for each in chosen]
     for wire in wires:
         assert b"cluster_state:ok" in wire.call("CLUSTER INFO")
     return wires
@@ -25,7 +25,7 @@ def ports(wire: Wire) -> list[list[int]]:
 
 def test_clients_are_sent_to_the_leader() -> None:
     """After READONLY a follower serves reads."""
-    fronts = Fronts()
+    fronts = RedisServers()
     fronts.nodes.make_leader(fronts.nodes[1])
     leader, follower, _ = opened(fronts, *fronts.nodes)
     moved = "MOVED 15495 host:7000"
@@ -40,7 +40,7 @@ def test_clients_are_sent_to_the_leader() -> None:
 
 def test_a_master_is_nobodys_replica() -> None:
     """Clients would leave it out when they ask all masters."""
-    fronts = Fronts(shards=3)
+    fronts = RedisServers(shards=3)
     for number, node in enumerate(fronts.nodes):
         fronts.nodes.make_leader(node, ShardId(number + 1))
     assert [[[7000], [7001], [7002]]] * 3 == [ports(wire) for wire in opened(fronts, *fronts.nodes)]
@@ -48,7 +48,7 @@ def test_a_master_is_nobodys_replica() -> None:
 
 def test_nobody_is_sent_to_a_leader_that_is_cut_off() -> None:
     """The others serve its slots, and it sends its own clients away."""
-    fronts = Fronts()
+    fronts = RedisServers()
     fronts.nodes.make_leader(fronts.nodes[1])
     old, wire, _ = opened(fronts, *fronts.nodes)
     fronts.nodes.isolate(fronts.nodes[1])
@@ -60,7 +60,7 @@ def test_nobody_is_sent_to_a_leader_that_is_cut_off() -> None:
 
 def test_a_node_stands_in_for_a_leader_without_the_port() -> None:
     """As while the port is opened node by node."""
-    fronts = Fronts()
+    fronts = RedisServers()
     (wire,) = opened(fronts, next(node for node in fronts.nodes if not node.leads()))
     assert [[7000]] == ports(wire)
     assert [b"OK", [b"a"], 1] == wire.pipeline("SET a 1", "KEYS *", "CLUSTER COUNTKEYSINSLOT 15495")
@@ -69,6 +69,6 @@ def test_a_node_stands_in_for_a_leader_without_the_port() -> None:
 
 def test_each_key_is_counted_by_one_node() -> None:
     """Clients add the nodes up."""
-    fronts = Fronts()
+    fronts = RedisServers()
     fronts.connect().call("SET a 1")
     assert [0, 0, 1] == sorted(wire.call("DBSIZE") for wire in opened(fronts, *fronts.nodes))

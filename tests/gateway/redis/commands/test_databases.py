@@ -7,7 +7,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.rpc.kinds import KIND_NAMESPACES
 from raftcache.statemachine.indexes import slot_index
 from raftcache.statemachine.tables.keys import KeyTable
-from tests.framework.gateway.redis_servers import Fronts, Wire
+from tests.framework.gateway.redis_servers import RedisServers, Wire
 
 
 def fill(wire: Wire, count: int, prefix: str = "k") -> list[bytes]:
@@ -16,14 +16,14 @@ def fill(wire: Wire, count: int, prefix: str = "k") -> list[bytes]:
     return keys
 
 
-def tables(fronts: Fronts) -> list[KeyTable]:
+def tables(fronts: RedisServers) -> list[KeyTable]:
     replicas = [each for node in fronts.nodes for each in node.host.engine.replicas.values()]
     return [each.machine.table for each in replicas if each.shard]
 
 
 def test_databases_are_apart_and_a_flush_frees_their_space() -> None:
     """Nothing is left of the old numbers."""
-    fronts = Fronts(shards=2)
+    fronts = RedisServers(shards=2)
     wire = fronts.connect()
     fill(wire, 20)
     assert [0, None] == wire.pipeline("SELECT 3", "DBSIZE", "RANDOMKEY")[1:]
@@ -39,7 +39,7 @@ def test_databases_are_apart_and_a_flush_frees_their_space() -> None:
 
 def test_a_database_evicts_also_after_a_flush() -> None:
     """No write is refused."""
-    fronts = Fronts(settings=RedisSettings(database_bytes_max=10_000))
+    fronts = RedisServers(settings=RedisSettings(database_bytes_max=10_000))
     wire = fronts.connect()
     wire.call("FLUSHDB")
     assert [b"OK"] * 30 == [wire.call(f"SET {number} {'v' * 1000}") for number in range(30)]
@@ -51,7 +51,7 @@ def test_a_database_evicts_also_after_a_flush() -> None:
 )
 def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply: object) -> None:
     """It was cut off, and still has the old number."""
-    fronts = Fronts(4)
+    fronts = RedisServers(4)
     late = next(node for node in fronts.nodes if 0 not in node.host.engine.replicas)
     wire = fronts.connect(next(node for node in fronts.nodes if node is not late))
     fill(wire, 5)
@@ -65,7 +65,7 @@ def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply:
 
 def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
     """The directory alone does not make it OK."""
-    fronts = Fronts(shards=3, settings=RedisSettings())
+    fronts = RedisServers(shards=3, settings=RedisSettings())
     assert len({fronts.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
     fronts.nodes.lose_answers = lambda call: call.kind == KIND_NAMESPACES
     assert fronts.connect().call("FLUSHDB").startswith("UNCERTAIN")
@@ -73,7 +73,7 @@ def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
 
 def test_without_a_majority_a_flush_is_refused_and_info_answered() -> None:
     """The refused flush does not happen later."""
-    fronts = Fronts(settings=RedisSettings())
+    fronts = RedisServers(settings=RedisSettings())
     node = fronts.nodes.lead()
     wire = fronts.connect(node)
     fill(wire, 1)
@@ -89,7 +89,7 @@ def test_without_a_majority_a_flush_is_refused_and_info_answered() -> None:
 @pytest.mark.slow
 def test_a_scan_survives_other_nodes_writes_and_a_dead_leader() -> None:
     """Each key that stays comes exactly once. A shard has more keys than one read collects."""
-    fronts = Fronts(shards=2)
+    fronts = RedisServers(shards=2)
     leader = fronts.nodes.lead()
     wires = [fronts.connect(node) for node in fronts.nodes if node is not leader]
     keys = fill(wires[0], 2200) + fill(wires[0], 200, "k{tag}")
@@ -111,7 +111,7 @@ def test_a_scan_survives_other_nodes_writes_and_a_dead_leader() -> None:
 
 def test_a_costly_pattern_gets_small_pages() -> None:
     """A full page of long keys would take it most of a second."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     fill(wire, 300)
     assert [b"0", []] == wire.call("SCAN 0 COUNT 1000 MATCH *x*")
     assert b"0" != wire.call(f"SCAN 0 COUNT 1000 MATCH *{'[ab]' * 250}*")[0]
@@ -119,11 +119,11 @@ def test_a_costly_pattern_gets_small_pages() -> None:
 
 def test_the_order_of_slots_follows_writes_and_is_freed() -> None:
     """Only scans pay for it."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
     assert [b"0", [b"b"]] == wire.pipeline("SET a 1", "SCAN 0", "SET b 1", "DEL a", "SCAN 0")[-1]
-    (table,) = [table for table in tables(fronts) if table.slot_orders]
+    (table,) = [table for table in tables(fronts) if table.slot_indexes]
     for _ in range(slot_index.IDLE_TICKS_MAX):
         table.forget_unused()
     fronts.tick()
-    assert {} == table.slot_orders
+    assert {} == table.slot_indexes

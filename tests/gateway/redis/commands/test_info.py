@@ -12,8 +12,8 @@ import pytest
 from redis import Redis
 
 from raftcache.gateway.redis.server import RedisSettings
-from raftcache.gateway.redis.state.stats import ERROR_PREFIXES_MAX, Stats
-from tests.framework.gateway.redis_servers import Fronts, Wire
+from raftcache.gateway.redis.state.stats import ERROR_PREFIXES_MAX, RedisStats
+from tests.framework.gateway.redis_servers import RedisServers, Wire
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
 from tests.gateway.redis.commands.test_scripts import script
@@ -26,7 +26,7 @@ def info(wire: Wire, sections: str = "") -> dict[str, str]:
 
 def test_info_counts_what_the_clients_of_this_node_did() -> None:
     """Reads count as hits and misses also in scripts and transactions, which run at another node; writes do not."""
-    wire = Fronts(shards=2).connect()
+    wire = RedisServers(shards=2).connect()
     before = int(info(wire)["total_commands_processed"])
     wire.pipeline("SET k 1", "GET k", "MGET k a b", script("return redis.call('get', 'k')", "k"), "NOSUCH")
     wire.pipeline("MULTI", "INCR k", "STRLEN none", "EXEC", "GET")
@@ -40,7 +40,7 @@ def test_info_counts_what_the_clients_of_this_node_did() -> None:
 
 def test_expiries_and_evictions_are_counted_and_outlast_a_flush() -> None:
     """A monitor would take a counter that falls for a restart."""
-    fronts = Fronts(shards=2, settings=RedisSettings(deadline_ms=20_000, database_bytes_max=100_000))
+    fronts = RedisServers(shards=2, settings=RedisSettings(deadline_ms=20_000, database_bytes_max=100_000))
     wire = fronts.connect()
     wire.call("SET short 1 PX 1")
     fronts.until(lambda: info(wire)["expired_keys"] == "1")
@@ -58,14 +58,14 @@ def test_expiries_and_evictions_are_counted_and_outlast_a_flush() -> None:
 
 def test_the_rate_of_commands_is_that_of_the_last_whole_second() -> None:
     """It falls to zero when the node is idle."""
-    stats, second_ns = Stats(), 10**9
+    stats, second_ns = RedisStats(), 10**9
     stats.count_calls("redis.get", 7, begun_ns=0, now_ns=5 * second_ns)
     assert [0, 7, 0] == [stats.calls_per_second(second * second_ns) for second in (5, 6, 7)]
 
 
 def test_made_up_error_prefixes_take_bounded_memory() -> None:
     """A script chooses the prefix of its error."""
-    stats = Stats()
+    stats = RedisStats()
     stats.count_calls("redis.eval", 1000, begun_ns=0, now_ns=0)
     for number in range(1000):
         stats.count_error("redis.eval", b"-E%d text\r\n" % number)
@@ -74,7 +74,7 @@ def test_made_up_error_prefixes_take_bounded_memory() -> None:
 
 def test_fields_have_the_names_and_the_order_of_redis(redis: socket.socket) -> None:  # noqa: F811 - the fixture
     """CLIENT INFO has all fields of Redis 7.0, and two of 7.2 behind them; INFO has a part."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
         assert [*real.client_info(), "lib-name", "lib-ver"] == re.findall(r"(\S+)=", wire.call("CLIENT INFO").decode())
         ours = [name for name in info(wire) if name != "raftcache_version"]

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.errors import Compacted
 from raftcache.gateway.redis.state.subscriptions import BACKLOG_BYTES_MAX
-from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire
+from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire
 
 
 def rest(subscriber: Wire) -> list[object]:
@@ -18,7 +18,7 @@ def rest(subscriber: Wire) -> list[object]:
 
 def test_messages_reach_all_nodes_and_are_counted() -> None:
     """Shard channels are apart from the others, and a closed connection counts no longer."""
-    fronts = Fronts()
+    fronts = RedisServers()
     first, second, publisher = (fronts.connect(node) for node in fronts.nodes)
     first.pipeline("SUBSCRIBE news", "PSUBSCRIBE n*")
     second.pipeline("SSUBSCRIBE news", "PSUBSCRIBE n*")
@@ -33,7 +33,7 @@ def test_messages_reach_all_nodes_and_are_counted() -> None:
 
 def test_a_silent_node_delays_one_message() -> None:
     """When it answers again, its subscribers count again."""
-    fronts = Fronts()
+    fronts = RedisServers()
     here, silent = fronts.nodes[3], fronts.nodes[1]
     publisher = fronts.connect(here)
     fronts.connect(silent).call("SUBSCRIBE c")
@@ -44,7 +44,7 @@ def test_a_silent_node_delays_one_message() -> None:
     fronts.nodes.lose_answers = lambda call: False
     publisher.call("PUBLISH c 3")
     assert 1 == publisher.call("PUBLISH c 4")
-    assert set() == fronts.fronts[here].channels._messages._silent
+    assert set() == fronts.fronts[here].pubsub._messages._silent
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_a_silent_node_delays_one_message() -> None:
 )
 def test_a_transaction_publishes_once_after_its_commit(commands: list[str]) -> None:
     """Its leader dies before it answers, so it runs again."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, subscriber, leader = fronts.connect(), fronts.connect(), fronts.nodes.lead()
     subscriber.call("SUBSCRIBE c")
     wire.call("GETSET n 1")  # Opens the session of transactions.
@@ -67,7 +67,7 @@ def test_a_transaction_publishes_once_after_its_commit(commands: list[str]) -> N
 
 def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
     """The others go on. Subscriptions are no backlog."""
-    fronts = Fronts()
+    fronts = RedisServers()
     slow, quick, publisher = (fronts.connect() for _ in range(3))
     slow.pipeline("SUBSCRIBE c", *[f"SUBSCRIBE {number}" for number in range(30)])
     quick.call("SUBSCRIBE c")
@@ -78,7 +78,7 @@ def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
 
 def test_keyspace_events_name_database_and_cause() -> None:
     """Also of a database that is created or flushed later. The watcher ends with the last subscription."""
-    fronts = Fronts()
+    fronts = RedisServers()
     subscriber, wire = fronts.connect(fronts.nodes[1]), fronts.connect(fronts.nodes[2])
     subscriber.call("PSUBSCRIBE __key*")
     wire.call("SET k v")
@@ -93,7 +93,7 @@ def test_keyspace_events_name_database_and_cause() -> None:
 
 def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
     """The subscriber's node leads, and is cut off while keys are written, in a database that it does not know."""
-    fronts = Fronts()
+    fronts = RedisServers()
     node = fronts.nodes.lead()
     subscriber, wire, watches = fronts.connect(node), fronts.connect(), node.engine.watches
     subscriber.call("PSUBSCRIBE __keyevent@*")
@@ -101,7 +101,7 @@ def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
     wire.call("SET a v")
     fronts.nodes.isolate(node)
     wire.pipeline("SET b v", "SELECT 1", "SET c v")
-    fronts.until(lambda: watcher.over)
+    fronts.until(lambda: watcher.ended)
     fronts.nodes.heal()
     wire.call("SET d v")
     assert [b"a", b"b", b"c", b"d"] == [message[-1] for message in subscriber.replies(4)]
@@ -112,7 +112,7 @@ def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
 @pytest.mark.parametrize("commands", [["PSUBSCRIBE a* __key*"], ["PSUBSCRIBE a*", "PSUBSCRIBE __key*"]])
 def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
     """A long one uses up the time budget."""
-    fronts = Fronts(settings=replace(PATIENT, turn_ns=0))
+    fronts = RedisServers(settings=replace(PATIENT, turn_ns=0))
     node = fronts.nodes[1]
     wire = fronts.connect(node)
     fronts.connect(node).call("PSUBSCRIBE __key*")
@@ -121,12 +121,12 @@ def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
         assert node.scheduler.step()
     assert [b"a*"] == list(wire.connection.client.subscriptions[b"p"])
     assert [1, 2] == [reply[2] for reply in wire.replies(2)]
-    assert 2 == wire.connection.client.front.channels.keyspace_subscriptions
+    assert 2 == wire.connection.client.front.pubsub.keyspace_subscriptions
 
 
 def test_a_star_gets_no_keyspace_events() -> None:
     """It was not authorized to learn the keys."""
-    fronts = Fronts()
+    fronts = RedisServers()
     star, subscriber = fronts.connect(), fronts.connect()
     star.call("PSUBSCRIBE *")
     subscriber.call("PSUBSCRIBE __key*")

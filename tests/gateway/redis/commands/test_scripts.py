@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from tests.framework.gateway.redis_servers import Fronts, packed
+from tests.framework.gateway.redis_servers import RedisServers, packed
 from tests.gateway.redis.test_like_redis import redis  # noqa: F401 - a fixture
 
 SCRIPTS = r"""
@@ -51,7 +51,7 @@ def script(source: str, *keys: str, command: str = "EVAL") -> list[bytes]:
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None:  # noqa: F811 - the fixture
     """Conversions, libraries, the cache and the texts of errors, byte by byte."""
-    wire, name = Fronts().connect(), hashlib.sha1(COUNT.encode()).hexdigest()
+    wire, name = RedisServers().connect(), hashlib.sha1(COUNT.encode()).hexdigest()
     load, count = [b"SCRIPT", b"LOAD", COUNT.encode()], f"EVALSHA {name} 1 n"
     pipelines = [
         [f"HELLO {protocol}"],
@@ -80,7 +80,7 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None
 
 def test_scripts_count_once_when_their_leader_dies() -> None:
     """It dies when it has applied the first of them; the next leader never saw the text."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, leader = fronts.connect(), next(node for node in fronts.nodes if node.leads())
     name = wire.call([b"SCRIPT", b"LOAD", COUNT.encode()]).decode()
     handlers, unsent = leader.host.relay.handlers, []
@@ -94,7 +94,7 @@ def test_scripts_count_once_when_their_leader_dies() -> None:
 
 def test_undeclared_keys_must_share_the_slot() -> None:
     """The run that found one unread leaves nothing behind, even if it catches the error."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     wire.call("SET {k}2 v")
     source = "return {redis.call('incr', 'k'), pcall(redis.call, 'get', '{k}2')}"
     assert [1, 1, b"v"] == wire.call(script(source, "k"))
@@ -104,7 +104,7 @@ def test_undeclared_keys_must_share_the_slot() -> None:
 
 def test_a_script_is_loaded_and_flushed_on_all_nodes() -> None:
     """After NOSCRIPT redis-py loads it and tries once more, on whichever connection of its pool."""
-    fronts = Fronts()
+    fronts = RedisServers()
     first, second, third = (fronts.connect(node) for node in fronts.nodes)
     name = first.call("SCRIPT LOAD return(7)").decode()
     assert 7 == second.call(f"EVALSHA {name} 0")
@@ -114,4 +114,4 @@ def test_a_script_is_loaded_and_flushed_on_all_nodes() -> None:
 
 def test_help_names_the_subcommands() -> None:
     """The error for an unknown one sends people there."""
-    assert "EXISTS, FLUSH, KILL, LOAD" in Fronts().connect().call("SCRIPT HELP")
+    assert "EXISTS, FLUSH, KILL, LOAD" in RedisServers().connect().call("SCRIPT HELP")

@@ -3,10 +3,10 @@
 import pytest
 
 from raftcache.gateway.redis.execution import executor
-from raftcache.shard.request import Hold, OneReply, Request
+from raftcache.shard.request import CallbackSink, Latch, Request
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Append, Commit, KeyOperation, Put, Touch
-from tests.framework.gateway.redis_servers import Fronts, Wire
+from raftcache.statemachine.operations import Append, KeyOperation, OptimisticCommit, Put, Touch
+from tests.framework.gateway.redis_servers import RedisServers, Wire
 
 WRITES_MAX = 100
 PAIR = (b"{t}a", b"{t}b")
@@ -26,7 +26,7 @@ def keep_writing(writer: Wire, command: str, other: Wire, sent: list[str]) -> No
 
 def race(command: str) -> tuple[int, object]:
     """The plain writes until a transaction got through, and the key's value."""
-    fronts, sent = Fronts(), []
+    fronts, sent = RedisServers(), []
     wire = fronts.connect()
     wire.call("SET n 0")
     for node in [*fronts.nodes] * 2:
@@ -46,18 +46,20 @@ def test_a_transaction_gets_through_ceaseless_writes(command: str) -> None:
 @pytest.mark.interpreted
 def test_without_holds_it_starves(monkeypatch: pytest.MonkeyPatch) -> None:
     """The canary: the race is one that a transaction loses."""
-    monkeypatch.setattr(executor, "HOLD_NS", 0)
+    monkeypatch.setattr(executor, "LATCH_NS", 0)
     assert WRITES_MAX == race("INCR n")[0]
 
 
 def test_a_hold_that_nobody_ends_runs_out() -> None:
     """Until then it stops writes to its slot, but no read, and no write that comes before them."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, leader, slot = fronts.connect(), next(node for node in fronts.nodes if node.leads()), slot_of(b"n")
     wire.call("SET n 0")
-    ends_ns = leader.clock.monotonic_ns() + executor.HOLD_NS
-    request = Request(None, Commit(slot, [], []), slot, ends_ns, here_only=True, hold=Hold({b"n"}, ends_ns))
-    leader.host.submit([request], OneReply(lambda _: None))
+    ends_ns = leader.clock.monotonic_ns() + executor.LATCH_NS
+    request = Request(
+        None, OptimisticCommit(slot, [], []), slot, ends_ns, local_only=True, latch=Latch({b"n"}, ends_ns)
+    )
+    leader.host.submit([request], CallbackSink(lambda _: None))
     assert [b"0", 1] == wire.pipeline("GET n", "INCR other")
     assert leader.clock.monotonic_ns() < ends_ns
     assert 1 == wire.call("INCR n")
@@ -68,7 +70,7 @@ def test_a_hold_that_nobody_ends_runs_out() -> None:
 @pytest.mark.parametrize("read", [b"GET", b"TTL"])
 def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: bytes) -> None:
     """A read-only EXEC reads over several turns, while a costly log entry changes its first and its last key together."""
-    fronts = Fronts(1)
+    fronts = RedisServers(1)
     node = fronts.nodes.lead()
     wire, large = fronts.connect(node), [b"{t}%d" % number for number in range(25)]
     namespace = fronts.fronts[node].gateway.routes.namespace(wire.connection.client.namespace)
@@ -83,8 +85,8 @@ def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: 
         Put(key, b"new", namespace=namespace) if read == b"GET" else Touch(key, 10**6, namespace=namespace)
         for key in PAIR
     ]
-    commit = Request(None, Commit(slot_of(PAIR[0]), [], changes, b"", namespace), slot_of(PAIR[0]), 1 << 62)
-    node.host.submit([commit], OneReply(lambda _: None))
+    commit = Request(None, OptimisticCommit(slot_of(PAIR[0]), [], changes, b"", namespace), slot_of(PAIR[0]), 1 << 62)
+    node.host.submit([commit], CallbackSink(lambda _: None))
     for _ in range(50):
         fronts.nodes.ask(node, Append(large[0], b"x", namespace=namespace), run=False)
     while node.scheduler.step():

@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
 from raftcache.gateway.redis.server import RedisSettings
-from tests.framework.gateway.redis_servers import Fronts
+from tests.framework.gateway.redis_servers import RedisServers
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from tests.framework.gateway.redis_servers import Fronts
 )
 def test_a_write_whose_leader_dies_before_it_answers_counts_once(commands: list[str], reply: object) -> None:
     """The retry gets the first attempt's reply, and leaves a later write alone."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, leader = fronts.connect(), fronts.nodes.lead()
     wire.pipeline("SET n 1", "GETSET n 1")  # Opens both sessions.
     fronts.nodes.lose_answers = lambda call: call.target == leader.node
@@ -33,7 +33,7 @@ def test_a_write_whose_leader_dies_before_it_answers_counts_once(commands: list[
 
 def test_pipelines_keep_their_order_across_a_failover() -> None:
     """Three clients count one key up while its leader is cut off."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wires = [fronts.connect(node) for node in fronts.nodes]
     for wire in wires:
         wire.call("SET n 0")
@@ -47,12 +47,12 @@ def test_pipelines_keep_their_order_across_a_failover() -> None:
     assert [sorted(each) for each in counts] == counts
     assert list(range(1, 901)) == sorted(count for each in counts for count in each)
     for front in fronts.fronts.values():
-        assert (0, 0, 0) == (front.clients.in_flight, front.clients.held, front.gateway.unfinished.bytes)
+        assert (0, 0, 0) == (front.limiter.in_flight, front.limiter.held_bytes, front.gateway.in_flight.bytes)
 
 
 def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
     """The connection stays open."""
-    fronts = Fronts(settings=RedisSettings())
+    fronts = RedisServers(settings=RedisSettings())
     wire = fronts.connect(fronts.nodes.lead())
     wire.call("SET n 1")
     fronts.nodes.isolate(fronts.nodes.lead())
@@ -67,7 +67,7 @@ def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
 )
 def test_watch_notices_a_change(between: str, reply: object) -> None:
     """Also one of the TTL alone, which has no revision."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
     wire.pipeline("SET k 1", "WATCH k")
     fronts.connect().call(between)
@@ -77,13 +77,13 @@ def test_watch_notices_a_change(between: str, reply: object) -> None:
 
 def test_watch_notices_a_key_that_the_client_saw_come_and_go() -> None:
     """Its mark is the old one again."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     assert wire.pipeline("WATCH k", "SET k 1", "GET k", "DEL k", "MULTI", "INCR k", "EXEC")[-1] is None
 
 
 def test_what_must_be_atomic_is_refused_over_slots() -> None:
     """With the strict switch that includes MULTI."""
-    wire = Fronts(settings=RedisSettings(strict_multi=True)).connect()
+    wire = RedisServers(settings=RedisSettings(strict_multi=True)).connect()
     assert [CROSSSLOT] * 3 == wire.pipeline("RENAME a b", "MSETNX a 1 b 1", "WATCH a b", "UNWATCH")[:3]
     assert [CROSSSLOT, 0] == wire.pipeline("MULTI", "SET a 1", "SET b 1", "EXEC", "EXISTS a b")[-2:]
 
@@ -91,7 +91,7 @@ def test_what_must_be_atomic_is_refused_over_slots() -> None:
 @pytest.mark.slow
 def test_long_transactions_and_limits() -> None:
     """Bytes count, not commands; an error names the limit."""
-    wire = Fronts(4, shards=2).connect()
+    wire = RedisServers(4, shards=2).connect()
     for tag in ("", "{t}"):
         assert [1] * 1500 == wire.pipeline("MULTI", *[f"INCR {tag}{n}" for n in range(1500)], "EXEC")[-1]
     assert "limits.key_bytes_max" in wire.call("GET " + "k" * 401)
@@ -106,7 +106,7 @@ def test_long_transactions_and_limits() -> None:
 )
 def test_bad_input_ends_the_connection_after_the_replies_before_it(data: bytes) -> None:
     """Those commands come byte by byte, one of them inline."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     for byte in b'SET k "a b"\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n':
         wire.connection.data_received(bytes([byte]))
     wire.connection.data_received(data)

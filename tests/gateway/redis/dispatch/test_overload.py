@@ -3,24 +3,24 @@
 import pytest
 
 from raftcache.gateway.redis.server import RedisSettings
-from tests.framework.gateway.redis_servers import Fronts, Wire
-from tests.framework.nodes.cluster import Call
+from tests.framework.gateway.redis_servers import RedisServers, Wire
+from tests.framework.nodes.cluster import RecordedRpc
 
 MIB = bytes(1 << 20)
 
 
-def warm(fronts: Fronts) -> Wire:
+def warm(fronts: RedisServers) -> Wire:
     """Returns a client at a follower whose sessions are open."""
     wire = fronts.connect()
     wire.pipeline("SET warm 1", "GETSET warm 1")
     return wire
 
 
-def record(fronts: Fronts, word: bytes, *, hold: bool) -> list[Call]:
+def record(fronts: RedisServers, word: bytes, *, hold: bool) -> list[RecordedRpc]:
     """Returns a list that receives each request between nodes that contains `word`."""
-    calls: list[Call] = []
+    calls: list[RecordedRpc] = []
 
-    def hold_call(call: Call) -> bool:
+    def hold_call(call: RecordedRpc) -> bool:
         if word in call.payload:
             calls.append(call)
         return hold and word in call.payload
@@ -32,7 +32,7 @@ def record(fronts: Fronts, word: bytes, *, hold: bool) -> list[Call]:
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> None:
     """The leader answers other commands for three seconds before it gets to this one."""
-    fronts = Fronts(settings=RedisSettings())
+    fronts = RedisServers(settings=RedisSettings())
     wire, other = warm(fronts), fronts.connect()
     calls = record(fronts, b"queued", hold=True)
     wire.send(command)
@@ -48,7 +48,7 @@ def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> Non
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
     """The write does not wait until the old leader counts as silent."""
-    fronts = Fronts(settings=RedisSettings())
+    fronts = RedisServers(settings=RedisSettings())
     wire, here = warm(fronts), next(node for node in fronts.nodes if not node.leads())
     calls = record(fronts, b"queued", hold=True)
     wire.send(command)
@@ -61,7 +61,7 @@ def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
 
 def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> None:
     """The node leads, so nothing can be lost on the way, although it answers nothing for three seconds."""
-    fronts = Fronts(1, settings=RedisSettings(), sync_inline_below_ns=-1)
+    fronts = RedisServers(1, settings=RedisSettings(), sync_inline_below_ns=-1)
     node = fronts.nodes[1]
     wire = fronts.connect(node)
     wire.call("SET warm 1")
@@ -77,7 +77,7 @@ def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> N
 
 def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
     """Only the writes that fill the window to a silent leader end as UNCERTAIN."""
-    fronts = Fronts(settings=RedisSettings(deadline_ms=800))
+    fronts = RedisServers(settings=RedisSettings(deadline_ms=800))
     wires = [warm(fronts) for _ in range(7)]
     record(fronts, b"queued", hold=True)
     for number, wire in enumerate(wires):
@@ -87,16 +87,16 @@ def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
 
 def test_an_overloaded_leader_is_asked_once() -> None:
     """The client gets TRYAGAIN at once."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, gateway = warm(fronts), fronts.fronts[fronts.nodes.lead()].gateway
     calls = record(fronts, b"queued", hold=False)
-    gateway.unfinished.bytes += 2 * gateway.settings.unfinished_bytes_max
+    gateway.in_flight.bytes += 2 * gateway.settings.in_flight_bytes_max
     assert ("TRYAGAIN", 1) == (wire.call("INCRBYFLOAT queued 1").split()[0], len(calls))
 
 
 def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
     """No tick passes, so no write has waited for a retry; and after the first large reply each value is sent once."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wires, counter = [fronts.connect() for _ in range(6)], warm(fronts)
     for number, wire in enumerate(wires):
         wire.call([b"SET", b"page%d" % number, MIB])
@@ -112,7 +112,7 @@ def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
 
 def test_writes_that_a_full_session_refuses_are_all_done() -> None:
     """The first large replies come as a surprise, and the session refuses the writes behind them."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = warm(fronts)
     wire.pipeline(*[[b"SET", b"page%d" % number, MIB] for number in range(5)])
     clock = wire.connection.client.front.gateway.clock

@@ -8,18 +8,18 @@ from pathlib import Path
 import pytest
 
 from raftcache.gateway.gateway import GatewaySettings
-from raftcache.gateway.listener import ClientPort
+from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.execution import limits
 from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
-from raftcache.gateway.redis.execution.limits import JOB_KEYS_MAX
-from raftcache.gateway.redis.protocol.parser import Parser
+from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
+from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire, Words
+from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire, Words
 
 PAGE = bytes(10_000)
 SMALL = (
     KvLimits(transaction_bytes_max=50_000),
-    GatewaySettings(batch_reply_bytes_max=100_000, unfinished_bytes_max=200_000),
+    GatewaySettings(batch_reply_bytes_max=100_000, in_flight_bytes_max=200_000),
 )
 PAUSING = replace(PATIENT, turn_ns=0)
 """The front pauses after every step."""
@@ -31,7 +31,7 @@ def script(text: str, *keys: str) -> Words:
 
 def small_limits() -> Wire:
     """Returns a client of nodes with `SMALL` limits, which have the key `{t}page`."""
-    wire = Fronts(limits=SMALL).connect()
+    wire = RedisServers(limits=SMALL).connect()
     wire.call([b"SET", b"{t}page", PAGE])
     return wire
 
@@ -61,7 +61,7 @@ def test_the_replies_of_one_slot_are_limited_together() -> None:
 
 def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
     """It has no effect, and it is sent to a leader only once."""
-    fronts, jobs = Fronts(), []
+    fronts, jobs = RedisServers(), []
     wire = fronts.connect()
     wire.call([b"GETSET", b"bitmap", bytes(1 << 20)])
     fronts.nodes.hold_calls = lambda call: b"SETRANGE" in call.payload and bool(jobs.append(call))
@@ -84,10 +84,10 @@ def test_a_value_that_moves_from_key_to_key_is_charged_once() -> None:
 
 def test_too_many_arguments_or_keys_are_refused_without_effect() -> None:
     """The keys of another slot are not written either."""
-    wire = Fronts().connect()
+    wire = RedisServers().connect()
     assert f"may have {STEP_ARGUMENTS_MAX} arguments" in wire.call("CONFIG GET" + " x*" * STEP_ARGUMENTS_MAX)
-    pairs = " ".join(f"{{t}}{number} 1" for number in range(JOB_KEYS_MAX + 1))
-    assert f"may use {JOB_KEYS_MAX} keys" in wire.call(f"MSET other 1 {pairs}")
+    pairs = " ".join(f"{{t}}{number} 1" for number in range(CALL_KEYS_MAX + 1))
+    assert f"may use {CALL_KEYS_MAX} keys" in wire.call(f"MSET other 1 {pairs}")
     assert 0 == wire.call("DBSIZE")
 
 
@@ -103,7 +103,7 @@ def test_a_reply_over_several_slots_is_limited() -> None:
 def test_large_jobs_leave_memory_for_small_ones() -> None:
     """While others hold half of the leader's limit, only a large job is refused."""
     wire = small_limits()
-    unfinished = wire.fronts.fronts[wire.fronts.nodes.lead()].gateway.unfinished
+    unfinished = wire.fronts.fronts[wire.fronts.nodes.lead()].gateway.in_flight
     unfinished.bytes += 110_000
     assert wire.call("MGET" + " {t}page" * 6).startswith("TRYAGAIN")
     assert ([PAGE] * 2, 110_000) == (wire.call("MGET {t}page {t}page"), unfinished.bytes)
@@ -111,7 +111,7 @@ def test_large_jobs_leave_memory_for_small_ones() -> None:
 
 def test_commands_keep_their_order_when_the_front_pauses() -> None:
     """The commands behind a long one wait for it, and a transaction stays atomic."""
-    wire = Fronts(settings=PAUSING).connect()
+    wire = RedisServers(settings=PAUSING).connect()
     pairs = " ".join(f"{{t}}{number} old" for number in range(200))
     replies = wire.pipeline(f"MSET {pairs}", "SET {t}199 new", "MULTI", "GET {t}0", "GET {t}199", "PING", "EXEC")
     assert [b"old", b"new", b"PONG"] == replies[-1]
@@ -119,15 +119,15 @@ def test_commands_keep_their_order_when_the_front_pauses() -> None:
 
 def test_the_cluster_port_sees_all_slots_of_a_long_command() -> None:
     """The command is checked in parts, each of which has one slot."""
-    fronts = Fronts(1)
+    fronts = RedisServers(1)
     front = fronts.fronts[fronts.nodes[1]]
-    wire = Wire(fronts, front.connect_cluster(ClientPort(front.clients, front.connect_cluster)))
+    wire = Wire(fronts, front.connect_cluster(ClientListener(front.limiter, front.connect_cluster)))
     assert wire.call("MGET" + " a" * 256 + " b").startswith("CROSSSLOT")
 
 
 def test_the_scripts_of_two_connections_take_turns() -> None:
     """A script does not wait for the whole pipeline of another client."""
-    fronts = Fronts(1)
+    fronts = RedisServers(1)
     first, second, listener = (fronts.connect(fronts.nodes[1]) for _ in range(3))
     listener.call("SUBSCRIBE order")
     text = "redis.call('publish', 'order', KEYS[1])"
@@ -139,7 +139,7 @@ def test_the_scripts_of_two_connections_take_turns() -> None:
 @pytest.mark.parametrize("leave", ["UNSUBSCRIBE", "RESET"])
 def test_a_subscription_that_ends_in_steps_can_be_renewed(leave: str) -> None:
     """The cleanup of the old subscription does not remove the new one."""
-    fronts = Fronts(settings=PAUSING)
+    fronts = RedisServers(settings=PAUSING)
     wire = fronts.connect()
     wire.send("SUBSCRIBE " + " ".join(map(str, range(50))), leave, "SUBSCRIBE 49")
     fronts.nodes.run()
@@ -148,7 +148,7 @@ def test_a_subscription_that_ends_in_steps_can_be_renewed(leave: str) -> None:
 
 def test_publishers_are_refused_while_the_queue_is_long() -> None:
     """The accepted messages all arrive, in order."""
-    fronts = Fronts(1, settings=PAUSING, limits=SMALL)
+    fronts = RedisServers(1, settings=PAUSING, limits=SMALL)
     listener, *wires = (fronts.connect(fronts.nodes[1]) for _ in range(11))
     listener.send("PSUBSCRIBE * " + " ".join(f"*{number}x" for number in range(100)))
     listener.replies(101)
@@ -160,10 +160,10 @@ def test_publishers_are_refused_while_the_queue_is_long() -> None:
 
 def test_pipelines_slow_down_before_connections_are_evicted() -> None:
     """While the connections hold a quarter of their limit, each runs one command at a time."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire = fronts.connect()
-    clients = wire.connection.client.front.clients
-    clients.held += clients.limits.held_bytes_max // 4
+    clients = wire.connection.client.front.limiter
+    clients.held_bytes += clients.limits.held_bytes_max // 4
     wire.send("GET a", "GET b", "GET c")
     wire.connection.turn(0)
     assert (1, [None] * 3) == (clients.in_flight, wire.replies(3))
@@ -178,7 +178,7 @@ def test_no_command_converts_a_whole_argument_to_upper_case() -> None:
 
 def test_a_large_argument_is_copied_once() -> None:
     """Each copy of 20 MiB holds the event loop for 20 ms or more."""
-    parser, size, read = Parser(), 4 << 20, bytes(1 << 16)
+    parser, size, read = RespParser(), 4 << 20, bytes(1 << 16)
     for data in (b"*1\r\n$%d\r\n" % size, *[read] * (size // len(read)), b"\r", b"\n"):
         parser.feed(data)
     tracemalloc.start()
@@ -193,6 +193,6 @@ def test_a_large_argument_is_copied_once() -> None:
 
 def test_a_long_transaction_is_answered_and_discarded_in_steps() -> None:
     """Its reply is whole and in order, although it is put together and its commands are freed over many turns."""
-    wire, counts = Fronts(settings=PAUSING).connect(), range(1, 700)
+    wire, counts = RedisServers(settings=PAUSING).connect(), range(1, 700)
     assert list(counts) == wire.pipeline("MULTI", *["INCR n" for _ in counts], "EXEC")[-1]
     assert [b"OK", b"699"] == wire.pipeline("MULTI", *["INCR n" for _ in counts], "DISCARD", "GET n")[-2:]

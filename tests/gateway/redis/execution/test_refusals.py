@@ -2,19 +2,19 @@
 
 import pytest
 
-from tests.framework.gateway.redis_servers import Fronts, Wire, Words
+from tests.framework.gateway.redis_servers import RedisServers, Wire, Words
 from tests.gateway.redis.commands.test_scripts import script
 
 LARGE, HALF = bytes((1 << 20) + 1), bytes(600_000)
 
 
 @pytest.fixture(scope="module")
-def fronts() -> Fronts:
-    return Fronts(shards=2)
+def fronts() -> RedisServers:
+    return RedisServers(shards=2)
 
 
 @pytest.fixture
-def wire(fronts: Fronts) -> Wire:
+def wire(fronts: RedisServers) -> Wire:
     """A new connection to an empty database."""
     wire = fronts.connect()
     wire.call("FLUSHALL")
@@ -95,7 +95,7 @@ def test_a_refusal_that_depends_on_stored_data_undoes_its_slot(wire: Wire) -> No
 @pytest.mark.parametrize(("stored", "reply"), [(b"", [600_000]), (HALF, "ERR")], ids=["committed", "refused"])
 def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: bytes, reply: object) -> None:
     """The first answer is lost, and the second APPEND is too large in either case."""
-    fronts = Fronts()
+    fronts = RedisServers()
     wire, leader = fronts.connect(), fronts.nodes.lead()
     wire.call([b"SET", b"k", stored])
     fronts.nodes.lose_answers = lambda call: call.target == leader.node
@@ -122,6 +122,6 @@ def test_exec_is_refused_after_a_refused_watch(wire: Wire, watches: list[str]) -
 def test_an_old_connection_stays_after_a_refused_watch(wire: Wire) -> None:
     """On a new connection the EXEC would commit without a guard."""
     wire.call("WATCH a b")
-    wire.connection.leave(1)
+    wire.connection.close_gracefully(1)
     wire.call("GET a")
     assert not wire.closed

@@ -14,9 +14,9 @@ import pytest
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired
-from raftcache.gateway.redis.lua.child_process import Child
-from raftcache.gateway.redis.lua.interpreter import Interpreter, Script
-from tests.framework.gateway.redis_servers import PATIENT, Fronts, Wire
+from raftcache.gateway.redis.lua.child_process import LuaProcess
+from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
+from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire
 from tests.gateway.redis.commands.test_scripts import COUNT, script
 
 LONG = pytest.mark.long
@@ -32,7 +32,7 @@ PROBE = script(
 
 @pytest.fixture(scope="module")
 def wire() -> Wire:
-    return Fronts(settings=replace(PATIENT, script_memory_bytes=16 << 20)).connect()
+    return RedisServers(settings=replace(PATIENT, script_memory_bytes=16 << 20)).connect()
 
 
 @pytest.mark.slow
@@ -100,7 +100,7 @@ def test_a_script_leaves_nothing_for_the_next(wire: Wire) -> None:
 def test_processes_that_start_together_draw_other_numbers() -> None:
     """Scripts make tokens of them."""
     replies = set()
-    for child in [Child(cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20) for _ in range(2)]:
+    for child in [LuaProcess(cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20) for _ in range(2)]:
         child.send([b"return math.random(2^30)", b"2", b"0"])
         replies.add(next(filter(None, iter(child.receive, [])))[1])
         child.end()
@@ -119,11 +119,11 @@ def test_the_event_loop_goes_on_while_a_script_runs() -> None:
     """A process that neither answers nor reaches its limit is given up, as are scripts that waited too long."""
     outcomes, times = [], count(0, NS_PER_MS)
     clock = SimpleNamespace(monotonic_ns=lambda: next(times))
-    interpreter = Interpreter(
+    interpreter = LuaInterpreter(
         clock, lambda: None, pytest.fail, cpu_ms=60_000, memory_bytes=16 << 20, message_bytes_max=1 << 20
     )
     for _ in range(2):
-        interpreter.run(Script([b"while true do end", b"2", b"0"], 0, 10**9, list, outcomes.append))
+        interpreter.run(ScriptRun([b"while true do end", b"2", b"0"], 0, 10**9, list, outcomes.append))
         interpreter.turn()
     assert [] == outcomes
     times = count(10**12)
@@ -140,10 +140,10 @@ def test_a_script_gets_no_answer_after_its_deadline() -> None:
         return [b"+PONG\r\n"]
 
     clock = SimpleNamespace(monotonic_ns=lambda: len(calls))
-    interpreter = Interpreter(
+    interpreter = LuaInterpreter(
         clock, lambda: None, pytest.fail, cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20
     )
-    interpreter.run(Script([b"while true do redis.pcall('ping') end", b"2", b"0"], 0, 3, answer, outcomes.append))
+    interpreter.run(ScriptRun([b"while true do redis.pcall('ping') end", b"2", b"0"], 0, 3, answer, outcomes.append))
     interpreter.turn()
     assert (3, DeadlineExpired) == (calls.count([b"call", b"2", b"ping"]), type(outcomes[0]))
 
@@ -188,7 +188,7 @@ def test_random_scripts_get_one_reply_and_change_no_other(wire: Wire, scripts: i
 def test_the_process_has_no_secrets_and_opens_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is left against an exploit of Lua itself."""
     monkeypatch.setenv("CANARY", "1")
-    child = Child(cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20)
+    child = LuaProcess(cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20)
     child.send([b""])
     next(filter(None, iter(child.receive, [])))
     pid = child._process.pid
@@ -206,5 +206,5 @@ def test_only_a_node_that_runs_scripts_has_a_process(wire: Wire) -> None:
 def test_without_lupa_only_scripts_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error names the extra."""
     monkeypatch.setitem(sys.modules, "lupa", None)
-    refusal, count = Fronts().connect().pipeline(script(COUNT, "n"), "INCR n")
+    refusal, count = RedisServers().connect().pipeline(script(COUNT, "n"), "INCR n")
     assert (True, 1) == ("the extra `lua`" in refusal, count)
