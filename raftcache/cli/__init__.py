@@ -1,18 +1,31 @@
-"""The command `raftcache`.
+"""The `raftcache` command line.
+
+- `main`: the root command, which finds subcommands and turns errors into exit codes.
+- `shell`: `raftcache shell`, which runs many commands in one process.
+- `__main__`: makes `python -m raftcache.cli` work.
+- `data`: commands on keys, such as `get`, `put`, `scan`, `watch`, `lock` and `import`.
+- `cluster`: commands that show and change a running cluster, such as `status`, `init`, `node` and `shard`.
+- `upgrade`: rolling restarts and upgrades.
+- `backup`: backups, and recovery from the loss of a majority.
+- `doctor`: health checks and support bundles.
+- `server`: commands that run or inspect one node, such as `serve` and `verify`.
+- `dev`: a development cluster on this machine.
+- `toolkit`: what all commands share: options, connections, output and exit codes.
 
 Rules of this package:
-- answers go to standard output, words about them to standard error; every end has an exit code that says what to do next
-  (`exits`);
-- nothing is decided here that a node decides: commands translate, ask, wait and show;
-- what is heavy (gRPC, the server, cryptography) is imported by the command that needs it.
+- Results go to standard output; progress, notes and errors go to standard error. The exit code tells a script what it
+  can do next.
+- A command decides nothing that a node decides. It translates arguments into requests, waits, and prints the response.
+- A heavy dependency (gRPC, the server, cryptography) is imported inside the command that needs it, so that other
+  commands start fast.
 """
 
 import atexit
 import gc
 import sys
 
-# A command makes little but what it imports, and none of that is garbage: to look for some was a fifth of its CPU time, half of it at
-# the end. `serve` has its own thresholds.
+# A command allocates little beyond its imports, and none of that is garbage. The garbage collector took a fifth of its
+# CPU time, half of that at exit. `serve` sets its own thresholds.
 gc.set_threshold(100_000)
 atexit.register(gc.freeze)
 
@@ -21,8 +34,8 @@ try:
 except ModuleNotFoundError as error:
     if error.name != "click":
         raise
-    # A client-only install has the entry point, too, and not what it needs. No name of a package index here: who follows the advice
-    # would install whatever somebody has registered under it.
+    # A client-only install has the entry point but not click. The message names no package index: users who followed it
+    # would install whatever somebody has registered there under our name.
     sys.exit(
         "raftcache: the command needs click; pip install '.[cli]' in a clone of raftcache installs all that it needs"
     )

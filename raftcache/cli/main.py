@@ -1,10 +1,10 @@
-"""The command `raftcache`: which subcommands there are, and what holds for all of them.
+"""The root command `raftcache`: the list of subcommands, and the behaviour that they all share.
 
 Rules of this file:
-- a subcommand's module is imported when it runs, so that `raftcache --help` and a misspelt word cost no gRPC and no server.
-  The list of commands below therefore says their names and short helps itself; a test holds it to the commands;
-- arguments are UTF-8 text. A shell hands any bytes over; those that are not text are refused here, once, rather than stored
-  as something else. Binary values come by file or pipe, binary keys in base64.
+- A subcommand's module is imported only when it runs, so that `raftcache --help` and typos load neither gRPC nor the
+  server. `COMMANDS` therefore repeats each command's name and short help; a test keeps them equal.
+- Arguments are UTF-8 text. Other bytes are refused here, so that they are never stored as something else. Binary values
+  come from a file or a pipe, and binary keys in base64.
 """
 
 import errno
@@ -83,7 +83,9 @@ COMMANDS: CommandIndex = {
         "certs": ("raftcache.cli.server.certs:certs", "Create certificates for TLS."),
     },
 }
-"""Heading -> command -> where it is, and what it does."""
+"""All subcommands, by heading of the help and by name. Each has the `module:attribute` that defines it, and its short
+help.
+"""
 
 SYNONYMS: dict[str, str] = {
     **dict.fromkeys(("set", "write", "store", "setnx", "setex"), "put"),
@@ -105,15 +107,20 @@ SYNONYMS: dict[str, str] = {
     **dict.fromkeys(("stop", "kill", "ps", "logs"), "dev"),
     **dict.fromkeys(("cli", "repl", "console", "interactive"), "shell"),
 }
-"""What other stores call a command, and what it is called here. Similar letters would suggest `get` to who types `set`."""
+"""The command to suggest for a name that other stores use. A suggestion by spelling would offer `get` to somebody who
+types `set`.
+"""
 
 OUTPUT_ERRNOS = {errno.EBADF, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.ENOSPC}
-"""What becomes of a write to standard output that cannot be made. A pipe that nobody reads any more is left to click, which
-ends the command without a word."""
+"""The errno values with which a write to standard output fails. A broken pipe is left to click, which ends the command
+silently.
+"""
 
 
 class RootGroup(click.Group):
-    """Finds subcommands by the table, and turns errors into exit codes."""
+    """The click group behind `raftcache`. It imports subcommands on demand, suggests names for typos, and turns errors
+    into exit codes.
+    """
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [name for commands in COMMANDS.values() for name in commands]
@@ -153,8 +160,8 @@ class RootGroup(click.Group):
                 formatter.write_dl([(name, about) for name, (_, about) in commands.items()])
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **options: Any) -> Any:
-        # Read when gRPC is first imported. Its own lines, in a form of their own, would stand among a command's words and
-        # a node's JSON; each failed handshake with a stranger is one.
+        # gRPC reads this when it is first imported. Its own log lines, one for each failed handshake, would mix with a
+        # command's output and a node's JSON log.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         given = list(sys.argv[1:] if args is None else args)
         try:
@@ -163,7 +170,7 @@ class RootGroup(click.Group):
             if error.filename is not None or error.errno not in OUTPUT_ERRNOS:
                 raise
             CliError(f"standard output cannot be written: {error.strerror}; what was asked for may be done").show()
-            # What could not be written would be tried again at the interpreter's end.
+            # Otherwise the interpreter would retry the failed write when it exits.
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - open until the end
             sys.exit(ExitCode.FAILURE)
 
@@ -173,7 +180,9 @@ class RootGroup(click.Group):
         return super().parse_args(ctx, self._move_shared_options(ctx, args))
 
     def _move_shared_options(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """`--endpoints a:7400 shard list` as `shard list --endpoints a:7400`: many write first what holds for all commands."""
+        """Returns `args` with the shared options moved behind the subcommand's name, so that `--endpoints a:7400 shard
+        list` works like `shard list --endpoints a:7400`.
+        """
         path: list[str] = []
         shared: list[list[str]] = []
         rest, command = list(args), cast(click.Command | None, self)
@@ -215,6 +224,7 @@ class RootGroup(click.Group):
 
 
 def _require_text(ctx: click.Context, number: int, argument: str) -> None:
+    """Fails the command with a usage error if `argument`, at position `number`, is not valid UTF-8."""
     # What is not valid in the locale's encoding arrives with surrogates, which no text has.
     data = os.fsencode(argument)
     try:

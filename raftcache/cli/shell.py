@@ -1,9 +1,11 @@
-"""`raftcache shell`: many commands, one after the other, in one process: typed, or from a file.
+"""`raftcache shell`: runs many commands in one process, typed or from a file.
 
 Rules of this file:
-- a line is what one types behind `raftcache`, with the quotes of a shell; nothing else is the shell's own but `exit` and `help`;
-- no command ends it, whatever becomes of it. Ctrl-C clears the line, or ends the command that runs; Ctrl-D ends the shell;
-- commands do not read the shell's own standard input: that is where the next ones come from.
+- A line is what would follow `raftcache` on a command line, with shell quoting. The only built-in words are `exit`,
+  `quit` and `help`.
+- A failed command does not end the shell. Ctrl-C clears the line or interrupts the running command; Ctrl-D ends the
+  shell.
+- Commands do not read the shell's standard input, because the next commands come from there.
 """
 
 import shlex
@@ -24,7 +26,7 @@ from raftcache.cli.toolkit.output import note, output_option
 PROMPT = "raftcache> "
 HISTORY_LINES_MAX = 1_000
 EXIT_COMMANDS = (["exit"], ["quit"])
-"""Lines that end the shell, typed or read."""
+"""The lines, split into words, that end the shell."""
 
 
 @click.command()
@@ -69,7 +71,7 @@ def _close_clients() -> None:
 
 
 def _given_options(ctx: click.Context) -> list[str]:
-    """The options that the shell was started with, for each of its commands."""
+    """Returns the options that the shell was started with, as arguments to pass to each of its commands."""
     given = []
     for parameter in ctx.command.params:
         source = ctx.get_parameter_source(parameter.name or "")
@@ -79,7 +81,7 @@ def _given_options(ctx: click.Context) -> list[str]:
 
 
 def _run_line(line: str, options: list[str]) -> int:
-    """Runs one line; its exit code."""
+    """Runs one line as a `raftcache` command with the shell's `options`, and returns its exit code."""
     from raftcache.cli.main import main
 
     try:
@@ -93,7 +95,7 @@ def _run_line(line: str, options: list[str]) -> int:
         return ExitCode.OK
     if words == ["help"]:
         words = ["--help"]
-    # `raftcache dev` has its own idea of what signals mean.
+    # `raftcache dev` installs its own signal handlers.
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         status: int = main([*options, *words], prog_name="raftcache")
@@ -103,7 +105,7 @@ def _run_line(line: str, options: list[str]) -> int:
         for number, handler in handlers.items():
             signal.signal(number, handler)
     if status:
-        # It may be the cluster that is gone, and another one have its addresses.
+        # The cluster may be gone, and another one may have taken its addresses.
         keys.close_shell_clients()
     return status
 
@@ -112,7 +114,7 @@ def _run_line(line: str, options: list[str]) -> int:
 
 
 def _read_lines(options: list[str]) -> Iterator[str]:
-    """The lines that somebody types, until the end."""
+    """Yields the lines that the user types at the prompt, until `exit` or Ctrl-D."""
     history = state_directory().parent / "history"
     try:
         import readline
@@ -138,7 +140,7 @@ def _read_lines(options: list[str]) -> Iterator[str]:
 
 
 def _set_up_readline(history: Path, options: list[str]) -> None:
-    """History and completion."""
+    """Loads the command history into readline, and installs TAB completion."""
     import readline
 
     with suppress(OSError):
@@ -160,7 +162,9 @@ def _set_up_readline(history: Path, options: list[str]) -> None:
 
 
 def completions(before: str, text: str, options: list[str]) -> list[str]:
-    """What `text`, the last word of a line, may become: as click says it to any shell."""
+    """Returns the completions of `text`, the last word of a line that begins with `before`. They come from click's
+    shell completion.
+    """
     from click.shell_completion import ShellComplete
 
     from raftcache.cli.main import main

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftcache.storage.backup.manifest import BackupManifest
 
 SAVE_RATE = "64MiB"
-"""Half the pace at which a node writes a checkpoint."""
+"""The default rate limit of `backup save`, in bytes per second: half the rate at which a node writes a checkpoint."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
 
@@ -38,7 +38,7 @@ def backup() -> None:
 
 
 def _location_and_name_arguments(function: Decorated) -> Decorated:
-    """Adds LOCATION and NAME."""
+    """Adds the arguments LOCATION and NAME, which select a backup, to a command."""
     return click.argument("location")(click.argument("name", required=False)(function))
 
 
@@ -169,7 +169,11 @@ def restore(location: str, name: str | None, rate: int, target: Target, output: 
 
 
 def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupArchive":
-    """The named backup, or the newest that is `complete` or not. Never guesses between clusters, or past an unreadable manifest."""
+    """Returns the backup `name` in `location`, or without a name the newest one that is complete (or unfinished, if
+    `complete` is false).
+
+    It does not guess: backups of several clusters, or an unreadable manifest, are an error. Raises: `CliError`.
+    """
     from raftcache.storage.backup.archive import BackupArchive
 
     hint = f"`raftcache backup list {location}` shows those that exist"
@@ -188,7 +192,7 @@ def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupA
 
 @contextmanager
 def _translate_archive_errors() -> Iterator[None]:
-    """Raises: `CliError`."""
+    """Turns an error of the backup store, or a damaged backup, into a `CliError` with a hint."""
     from raftcache.storage.backup.archive import ArchiveError
 
     try:
@@ -200,6 +204,7 @@ def _translate_archive_errors() -> Iterator[None]:
 
 
 def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest", output: str) -> None:
+    """Prints the summary of a backup. `done` is the verb that the line begins with, such as "saved"."""
     document = _backup_document(archive, manifest)
     if output == JSON:
         write_json("backup", document)

@@ -1,4 +1,6 @@
-"""`raftcache recover`: from the data directories of a cluster that cannot go on, through a backup, to a new cluster."""
+"""`raftcache recover`: builds a backup from the data directories of a cluster that has lost a majority, to be restored
+into a new cluster.
+"""
 
 from contextlib import ExitStack
 from dataclasses import asdict
@@ -81,6 +83,9 @@ def _shard_document(finding: "RecoveredShard") -> Document:
 
 
 def _require_confirmation(cluster: str, typed: str | None) -> None:
+    """Makes the user accept the data loss by typing the cluster's id, unless `typed` already has it. Raises: `CliError`
+    if the id is wrong.
+    """
     if typed is None:
         note("\nWhere writes are missing, keys have older values and deleted keys are back.")
         typed = click.prompt("To accept this, type the cluster's id", err=True)
@@ -89,7 +94,7 @@ def _require_confirmation(cluster: str, typed: str | None) -> None:
 
 
 def _save_backup(recovery: "UnsafeRecovery", findings: list["RecoveredShard"], location: str) -> str:
-    """Returns the backup's name."""
+    """Writes the recovered shards as a backup into `location`, and returns the backup's name."""
     from raftcache.catalog.settings import settings_as_text
     from raftcache.storage.backup.archive import BackupArchive
 

@@ -1,9 +1,11 @@
 """Verifies a backup, and restores it into a new cluster.
 
 Rules of this file:
-- the whole backup is verified before the cluster hears of it;
-- namespaces get their limits last: a shard's share follows what it holds, and it would evict while it is filled;
-- leases and locks end with the old cluster, and so do leased keys. Fences are restored: a token that was refused stays refused.
+- The whole backup is verified before anything is sent to the cluster.
+- Namespaces get their limits last. A shard's share of a quota follows its usage, so the shard would evict keys while it
+  is filled.
+- Leases, locks and leased keys end with the old cluster. Fencing tokens are restored, so a token that was refused stays
+  refused.
 """
 
 from collections.abc import Iterator
@@ -23,13 +25,18 @@ from raftcache.storage.backup.manifest import BackupManifest, SavedShard
 from raftcache.storage.backup.stream import BackupShardHeader, Columns
 
 THREADS = 4
-"""Shards at once, so that decoding goes on while the store and the cluster answer."""
+"""The number of shards that are processed at once, so that decoding overlaps with waiting for the store and the
+cluster.
+"""
 REQUEST_KEYS_MAX = 1_000
-"""As many as in a client's largest batch."""
+"""The maximum number of keys in one restore request, the same as in a client's largest batch."""
 
 
 def verify_backup(archive: BackupArchive) -> BackupManifest:
-    """Reads all of it. Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if it is unfinished."""
+    """Reads a whole backup, checks its checksums and hashes, and returns its manifest.
+
+    Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
+    """
     manifest = archive.manifest()
     if not manifest.complete:
         hint = f"`raftcache backup save {archive.location} {archive.name} --resume` finishes it"
@@ -47,7 +54,11 @@ def verify_backup(archive: BackupArchive) -> BackupManifest:
 
 
 def restore_backup(archive: BackupArchive, target: Target, *, bytes_per_second: int = 0) -> tuple[int, int]:
-    """Returns the new cluster's identity and first revision. Raises: `CliError`, `RaftCacheError`, `ArchiveError`."""
+    """Verifies a backup and writes its keys, namespaces and settings into the empty cluster `target`. Returns that
+    cluster's id and its first revision.
+
+    `bytes_per_second` limits the rate; 0 means no limit. Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
+    """
     with AdminClient(target) as admin:
         cluster = admin.cluster().cluster
         manifest = verify_backup(archive)
@@ -78,7 +89,11 @@ def restore_backup(archive: BackupArchive, target: Target, *, bytes_per_second: 
 def restore_requests(
     manifest: BackupManifest, head: BackupShardHeader, columns: Columns
 ) -> Iterator[admin_pb2.RestoreKeysRequest]:
-    """What is restored of these records. The new cluster leaves out what has expired, by its own clocks."""
+    """Yields the `RestoreKeys` requests for a block of saved records, grouped by namespace.
+
+    It leaves out leased keys, records of unknown or internal namespaces except fences, and slots that the shard did not
+    own. The new cluster drops expired keys by its own clocks.
+    """
     names = {namespace.number: namespace.name for namespace in manifest.namespaces} | {FENCES: ""}
     requests: dict[int, admin_pb2.RestoreKeysRequest] = {}
     for record_key, record in zip(*columns, strict=True):
@@ -100,6 +115,9 @@ def restore_requests(
 
 
 def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
+    """Makes sure that every namespace of the backup exists and has no limits, so that nothing is evicted during the
+    restore.
+    """
     listed = admin.call_with_retries(
         "ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse
     )
@@ -114,6 +132,7 @@ def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
 
 
 def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
+    """Applies the backup's namespace limits and cluster settings to the new cluster."""
     for namespace in manifest.namespaces:
         settings = admin_pb2.NamespaceSettings(
             bytes_max=namespace.bytes_max,

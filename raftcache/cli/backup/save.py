@@ -1,9 +1,10 @@
-"""Saves a running cluster: each shard is read from one of its replicas, all nodes at once.
+"""Saves a running cluster. Each shard is read from one of its replicas, and all nodes are read in parallel.
 
 Rules of this file:
-- a node is asked for all its copies before the first one is read, so a slow store does not move the shards apart in time;
-- followers are preferred: clients wait for leaders;
-- a shard whose node fails is taken from another replica in the next round.
+- A node is asked to copy all its shards before the first copy is read, so a slow store does not spread the copies over
+  time.
+- Followers are preferred, because clients depend on the leaders.
+- If a node fails, its shards are read from other replicas in the next attempt.
 """
 
 from collections.abc import Iterator
@@ -27,13 +28,19 @@ from raftcache.storage.backup.stream import BackupBlock, blocks_of
 
 COPY_POLL_SECONDS = 0.1
 DATA_POLL_SECONDS = 0.01
-"""A node's pipe holds about twice as much of its child's work."""
+"""The pause after a read that returned no data. The pipe from the node's child process holds about twice what the child
+writes in this time.
+"""
 
 
 def save_backup(
     archive: BackupArchive, target: Target, *, resume: bool = False, bytes_per_second: int = 0
 ) -> BackupManifest:
-    """Returns the complete manifest. Raises: `CliError`, `RaftCacheError`, `ArchiveError`."""
+    """Copies every shard of the cluster `target` into `archive`, and returns the completed manifest.
+
+    `resume` continues an unfinished backup. `bytes_per_second` limits the rate; 0 means no limit. Raises: `CliError`,
+    `RaftCacheError`, `ArchiveError`.
+    """
     with AdminClient(target) as admin:
         cluster = admin.cluster()
     if resume:
@@ -61,7 +68,11 @@ def save_backup(
 def _choose_sources(
     cluster: admin_pb2.GetClusterResponse, manifest: BackupManifest, failed: set[tuple[int, int]]
 ) -> dict[int, list[admin_pb2.Shard]]:
-    """The unfinished shards by the node to read them from. `failed`: shards and nodes that were tried. Raises: `CliError`."""
+    """Chooses a replica for each shard that is not saved yet, and returns the shards grouped by node id.
+
+    It prefers the node that began the shard, then followers, then the node with the fewest shards. `failed` holds the
+    (shard, node) pairs to avoid. Raises: `CliError` if a shard has no replica left.
+    """
     plan: dict[int, list[admin_pb2.Shard]] = {node.node: [] for node in cluster.nodes if node.alive}
     for shard in cluster.shards:
         saved = manifest.shards.get(shard.shard)
@@ -80,7 +91,9 @@ def _choose_sources(
 
 
 class _SaveAttempt:
-    """One attempt at the unfinished shards. Adds to `failed`."""
+    """One attempt to save the unfinished shards of a backup. It adds each (shard, node) pair that fails to the set
+    `failed`.
+    """
 
     def __init__(
         self,
@@ -97,7 +110,9 @@ class _SaveAttempt:
         self._failed = failed
 
     def save_from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard]) -> None:
-        """Saves shards until one fails. If the node's own address means nothing from here, another node relays."""
+        """Saves `shards` from the replicas on `node`, and stops at the first that fails. If the node's address is
+        unreachable from here, another node relays the calls.
+        """
         endpoints = tuple(dict.fromkeys((node.client_address, *self._target.endpoints)))
         wanted = [admin_pb2.CopyOf(backup=self._manifest.id, shard=shard.shard, node=node.node) for shard in shards]
         with AdminClient(replace(self._target, endpoints=endpoints), self._manifest.cluster) as admin:
@@ -114,6 +129,9 @@ class _SaveAttempt:
                         _release_copy(admin, of)
 
     def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
+        """Waits until the node has copied one shard, streams the copy into the archive, and releases it. It continues a
+        partly saved shard if the copy is still the same.
+        """
         while not (made := _request_copy(admin, of)).copy:
             self._progress.pause(COPY_POLL_SECONDS)
         source = BackupSource(of.node, made.copy, taken_ms=SystemClock().wall_ms() - made.age_ms)
@@ -125,11 +143,15 @@ class _SaveAttempt:
         _release_copy(admin, of)
 
     def _read_blocks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[BackupBlock]:
+        """Yields the blocks of a shard's copy, and counts each toward the progress bar and the rate limit."""
         for block in blocks_of(self._read_chunks(admin, request)):
             self._progress.advance(records=block.records, size=block.plain_bytes)
             yield block
 
     def _read_chunks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[bytes]:
+        """Yields the bytes of a shard's copy in the chunks that the node sends, without end. Raises: `Corruption` if a
+        checksum is wrong.
+        """
         while True:
             answer = admin.call_with_retries("ReadCopy", request, admin_pb2.ReadCopyResponse)
             data = answer.data
@@ -142,8 +164,12 @@ class _SaveAttempt:
 
 
 def _request_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> admin_pb2.CopyShardResponse:
+    """Asks a node to make a point-in-time copy of a shard for a backup. The call may be repeated; its response has the
+    copy's id once the copy is ready.
+    """
     return admin.call_with_retries("CopyShard", admin_pb2.CopyShardRequest(of=of), admin_pb2.CopyShardResponse)
 
 
 def _release_copy(admin: AdminClient, of: admin_pb2.CopyOf) -> None:
+    """Tells a node that it may delete its backup copy of a shard."""
     admin.call_with_retries("ReleaseCopy", admin_pb2.ReleaseCopyRequest(of=of), admin_pb2.ReleaseCopyResponse)

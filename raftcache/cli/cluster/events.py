@@ -18,11 +18,14 @@ if TYPE_CHECKING:
 
 FOLLOW_SECONDS = 1.0
 LATE_MS = 60_000
-"""--follow still shows an event that arrives so long after a newer one."""
+"""How much older than the newest event an event may be and still be shown by `--follow`. Events of different nodes
+arrive out of order.
+"""
 SHARDS_SHOWN_MAX = 8
 
 
 def _parse_since(text: str) -> int:
+    """Parses a duration, and returns the time that long ago in milliseconds since 1970. Raises: `BadParameter`."""
     if not (seconds := parse_seconds(text)):
         raise click.BadParameter(f"{text!r} is not a duration; write 30s, 10m or 7d")
     return max(0, SystemClock().wall_ms() - int(seconds * 1000))
@@ -77,6 +80,9 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
 def _follow(
     target: Target, request: "admin_pb2.ListEventsRequest", shown: "list[admin_pb2.ClusterEvent]", output: str
 ) -> None:
+    """Polls for events and prints the new ones until it is interrupted. `shown` holds those that are already
+    printed.
+    """
     # What --limit has left out stays out.
     first = (shown[0].time_ms, shown[0].id) if len(shown) == request.limit else (0, "")
     seen = {(event.time_ms, event.id) for event in shown}
@@ -115,7 +121,7 @@ def _print_events(found: "list[admin_pb2.ClusterEvent]", silent: list[str], outp
 
 
 def event_text(event: "admin_pb2.ClusterEvent") -> str:
-    """One line, the reason last."""
+    """Formats an event as one line: time, level, node, name and fields, with the reason last."""
     details = [f"{event.count} times"] if event.count > 1 else []
     if event.shards:
         more = ",..." if len(event.shards) > SHARDS_SHOWN_MAX else ""
@@ -130,7 +136,7 @@ def event_text(event: "admin_pb2.ClusterEvent") -> str:
 
 
 def event_document(event: "admin_pb2.ClusterEvent") -> Document:
-    """One event, for programs."""
+    """Returns an event as a JSON document."""
     return {
         "id": event.id,
         "time": format_timestamp(event.time_ms),

@@ -1,4 +1,4 @@
-"""The end of `raftcache status`: what is wrong, since when, and what to do."""
+"""Formats the findings at the end of `raftcache status`: what is wrong, since when, and what to do."""
 
 import re
 
@@ -8,10 +8,10 @@ from raftcache.clock import SystemClock
 
 
 def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
-    """A paragraph of problems and one of notices, if there are any."""
+    """Returns up to two paragraphs: the cluster's problems, and its notices of what needs attention soon."""
     paragraphs = []
     for heading, severity in (("problems:", "problem"), ("soon:", "notice")):
-        # One entry for what many shards have in common: a full disk is the trouble of all that it holds.
+        # Group findings that differ only in their shard: a full disk affects every shard on it.
         alike: dict[tuple[int, str], list[admin_pb2.Finding]] = {}
         for finding in cluster.findings:
             if finding.severity == severity:
@@ -23,6 +23,7 @@ def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
 
 
 def _format_group(alike: list[admin_pb2.Finding]) -> str:
+    """Formats findings that differ only in their shard as one entry, with the earliest start time and the advice."""
     first, *more = alike
     lines = [f"  {first.text}" + (f" (and {len(more)} more shard{'s'[: len(more) > 1]})" if more else "")]
     if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):
@@ -33,7 +34,7 @@ def _format_group(alike: list[admin_pb2.Finding]) -> str:
 
 
 def finding_document(finding: admin_pb2.Finding) -> Document:
-    """One finding, for programs."""
+    """Returns a problem or notice of the cluster's status as a JSON document."""
     return {
         "code": finding.code or None,
         "severity": finding.severity,

@@ -1,4 +1,4 @@
-"""`raftcache init`: fresh nodes become one cluster, by one call to one of them."""
+"""`raftcache init`: creates a cluster from fresh nodes, with one call to one of them."""
 
 import time
 from contextlib import suppress
@@ -18,19 +18,25 @@ if TYPE_CHECKING:
     from raftcache.cli.toolkit.admin_client import AdminClient
 
 INIT_SECONDS = 60.0
-"""For nodes to answer and shards to elect their leaders."""
+"""The base of the default timeout of `init`: time for the nodes to respond and for the shards to elect leaders."""
 INIT_SHARD_SECONDS = 1.0
-"""Every node creates and syncs a replica of each shard; nodes give up after half of it."""
+"""What each shard adds to the default timeout, because nodes create and sync its replicas. The nodes give up after half
+of it.
+"""
 INIT_ATTEMPTS = 3
-"""All nodes of a host create their logs on one disk at once, and one of them may seem dead meanwhile."""
+"""How often `Init` is sent if its outcome is unknown. All nodes of a host create their logs on one disk at once, and
+one may seem dead meanwhile.
+"""
 LEADERS_SECONDS = 10.0
-"""For every shard to elect its first leader; it takes one or two."""
+"""How long `init` waits for every shard to elect its first leader. That usually takes one or two seconds."""
 POLL_SECONDS = 0.1
 DEFAULT_SHARDS_NOTE = (
     "The number of shards suits these nodes and their cores, and stays. More (--shards) would let the cluster spread over more cores.\n"
     "An idle replica costs its node about 0.2 MB, and 3 ms of CPU at each start; writes over more shards form smaller batches and take more CPU."
 )
-"""Measured on a node with 1,000 shards."""
+"""The note that is printed when the cluster has chosen the number of shards. Its figures were measured on a node with
+1,000 shards.
+"""
 
 
 @click.command()
@@ -86,7 +92,7 @@ def init(
             request = admin_pb2.InitRequest(peer_addresses=wanted, shards=shards or 0, for_restore=for_restore)
             try:
                 identity, existing = _create_cluster(admin, request), None
-            except PreconditionFailed:  # Of a cluster that exists: it has changed since its init.
+            except PreconditionFailed:  # The existing cluster has changed since its init, so that init had finished.
                 if existing is None:
                     raise
         if existing is None:
@@ -114,7 +120,9 @@ def init(
 
 
 def _create_cluster(admin: "AdminClient", request: "admin_pb2.InitRequest") -> int:
-    """Returns the cluster's id. A repeated request goes on with the same plan."""
+    """Sends `Init` and returns the new cluster's id. It retries if the outcome is unknown; the node then continues with
+    the same plan.
+    """
     attempts = 1
     while True:
         try:
@@ -127,7 +135,11 @@ def _create_cluster(admin: "AdminClient", request: "admin_pb2.InitRequest") -> i
 
 
 def _may_be_unfinished(cluster: "admin_pb2.GetClusterResponse") -> bool:
-    """The node that does the work joins last. But at a host's shared address a sibling may answer that has joined before it."""
+    """Returns whether an earlier `init` may have stopped halfway: some host has both a node that responds and one that
+    does not.
+
+    The node that runs `init` joins last, but at a host's shared address another node may respond that joined before it.
+    """
     answering = {node.host for node in cluster.nodes if node.alive and node.host}
     return any(node.host in answering for node in cluster.nodes if not node.alive)
 
@@ -140,16 +152,18 @@ def _size_text(cluster: "admin_pb2.GetClusterResponse | None") -> str:
 
 
 def _await_leaders(admin: "AdminClient") -> "admin_pb2.GetClusterResponse | None":
-    """The cluster as it was last seen. Waits, so that the status of a new cluster alarms nobody."""
+    """Waits a few seconds for every shard to have a leader, so that a first `status` shows no problems. Returns the
+    last status, or None if no node responded.
+    """
     cluster = None
     until = max(admin.seconds_left - LEADERS_SECONDS, admin.seconds_left / 2)
     while (before := admin.seconds_left) > until:
-        # The cluster is made: a question about it that fails is no failure of that.
+        # The cluster exists by now, so a failed status request must not fail the command.
         with suppress(CliError, RaftCacheError):
             cluster = admin.cluster()
             if all(shard.leader for shard in cluster.shards):
                 return cluster
-        # Nodes that answer slowly need their time for the elections.
+        # Poll slow nodes less often: they need their CPU time for the elections.
         time.sleep(max(POLL_SECONDS, before - admin.seconds_left))
     note("not every shard has a leader yet; `raftcache status` says what is wrong")
     return cluster
@@ -165,7 +179,9 @@ def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
 
 
 def _existing_cluster(admin: "AdminClient", wanted: list[str]) -> "admin_pb2.GetClusterResponse | None":
-    """The cluster that these very nodes are in already; None if the node is in none. Raises: `CliError` if it is another one."""
+    """Returns the status of the cluster that already has all `wanted` peer addresses, or None if the node belongs to no
+    cluster. Raises: `CliError` if it belongs to a different one.
+    """
     try:
         cluster = admin.cluster()
     except CliError as failure:

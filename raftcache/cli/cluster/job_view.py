@@ -1,4 +1,4 @@
-"""Ops as the admin service describes them: found, shown as tables and as JSON, and waited for."""
+"""Looks up jobs, formats them as tables and as JSON, and waits for them to end."""
 
 import shutil
 import sys
@@ -20,7 +20,7 @@ BAR_WIDTH = 20
 
 
 def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2.GetOpResponse:
-    """The op with this number or key. Raises: `CliError`."""
+    """Returns the job with this number or idempotency key. Raises: `CliError` if the cluster knows none."""
     found = admin.job(name, steps=steps)
     if not found.HasField("op"):
         hint = "`raftcache ops list` and `raftcache ops history` show those that it remembers"
@@ -29,7 +29,7 @@ def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2
 
 
 def jobs_text(jobs: Iterable[admin_pb2.Op]) -> str:
-    """One line for each op."""
+    """Returns a table with one line for each job."""
     rows = [
         (job.id, job.state, f"{job.done}/{job.total}", _format_time(job.filed_ms), job.by, job.what, _note_cell(job))
         for job in jobs
@@ -38,7 +38,7 @@ def jobs_text(jobs: Iterable[admin_pb2.Op]) -> str:
 
 
 def job_text(job: admin_pb2.Op, steps: Sequence[str]) -> str:
-    """Everything about one op."""
+    """Returns the details of one job as text, followed by its `steps`."""
     facts = {
         "state": f"{job.state}, {job.done} of {job.total} done",
         "waits for" if _is_blocked(job) else "note": job.note,
@@ -52,7 +52,7 @@ def job_text(job: admin_pb2.Op, steps: Sequence[str]) -> str:
 
 
 def job_document(job: admin_pb2.Op) -> Document:
-    """One op."""
+    """Returns a job as a JSON document."""
     return {
         "id": str(job.id),
         "kind": job.kind,
@@ -70,10 +70,12 @@ def job_document(job: admin_pb2.Op) -> Document:
 
 
 def _is_blocked(job: admin_pb2.Op) -> bool:
+    """Returns whether a job is queued or running and has a note, which then says what it is waiting for."""
     return job.state in ("queued", "running") and bool(job.note)
 
 
 def _note_cell(job: admin_pb2.Op) -> str:
+    """Returns the NOTE column of a job: what it is waiting for, its last note, or the reason it was submitted."""
     return f"waits for {job.note}" if _is_blocked(job) else job.note or printable(job.reason.encode())
 
 
@@ -85,9 +87,10 @@ def _format_time(wall_ms: int) -> str | None:
 
 
 def wait_for_job(target: Target, job_id: int, *, wanted: str = "done") -> admin_pb2.Op:
-    """Until the op has ended. Its progress goes to standard error: a bar on a terminal, else a line for each change.
+    """Waits until a job has ended, and returns it. Progress goes to standard error: as a bar on a terminal, otherwise
+    as a line for each change.
 
-    Raises: `CliError` when time is up, or the op ends in another state than `wanted`.
+    Raises: `CliError` on a timeout, or if the job ends in a state other than `wanted`.
     """
     try:
         job = _poll_job(target, job_id)
@@ -100,6 +103,7 @@ def wait_for_job(target: Target, job_id: int, *, wanted: str = "done") -> admin_
 
 
 def _poll_job(target: Target, job_id: int) -> admin_pb2.Op:
+    """Polls a job and shows its progress until it has ended, and returns it. Raises: `CliError` on a timeout."""
     told, filled = "", 0
     with AdminClient(target) as admin:
         while admin.seconds_left:
@@ -129,5 +133,6 @@ def _poll_job(target: Target, job_id: int) -> admin_pb2.Op:
 
 
 def _redraw(line: str) -> None:
+    """Overwrites the terminal's current line with `line`."""
     width = shutil.get_terminal_size().columns - 1
     click.echo(f"\r{line[:width]:<{width}}\r", err=True, nl=False)

@@ -1,4 +1,6 @@
-"""`raftcache ops`: the changes of a cluster, open and ended; and the options of all commands that file one."""
+"""`raftcache jobs`, and the options of every command that submits a job. A job is a recorded change of the cluster,
+such as a replica move.
+"""
 
 from dataclasses import dataclass
 from functools import wraps
@@ -10,7 +12,7 @@ from raftcache.cli.toolkit.options import Target, target_options, with_default_t
 from raftcache.cli.toolkit.output import JSON, Document, output_option, write_json
 
 WAIT_SECONDS = 3600.0
-"""The default with --wait: enough to copy some hundred gigabytes."""
+"""The default timeout with `--wait`, which is enough to copy a few hundred gigabytes."""
 
 _wait_option = click.option("--wait", is_flag=True, help="Wait until the op has ended, by default up to 1h.")
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change without making it.")
@@ -18,7 +20,9 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change
 
 @dataclass(frozen=True, slots=True)
 class JobOptions:
-    """How a command files its op, and tells of it."""
+    """The options of a command that submits a job: the cluster, the output format, `--dry-run`, `--wait`, the
+    idempotency key and `--reason`.
+    """
 
     target: Target
     output: str
@@ -32,7 +36,11 @@ class JobOptions:
         return self.wait and not self.dry_run
 
     def report(self, schema: str, document: Document, description: str, op_ids: list[int]) -> None:
-        """Tells what was filed, and waits for it if asked to. Raises: as `wait_for`."""
+        """Prints `description` of the jobs that were submitted, and with `--wait` waits for them to end. `schema` and
+        `document` are for JSON output.
+
+        Raises: `CliError` if a job fails or the wait times out.
+        """
         from raftcache.cli.cluster.job_view import wait_for_job
 
         if self.output != JSON:
@@ -49,7 +57,7 @@ class JobOptions:
 
 
 def job_options(function: Any) -> Any:
-    """Adds the options of a command that files an op, as the parameter `filing`."""
+    """Adds the options of a command that submits a job. The command gets them as one `JobOptions`."""
 
     @_dry_run_option
     @_wait_option
@@ -69,7 +77,7 @@ def job_options(function: Any) -> Any:
 
 
 def with_wait_timeout(target: Target) -> Target:
-    """The target with the timeout of --wait."""
+    """Returns `target` with the long default timeout of `--wait`, unless the user gave `--timeout`."""
     return with_default_timeout(click.get_current_context(), target, WAIT_SECONDS)
 
 

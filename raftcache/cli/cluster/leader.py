@@ -1,4 +1,4 @@
-"""`raftcache leader`: the lead of a shard, handed over without a failed request."""
+"""`raftcache leader`: transfers the leadership of a shard without failing a request."""
 
 import click
 

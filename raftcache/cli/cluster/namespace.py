@@ -1,4 +1,6 @@
-"""`raftcache namespace`: key spaces of their own, each with limits, eviction and a default TTL."""
+"""`raftcache namespace`: manages namespaces, which are separate key spaces with their own quota, eviction policy and
+default TTL.
+"""
 
 import functools
 from collections.abc import Callable
@@ -34,7 +36,9 @@ def namespace() -> None:
 
 
 def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
-    """The type of an option that `none` takes away, for which the service has 0."""
+    """Wraps the parser of a positive limit so that it also accepts `none`. That becomes 0, which the admin service
+    takes as "no limit".
+    """
 
     def limit(text: str) -> int:
         if text == NONE:
@@ -47,7 +51,7 @@ def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
 
 
 def _parse_bytes(text: str) -> int:
-    """As `size`; `4G` is `4GiB`."""
+    """Parses a size in bytes. It also accepts a one-letter unit: `4G` means `4GiB`."""
     return size(f"{text}iB" if text.upper().endswith(tuple("KMGT")) else text)
 
 
@@ -174,6 +178,7 @@ def show(name: str, target: Target, output: str) -> None:
 
 
 def _change(name: str, target: Target, output: str, call: "Callable[[AdminClient], str]") -> None:
+    """Runs `call` with an admin client to change the namespace `name`, and prints the description that it returns."""
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     with translate_errors(writes=True), AdminClient(target) as admin:
@@ -186,6 +191,9 @@ def _change(name: str, target: Target, output: str, call: "Callable[[AdminClient
 
 
 def _fetch_namespaces(name: str, target: Target) -> list[dict[str, Any]]:
+    """Returns the JSON documents of the namespace `name`, or of all namespaces if `name` is empty. It warns of shards
+    whose statistics are missing.
+    """
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     with translate_errors(writes=False), AdminClient(target) as admin:
@@ -228,7 +236,9 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
 
 
 def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:
-    """Keys and bytes, each with its limit if there is one."""
+    """Returns the table cells for the keys and the bytes of a namespace or shard, each as "USED of LIMIT" if it has a
+    limit.
+    """
     keys = [str(count) for count in (document["keys"], document["keys_max"]) if count is not None]
     sizes = [_format_size(count) for count in (document["used_bytes"], document["bytes_max"]) if count is not None]
     return " of ".join(keys), " of ".join(sizes)

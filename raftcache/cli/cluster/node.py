@@ -1,4 +1,4 @@
-"""`raftcache node`: the nodes of a cluster, taken in and let go."""
+"""`raftcache node`: lists, adds, drains, labels, replaces and removes the nodes of a cluster."""
 
 from functools import partial
 from typing import TYPE_CHECKING
@@ -14,9 +14,11 @@ if TYPE_CHECKING:
     from raftcache.cli.toolkit.admin_client import AdminClient
 
 JOIN_SECONDS = 60.0
-"""The new node sets itself up, for which it is given 20 s, after two questions and a change of the catalog."""
+"""The default timeout of `join` and `replace`. It covers two RPCs, a change of the cluster metadata, and the 20 s that
+the new node may take to set itself up.
+"""
 ELECTION_SECONDS = 10.0
-"""The node that is replaced may have led the catalog until a moment ago."""
+"""Extra time for `replace` to retry, because the replaced node may have led the catalog until a moment ago."""
 
 _nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=True)
 
@@ -155,6 +157,7 @@ def label(names: tuple[str, ...], filing: JobOptions, **labels: str | None) -> N
 def _submit_node_job(
     action: str, names: tuple[str, ...], filing: JobOptions, labels: dict[str, str] | None = None
 ) -> None:
+    """Submits the job `action` (drain, undrain, decommission or label) for the named nodes or hosts, and reports it."""
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
     from raftcache.cli.toolkit.failures import translate_errors
@@ -173,7 +176,11 @@ def _submit_node_job(
 
 
 def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, filing: JobOptions) -> list[int]:
-    """The ids. If the nodes are gone because the op with this --op-id has removed them, the command ends here."""
+    """Returns the ids of the named nodes or hosts.
+
+    If they no longer exist because an earlier job with the same idempotency key removed them, it reports that job and
+    ends the command.
+    """
     from raftcache.cli.cluster.status_view import find_nodes
 
     cluster = admin.cluster()

@@ -1,7 +1,7 @@
-"""`raftcache shard replicas`: one replica of one shard added, removed, moved or promoted.
+"""`raftcache shard replicas`: adds, removes, moves or promotes one replica of a shard.
 
-The cluster writes the change down and the shard's leader carries it out; `--wait` watches it. What is safe is decided by the
-cluster alone: here a change is only named, and what became of it read back.
+The cluster records the change as a job, and the shard's leader carries it out. Only the cluster decides what is safe;
+the command submits the job and reports its outcome.
 """
 
 from dataclasses import replace
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 """How often a wait says again what it waits for."""
 CALL_SECONDS = 10.0
-"""For one question to the cluster while the whole may take minutes."""
+"""Timeout for submitting the job. Waiting for it to end may take much longer."""
 
 
 @click.group()
@@ -91,6 +91,9 @@ def promote(shard: int, node: str, filing: JobOptions) -> None:
 
 
 def _submit_replica_job(action: str, shard: int, node: str, to: str | None, filing: JobOptions) -> None:
+    """Submits the job `action` (add, remove, move or promote) for the replica of `shard` on `node`, and reports it.
+    `to` is the target of a move.
+    """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.cluster.status_view import find_node, find_shard
     from raftcache.cli.toolkit.admin_client import AdminClient

@@ -1,4 +1,4 @@
-"""`raftcache shard`: where keys are, and which nodes hold them."""
+"""`raftcache shard`: lists the shards, and shows which shard and nodes hold a key."""
 
 import click
 

@@ -1,4 +1,4 @@
-"""`raftcache status`: the whole cluster from any of its nodes, and an exit code that a monitor can use."""
+"""`raftcache status`: shows the whole cluster, with an exit code that monitoring can use."""
 
 import sys
 import time
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftcache.admin.v1 import admin_pb2
 
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
-"""To the top left, and nothing below (ECMA-48 CUP, ED)."""
+"""The escape sequence that moves the cursor to the top left and clears the terminal (ECMA-48 CUP, ED)."""
 
 
 @click.command()
@@ -47,7 +47,7 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
         try:
             cluster = _fetch_cluster(target)
         except CliError as failure:
-            # To watch is to see it come back as well.
+            # Keep watching, so that the user sees the cluster come back.
             note(f"raftcache: {failure.message}")
         else:
             if output != JSON and sys.stdout.isatty():

@@ -1,6 +1,6 @@
-"""The cluster as the admin service describes it: found by name, shown as tables and as JSON.
+"""Looks up nodes and shards in a cluster's status, and formats the status as tables and as JSON.
 
-Nodes are named by people and numbered by the cluster. Commands take both, and show both.
+People give nodes their names, and the cluster gives them numeric ids. Commands accept both and show both.
 """
 
 from raftcache.admin.v1 import admin_pb2
@@ -11,7 +11,7 @@ from raftcache.cli.toolkit.output import Document, table
 from raftcache.labels import LABELS
 
 SHARDS_SHOWN_MAX = 32
-"""In `status`; with more, only those that need attention. `shard list` shows all."""
+"""With more shards than this, `status` lists only those that need attention. `shard list` always lists all."""
 
 Cluster = admin_pb2.GetClusterResponse
 
@@ -20,7 +20,7 @@ Cluster = admin_pb2.GetClusterResponse
 
 
 def find_node(cluster: Cluster, text: str) -> admin_pb2.Node:
-    """The node of this id, or of this name if only one has it. Raises: `CliError`."""
+    """Returns the node whose id or name is `text`. Raises: `CliError` if there is none, or the name is ambiguous."""
     by_id = [node for node in cluster.nodes if str(node.node) == text]
     named = by_id or [node for node in cluster.nodes if node.name == text]
     if len(named) == 1:
@@ -34,7 +34,9 @@ def find_node(cluster: Cluster, text: str) -> admin_pb2.Node:
 
 
 def find_nodes(cluster: Cluster, text: str) -> list[admin_pb2.Node]:
-    """All nodes of the host with this label, else the one that `find_node` finds. Raises: `CliError`."""
+    """Returns all nodes whose `host` label is `text`, or else the one node with this name or id. Raises: `CliError` if
+    there is none, or `text` is ambiguous.
+    """
     hosted = [node for node in cluster.nodes if text and node.host == text]
     named = [node for node in cluster.nodes if text in (node.name, str(node.node))]
     if hosted and named and hosted != named:
@@ -46,7 +48,7 @@ def find_nodes(cluster: Cluster, text: str) -> list[admin_pb2.Node]:
 
 
 def find_shard(cluster: Cluster, number: int) -> admin_pb2.Shard:
-    """The shard of this id. Raises: `CliError`."""
+    """Returns the shard with this id. Raises: `CliError` if there is none."""
     for shard in cluster.shards:
         if shard.shard == number:
             return shard
@@ -58,7 +60,7 @@ def find_shard(cluster: Cluster, number: int) -> admin_pb2.Shard:
 
 
 def node_name(cluster: Cluster, node: int) -> str:
-    """A node's name, if it is unique, else its id."""
+    """Returns the name of the node with id `node`, or the id as text if the name is unknown or not unique."""
     names = [each.name for each in cluster.nodes]
     for each in cluster.nodes:
         if each.node == node:
@@ -67,7 +69,7 @@ def node_name(cluster: Cluster, node: int) -> str:
 
 
 def slot_count(shard: admin_pb2.Shard) -> int:
-    """How many slots it owns."""
+    """Returns the number of slots that `shard` owns."""
     return sum(pair.hi - pair.lo for pair in shard.ranges)
 
 
@@ -75,7 +77,7 @@ def slot_count(shard: admin_pb2.Shard) -> int:
 
 
 def status_text(cluster: Cluster) -> str:
-    """The whole cluster."""
+    """Returns the output of `raftcache status`: a summary line, tables of nodes, jobs and shards, and the problems."""
     tolerance = cluster.failure_tolerance
     health = "healthy" if cluster.healthy else "UNHEALTHY"
     heading = (
@@ -95,12 +97,15 @@ def status_text(cluster: Cluster) -> str:
 
 
 def needs_attention(shard: admin_pb2.Shard) -> bool:
-    """Whether a shard is worth a line of its own."""
+    """Returns whether a shard has no leader, is changing its members, or has a replica that does not respond."""
     unknown = any(replica.role == "unknown" for replica in shard.replicas)
     return not shard.leader or bool(shard.change) or unknown
 
 
 def _tolerance_text(tolerance: int) -> str:
+    """Returns a phrase that says how many more node failures the cluster survives. A negative `tolerance` means that a
+    majority is already lost.
+    """
     if tolerance < 0:
         return "some shard has lost its majority"
     if tolerance == 0:
@@ -109,7 +114,7 @@ def _tolerance_text(tolerance: int) -> str:
 
 
 def nodes_text(cluster: Cluster) -> str:
-    """One line for each node."""
+    """Returns a table with one line for each node."""
     rows = [
         (
             node.name,
@@ -136,7 +141,7 @@ def _version_text(node: admin_pb2.Node) -> str:
 
 
 def shards_text(cluster: Cluster, shards: list[admin_pb2.Shard]) -> str:
-    """One line for each shard."""
+    """Returns a table with one line for each of `shards`."""
     rows = [
         (
             shard.shard,
@@ -156,7 +161,7 @@ def shards_text(cluster: Cluster, shards: list[admin_pb2.Shard]) -> str:
 
 
 def _replica_text(cluster: Cluster, replica: admin_pb2.Replica) -> str:
-    """The node's name, and what is not as usual: `n3(learner,12 behind)`."""
+    """Formats a replica as its node's name and anything unusual about it, as in `n3(learner,12 behind)`."""
     facts = [] if replica.membership == "voter" else [replica.membership]
     if replica.role == "unknown":
         facts.append("no answer")
@@ -169,7 +174,7 @@ def _replica_text(cluster: Cluster, replica: admin_pb2.Replica) -> str:
 
 
 def status_document(cluster: Cluster) -> Document:
-    """The whole cluster."""
+    """Returns the output of `raftcache status -o json`."""
     return {
         "cluster": str(cluster.cluster),
         "epoch": str(cluster.epoch),
@@ -187,7 +192,7 @@ def status_document(cluster: Cluster) -> Document:
 
 
 def node_document(node: admin_pb2.Node) -> Document:
-    """One node."""
+    """Returns a node's status as a JSON document."""
     return {
         "node": str(node.node),
         "name": node.name,
@@ -207,7 +212,7 @@ def node_document(node: admin_pb2.Node) -> Document:
 
 
 def shard_document(cluster: Cluster, shard: admin_pb2.Shard) -> Document:
-    """One shard."""
+    """Returns the status of a shard and its replicas as a JSON document."""
     return {
         "shard": shard.shard,
         "ranges": [[pair.lo, pair.hi] for pair in shard.ranges],

@@ -1,12 +1,12 @@
-"""`raftcache bench`: so many clients at once, each with one request at a time, for so long.
+"""`raftcache bench`: a closed-loop load generator, in which each client has one request in flight.
 
 Rules of this file:
-- only keys of its own: under a prefix that no earlier run had, removed at the end;
-- everything is bounded: clients, keys, bytes, time, and the memory that latencies take;
-- an error is counted by its reason and never hidden; a write of unknown outcome is one of them.
+- It touches only its own keys, under a random prefix, and removes them at the end.
+- Everything is bounded: clients, keys, bytes, time, and the memory for latencies.
+- Every error is counted by its reason, also a write whose outcome is unknown.
 
-Caveat: the load comes from one process of Python, which is soon busier than the cluster. This is for a first look, and for
-comparing a cluster with itself.
+Caveat: the load comes from one Python process, which saturates before the cluster does. Use it for a first look, or to
+compare a cluster with itself.
 """
 
 import asyncio
@@ -32,16 +32,20 @@ if TYPE_CHECKING:
 CLIENTS_MAX = 4_096
 KEYS_MAX = 1_000_000
 SIZE_MAX = 1 << 20
-"""The default `limits.value_bytes_max`."""
+"""The largest value size in bytes, which is the default of `limits.value_bytes_max`."""
 SECONDS_MAX = 3_600.0
 BATCH_BYTES = 1 << 20
 BATCH_OPERATIONS = 500
-"""Both a quarter to a half of what a node takes in one batch by default."""
+"""With `BATCH_BYTES`, the size of a batch that creates or removes the keys: a quarter to a half of what a node accepts
+by default.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class BenchWorkload:
-    """What is asked for."""
+    """The parameters of one benchmark run: concurrency, duration, value size, number of keys, share of reads and key
+    prefix.
+    """
 
     clients: int
     seconds: float
@@ -56,7 +60,7 @@ class BenchWorkload:
 
 @dataclass(slots=True)
 class BenchResult:
-    """What came of it."""
+    """The results of one benchmark run: latencies of reads and writes, errors by reason, and the elapsed seconds."""
 
     reads: LatencyHistogram = field(default_factory=LatencyHistogram)
     writes: LatencyHistogram = field(default_factory=LatencyHistogram)
@@ -131,13 +135,14 @@ def bench(
 
 
 async def _run(load: BenchWorkload, target: Target, routing: "Routing", *, keep: bool) -> BenchResult:
+    """Writes the benchmark's keys, measures the workload, and removes the keys unless `keep` is set."""
     from raftcache.client import AsyncClient
     from raftcache.client.model import ops
 
     async with AsyncClient(
         target.endpoints, routing=routing, timeout=target.timeout, tls=target.tls, namespace=target.namespace
     ) as client:
-        # Where nobody answers there is nothing to write, nor to remove afterwards.
+        # Fail here if the cluster is down; otherwise the cleanup would time out, too.
         await client.ping()
         note(f"writing {load.keys} keys of {load.size} bytes under {load.prefix.decode()}")
         value = bytes(load.size)
@@ -158,12 +163,12 @@ async def _remove_keys(client: "AsyncClient", load: BenchWorkload) -> None:
     try:
         await _run_in_batches(client, load, [ops.delete(load.key(number)) for number in range(load.keys)])
     except RaftCacheError as error:
-        # What was measured, or what went wrong before, matters more.
+        # Do not let this error hide the results, or an earlier error.
         note(f"some keys under {load.prefix.decode()} are left: {error.message}")
 
 
 async def _run_in_batches(client: "AsyncClient", load: BenchWorkload, operations: list[Any]) -> None:
-    """Runs them all. Raises: the first error."""
+    """Executes `operations` in batches that a node accepts. Raises: the first error of an operation."""
     step = max(1, min(BATCH_OPERATIONS, BATCH_BYTES // max(1, load.size)))
     for start in range(0, len(operations), step):
         for outcome in await client.batch(operations[start : start + step]):
@@ -172,6 +177,7 @@ async def _run_in_batches(client: "AsyncClient", load: BenchWorkload, operations
 
 
 async def _measure(client: "AsyncClient", load: BenchWorkload) -> BenchResult:
+    """Runs the workload's clients until its time is up or Ctrl-C is pressed, and returns the results."""
     from raftcache.clock import NS_PER_SECOND, SystemClock
 
     clock, measured, loop = SystemClock(), BenchResult(), asyncio.get_running_loop()
@@ -197,7 +203,7 @@ async def _measure(client: "AsyncClient", load: BenchWorkload) -> BenchResult:
 async def _run_one_operation(
     client: "AsyncClient", load: BenchWorkload, measured: BenchResult, random_source: random.Random, clock: Any
 ) -> None:
-    """One operation; its latency counts if it succeeds, its reason if not."""
+    """Reads or writes one random key. Adds its latency to `measured`, or the reason of its error."""
     from raftcache.errors import RaftCacheError
 
     key = load.key(random_source.randrange(load.keys))
@@ -218,7 +224,7 @@ async def _run_one_operation(
 
 
 def report_document(load: BenchWorkload, measured: BenchResult) -> Document:
-    """The report for programs."""
+    """Returns the results of a benchmark run as a JSON document."""
     total = measured.reads.merged(measured.writes)
     return {
         "clients": load.clients,
@@ -255,7 +261,7 @@ def _to_milliseconds(latency_ns: int) -> float:
 
 
 def report_text(load: BenchWorkload, measured: BenchResult) -> str:
-    """The report for people."""
+    """Returns the results of a benchmark run as a table, followed by the error counts."""
     rows = []
     for name, latencies in (
         ("reads", measured.reads),

@@ -31,11 +31,13 @@ if TYPE_CHECKING:
 
 BATCH_LINES = 500
 BATCH_BYTES = 1 << 20
-"""Half and a quarter of what a node takes by default."""
+"""With `BATCH_LINES`, the size of one batch of an import: a quarter of the bytes and half of the operations that a node
+accepts by default.
+"""
 LINE_BYTES_MAX = 128 << 20
-"""The largest value, with every byte escaped as six."""
+"""The longest line that is read. It fits the largest value with every byte escaped as six."""
 PROBE_EXPIRY_MS = 4_102_444_800_000
-"""The year 2100."""
+"""The expiry time (the year 2100) of the temporary key from whose TTL an import learns the cluster's clock."""
 FIELDS = {"key", "value", "expire_at_ms"}
 
 
@@ -98,7 +100,9 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
 
 
 class _ExpiryCheck:
-    """Decides which lines have expired. The local clock may be wrong, so no line is dropped until the cluster has told its time."""
+    """Decides which lines of an import have expired. The local clock may be wrong, so it asks for the cluster's time
+    before it drops the first line.
+    """
 
     def __init__(self, client: "Client") -> None:
         self._client = client
@@ -115,7 +119,9 @@ class _ExpiryCheck:
         return at_ms <= self._offset_ms + self._clock.monotonic_ns() // NS_PER_MS
 
     def _cluster_time_ms(self) -> int:
-        """No call returns the time of day. It follows from the TTL of a temporary key that expires at a known time."""
+        """Returns the cluster's time in milliseconds since 1970. No call returns it, so it is computed from the TTL of
+        a temporary key that expires at a known time.
+        """
         from raftcache.client.model.ops import get, put
         from raftcache.client.model.results import Entry
 
@@ -148,7 +154,9 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
 def _read_batches(
     file: IO[bytes], has_expired: Callable[[int], bool]
 ) -> "Iterator[dict[int, Operation[PutResult] | None]]":
-    """The puts by line number. Raises: `CliError` at a bad line, after all before it."""
+    """Parses JSON lines and yields batches that map line numbers to puts, or to None for an expired line. Raises:
+    `CliError` at a bad line, after yielding all lines before it.
+    """
     batch: dict[int, Operation[PutResult] | None] = {}
     size = 0
     for number, line in enumerate(iter(partial(file.readline, LINE_BYTES_MAX), b""), 1):
@@ -172,7 +180,9 @@ def _read_batches(
 
 
 def _parse_line(line: bytes, has_expired: Callable[[int], bool]) -> "Operation[PutResult] | None":
-    """None if it has expired. Raises: `ValueError`, `InvalidRequest`."""
+    """Returns the put operation for one JSON line, or None if its key has expired. Raises: `ValueError`,
+    `InvalidRequest`.
+    """
     from raftcache.client.model.ops import put
     from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 

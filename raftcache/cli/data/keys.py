@@ -1,11 +1,11 @@
-"""`raftcache get put del cas incr append`: keys, as a person or a script reads and writes them.
+"""The basic commands on keys: `get`, `put`, `del`, `cas`, `incr` and `append`.
 
 Rules of this file:
-- what comes in is stored byte by byte, what goes out to a pipe is exactly what is stored;
-- a negative answer (no such key, a condition that does not hold) is an exit code of its own, and with `-o json` a document
-  as well: scripts need not read words;
-- a write whose outcome is unknown says so (exit code 7). Until `--timeout` the client repeats writes by itself, and the
-  cluster applies them once.
+- Input is stored byte for byte, and a pipe gets exactly the stored bytes.
+- A negative result (no such key, a failed condition) has its own exit code, and with `-o json` a document, so scripts
+  need not parse messages.
+- A write whose outcome is unknown exits with code 7. Until `--timeout` the client retries writes, and the cluster
+  applies each only once.
 """
 
 import functools
@@ -54,21 +54,25 @@ if TYPE_CHECKING:
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 DIGITS_MAX = 20
-"""Of 18446744073709551615."""
+"""The number of digits of the largest 64-bit number, 18446744073709551615."""
 SHOWN_BYTES_MAX = 200
-"""Of a value in a message."""
+"""The most bytes of a value that an error message shows."""
 
 
 shell_clients: "dict[tuple[Target, Consistency], Client] | None" = None
-"""Those that `raftcache shell` has for its next commands: a session, and the way to the cluster, are worth more than one write.
-None: every command has its own."""
+"""The open clients that `raftcache shell` reuses between commands, to save connecting and opening a session each time.
+It is None outside the shell, where each command opens its own.
+"""
 
 
 def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[Client]":
-    """A client of the target's cluster. Raises: `CliError` where none runs.
+    """Returns a context manager with a client of the cluster `target`. Inside `raftcache shell` the client stays open
+    for later commands.
 
-    It asks the endpoints that were named and no others: the nodes' own addresses may mean nothing from here, as in front of
-    containers. One hop more is no matter for one command.
+    The client sends everything to the given endpoints, which forward to the leaders. The nodes' own addresses may be
+    unreachable from here, as with containers, and one more hop does not matter to a command.
+
+    Raises: `CliError` if no endpoints were given and no cluster runs on this machine.
     """
     from raftcache.cli.toolkit.endpoints import require_cluster
     from raftcache.client.sync_client import Client
@@ -90,7 +94,7 @@ def open_client(target: Target, consistency: "Consistency" = "linearizable") -> 
 
 
 def close_shell_clients() -> None:
-    """The next command begins anew."""
+    """Closes the clients that the shell has kept, so that its next command connects anew."""
     while shell_clients:
         shell_clients.popitem()[1].close()
 
@@ -107,7 +111,7 @@ def consistency_option(function: Decorated) -> Decorated:
 
 
 def parse_int64(value: str | int) -> int:
-    """A signed 64-bit number. Raises: `BadParameter`, `NoSuchOption` for what looks like an option."""
+    """Parses a signed 64-bit integer. Raises: `BadParameter`; `NoSuchOption` if the text looks like an option."""
     text = str(value)
     digits = text[1:] if text[:1] in ("-", "+") else text
     # Python refuses to read thousands of digits, which are out of range anyway.
@@ -119,7 +123,7 @@ def parse_int64(value: str | int) -> int:
 
 
 def parse_uint64(value: str | int) -> int:
-    """An unsigned 64-bit number, as versions and revisions are. Raises: `BadParameter`."""
+    """Parses an unsigned 64-bit integer, such as a version or a revision. Raises: `BadParameter`."""
     text = str(value)
     if text.isascii() and text.isdigit() and len(text) <= DIGITS_MAX and int(text) <= UINT64_MAX:
         return int(text)
@@ -127,7 +131,7 @@ def parse_uint64(value: str | int) -> int:
 
 
 def parse_guard(value: str) -> "Guard":
-    """`LOCK:TOKEN`. Raises: `BadParameter`."""
+    """Parses `LOCK:TOKEN`, a lock's name and a fencing token, into a write guard. Raises: `BadParameter`."""
     from raftcache.client.model.results import Guard
 
     name, _, token = value.rpartition(":")
@@ -137,7 +141,9 @@ def parse_guard(value: str) -> "Guard":
 
 
 def condition_options(function: Decorated) -> Decorated:
-    """Adds the conditions of a write, as the parameter `conditions`."""
+    """Adds `--if-absent`, `--if-exists`, `--if-version`, `--if-revision` and `--guard` to a command, which gets them as
+    the dict `conditions`.
+    """
 
     @functools.wraps(function)
     def run(
@@ -172,7 +178,7 @@ def condition_options(function: Decorated) -> Decorated:
 
 
 def entry_document(entry: "Entry | None") -> Document | None:
-    """A key as it is stored, in JSON."""
+    """Returns a key with its value, version, revisions and TTL as a JSON document, or None if `entry` is None."""
     if entry is None:
         return None
     return {
@@ -259,7 +265,7 @@ def _print_entry_json(key: bytes, entry: "Entry | None", consistency: "Consisten
 
 
 def keys_not_found(keys: list[bytes]) -> CliError:
-    """There are no such keys."""
+    """Returns the error (exit code 3) that says that these keys do not exist."""
     return CliError(f"there is no key {', '.join(printable(key) for key in keys)}", code=ExitCode.NOT_FOUND)
 
 
@@ -307,7 +313,11 @@ def put(
 def write_key(
     name: str, key: bytes, target: Target, output: str, write: "Callable[[Client], PutResult | CasResult]"
 ) -> None:
-    """Writes one key, and says what became of it: all that a command of this kind has to do."""
+    """Calls `write` with a client, and prints the shard and revision of the write. `name` is the schema of the JSON
+    output.
+
+    Raises: `CliError`, with exit code 6 if a condition did not hold.
+    """
     from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.model.errors import ConditionFailed
     from raftcache.client.model.results import CasResult
@@ -327,7 +337,9 @@ def write_key(
 
 
 def take_value(left: list[str], file: Path | None) -> bytes:
-    """The value: an argument, a file, or standard input. Raises: `UsageError`."""
+    """Returns the value to write: the content of `file`, the one remaining argument in `left`, or else standard input.
+    Raises: `UsageError`.
+    """
     if file is not None and left:
         raise click.UsageError("give the value as VALUE or with --file, not both")
     if file is not None:
@@ -342,7 +354,9 @@ def take_value(left: list[str], file: Path | None) -> bytes:
 
 
 def _condition_failed(schema: str, key: bytes, current: "Entry | None", output: str) -> CliError:
-    """A condition did not hold: the document, and how the command ends."""
+    """Returns the error (exit code 6) for a write whose condition did not hold. With JSON output it first prints the
+    key's `current` entry.
+    """
     if output == JSON:
         write_json(schema, {"key": bytes_document(key), "succeeded": False, "current": entry_document(current)})
     if current is None:
@@ -355,6 +369,7 @@ def _condition_failed(schema: str, key: bytes, current: "Entry | None", output: 
 
 
 def _abbreviate(value: bytes) -> str:
+    """Returns a value as printable text, cut to `SHOWN_BYTES_MAX` bytes."""
     shown = printable(value[:SHOWN_BYTES_MAX])
     return shown if len(value) <= SHOWN_BYTES_MAX else f"{shown}... ({len(value)} bytes)"
 
@@ -451,7 +466,7 @@ def cas(
     write_key("cas", key, target, output, lambda client: client.cas(key, expected, value, **expiry))
 
 
-# A negative number is no option. What else is unknown and begins with a dash is refused by `parse_int64`.
+# A negative number must not be parsed as an option. `parse_int64` refuses other unknown words that begin with a dash.
 @click.command(context_settings={"ignore_unknown_options": True})
 @click.argument("words", metavar="KEY [BY]", nargs=-1, shell_complete=complete_key)
 @key_option

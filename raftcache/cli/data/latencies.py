@@ -1,13 +1,13 @@
-"""Latencies counted in buckets: a fixed amount of memory, however long they are measured.
+"""A latency histogram whose memory does not grow with the number of samples.
 
-A bucket is a power of two cut into 32 parts, so that what is read from it is at most 1/32 too high, as HdrHistogram does it.
+As in HdrHistogram, each power of two is split into 32 buckets, so a percentile is at most 1/32 too high.
 """
 
 SUB_BUCKET_BITS = 5
 
 
 class LatencyHistogram:
-    """Counts of latencies in nanoseconds."""
+    """A histogram of latencies in nanoseconds, with their count and exact maximum."""
 
     def __init__(self) -> None:
         self._buckets: dict[int, int] = {}
@@ -15,14 +15,14 @@ class LatencyHistogram:
         self.max_ns = 0
 
     def add(self, latency_ns: int) -> None:
-        """Counts one."""
+        """Records one latency."""
         bucket = _bucket_of(latency_ns)
         self._buckets[bucket] = self._buckets.get(bucket, 0) + 1
         self.count += 1
         self.max_ns = max(self.max_ns, latency_ns)
 
     def merged(self, other: "LatencyHistogram") -> "LatencyHistogram":
-        """Both together."""
+        """Returns a new histogram with the samples of this one and of `other`."""
         both = LatencyHistogram()
         for one in (self, other):
             for bucket, count in one._buckets.items():
@@ -32,7 +32,7 @@ class LatencyHistogram:
         return both
 
     def percentile_ns(self, percent: float) -> int:
-        """The latency that `percent` of all do not exceed; 0 if there are none."""
+        """Returns the latency that `percent` percent of the samples do not exceed, or 0 if there are none."""
         rank, seen = self.count * percent / 100, 0
         for bucket in sorted(self._buckets):
             seen += self._buckets[bucket]
@@ -42,13 +42,15 @@ class LatencyHistogram:
 
 
 def _bucket_of(latency_ns: int) -> int:
-    """Buckets are in the order of what they hold: exponent first, then the bits behind the leading one."""
+    """Returns the number of the bucket for a latency. It consists of the exponent and the leading bits, so larger
+    latencies get larger numbers.
+    """
     assert latency_ns >= 0, latency_ns
     shift = max(0, latency_ns.bit_length() - SUB_BUCKET_BITS - 1)
     return (shift << (SUB_BUCKET_BITS + 1)) | (latency_ns >> shift)
 
 
 def _bucket_max_ns(bucket: int) -> int:
-    """The greatest latency that the bucket holds."""
+    """Returns the largest latency that falls into `bucket`."""
     shift, leading = bucket >> (SUB_BUCKET_BITS + 1), bucket & ((2 << SUB_BUCKET_BITS) - 1)
     return ((leading + 1) << shift) - 1

@@ -1,4 +1,4 @@
-"""`raftcache lease grant | keep-alive | show | revoke`."""
+"""`raftcache lease`: grants, renews, shows and revokes leases."""
 
 import re
 import time

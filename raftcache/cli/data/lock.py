@@ -1,6 +1,7 @@
 """`raftcache lock NAME -- COMMAND`: runs a program under a lock.
 
-The lock is released only after the program has ended, and the program is ended before a lost lock can pass on.
+The lock is released only after the program has exited. If the lock is lost, the program is killed before another holder
+can get it.
 """
 
 import os
@@ -25,14 +26,18 @@ if TYPE_CHECKING:
     from raftcache.client.model.results import Holder
 
 KILL_GRACE_RATIO = 0.05
-"""Of the TTL, from SIGTERM to SIGKILL: half of what is left when the lock counts as lost."""
+"""The time between SIGTERM and SIGKILL after the lock is lost, as a fraction of its TTL. It is half of what remains of
+the TTL at that moment.
+"""
 POLL_SECONDS = 0.02
 SIGNAL_EXIT_BASE = 128
-"""Plus its number: how shells report the end by a signal."""
+"""A program that signal n ended gets this plus n as its exit code, as in shells."""
 TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
-"""A terminal sends these to its whole process group."""
+"""The signals that a terminal sends to its whole foreground process group."""
 FORWARDED_SIGNALS = (*TERMINAL_SIGNALS, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
-"""Each would end this process, and leave the program running without the lock."""
+"""The signals that are forwarded to the program. By default each would end this process and leave the program running
+without the lock.
+"""
 
 
 @click.command(cls=TextCommand)
@@ -108,7 +113,9 @@ def _describe_holder(holder: "Holder") -> str:
 
 
 def _run_program(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -> int:
-    """Runs the program to its end, and passes signals on to it."""
+    """Runs `command` while the lock is held, and returns its exit status. It forwards signals to the program, and kills
+    it if the lock is lost.
+    """
     told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
     # In a process group of its own, signals reach its children too. But it could not read a terminal there.
     apart = not os.isatty(0)
@@ -121,7 +128,7 @@ def _run_program(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: 
         elif number not in TERMINAL_SIGNALS:
             program.send_signal(number)
 
-    # Ctrl-Z would stop the renewals, and not a program that is apart.
+    # Ctrl-Z would stop the lock's renewals but not a program in another process group.
     with (
         _signal_handlers(FORWARDED_SIGNALS, lambda number, _: received.append(number)),
         _signal_handlers([signal.SIGTSTP] if apart else [], lambda *_: None),
@@ -144,7 +151,9 @@ def _run_program(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: 
 
 @contextmanager
 def _signal_handlers(numbers: Iterable[int], handler: Callable[[int, object], None]) -> Iterator[None]:
-    """Signals that are ignored, as under nohup, stay so."""
+    """Installs `handler` for the signals `numbers` while the block runs. Signals that are ignored, as under nohup, stay
+    ignored.
+    """
     before = {
         number: signal.signal(number, handler) for number in numbers if signal.getsignal(number) != signal.SIG_IGN
     }

@@ -51,7 +51,7 @@ def delete_range(
 
 
 def _status_line(text: str) -> None:
-    """Replaces the last line of a terminal."""
+    """Replaces the current line of standard error with `text`, if that is a terminal."""
     if sys.stderr.isatty():
         click.echo(f"\r\x1b[K{text}", nl=False, err=True)
 

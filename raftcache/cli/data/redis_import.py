@@ -1,11 +1,12 @@
 """`raftcache import redis://...`: copies the strings of one database of a running Redis.
 
 Rules of this file:
-- the position is Redis' SCAN cursor, and moves only when all keys before it are written. A cursor is valid for one run of one Redis,
-  so the token for `--resume` also has a checksum of that run, the database and the namespace;
-- a TTL travels as a duration: no two clocks have to agree. One beyond 100 years is cut, as at the Redis port;
-- no string is lost silently. One that is refused or evicted fails the command, after all others are copied;
-- all that stays behind is reported: keys of other types, and other databases.
+- The position is Redis' SCAN cursor, which advances only when all keys before it are written. A cursor is valid for one
+  run of one Redis, so the token for `--resume` also has a checksum of that run, the database and the namespace.
+- A TTL is copied as a duration, so no two clocks have to agree. A TTL beyond 100 years is shortened, as on the Redis
+  port.
+- No string is lost silently. One that is refused or evicted fails the command, after all others are copied.
+- Everything that is left out is reported: keys of other types, and other databases.
 """
 
 import math
@@ -31,7 +32,7 @@ from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 PAGE_KEYS = 250
-"""Redis holds the values of one page in its output buffer."""
+"""The COUNT of each SCAN. It is small because Redis holds the values of one page in its output buffer."""
 BATCH_BYTES = 1 << 20
 REFUSALS_SHOWN = 20
 PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
@@ -39,7 +40,9 @@ PROGRESS_EVERY_NS = 2 * NS_PER_SECOND
 
 @dataclass(slots=True)
 class ImportCounts:
-    """Of this run. SCAN may bring a key twice."""
+    """The keys that one run of a Redis import has imported, skipped or had refused. A key that SCAN returns twice
+    counts twice.
+    """
 
     imported: int = 0
     expired: int = 0
@@ -48,7 +51,11 @@ class ImportCounts:
 
 
 def import_redis(url: str, resume: str, target: Target, output: str) -> None:
-    """The command. Raises: `CliError`."""
+    """Copies the strings of the Redis database at `url` into the cluster `target`, and prints a summary. `resume` is
+    the token of an interrupted run, or empty.
+
+    Raises: `CliError`, also if some keys were refused or evicted.
+    """
     with translate_errors(writes=True), open_source(url, target.timeout) as source:
         info, named = source.info(), bool(target.namespace)
         target = replace(target, namespace=target.namespace or f"redis-{source.database}")
@@ -75,7 +82,9 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
 
 
 def _eviction_count(target: Target, *, create: bool) -> int:
-    """Of the target's namespace so far, and one more if it is about to evict."""
+    """Returns how many keys the target's namespace has evicted so far, plus one if it is over its quota and about to
+    evict. With `create`, a missing namespace is created.
+    """
     name = target.namespace
     with AdminClient(target) as admin:
         try:
@@ -111,6 +120,7 @@ def _note_differences(copy: "_RedisCopier", others: dict[int, int] | None) -> No
 def _report_result(
     counts: ImportCounts, others: dict[int, int] | None, namespace: str, evicted: int, output: str
 ) -> None:
+    """Prints the summary of an import. Raises: `CliError` if keys were evicted or refused."""
     if output == JSON:
         left = None if others is None else {str(number): str(size) for number, size in others.items()}
         write_json("import", {name: str(count) for name, count in asdict(counts).items()} | {"other_databases": left})
@@ -127,11 +137,11 @@ def _report_result(
 
 
 class _RedisCopier:
-    """One run."""
+    """Scans one Redis database, and writes its strings into the cluster page by page."""
 
     def __init__(self, source: RedisSource, client: Client) -> None:
         self.skipped_types = Counter[str]()
-        """The keys that are no strings, by the name of their type."""
+        """The number of skipped keys that are not strings, by the name of their type."""
         self.cut_ttls = 0
         self._source = source
         self._client = client
@@ -139,6 +149,9 @@ class _RedisCopier:
         self._counts = ImportCounts()
 
     def run(self, token_prefix: str, cursor: str) -> ImportCounts:
+        """Copies all keys from the SCAN `cursor` on, and returns the counts. Its progress notes give `token_prefix` and
+        the cursor as the token for `--resume`.
+        """
         total, shown_ns = self._source.try_call(b"DBSIZE"), self._clock.monotonic_ns()
         of_total = f" of about {total:,}" if isinstance(total, int) else ""
         try:
@@ -194,6 +207,7 @@ class _RedisCopier:
                 self._counts.imported += 1
 
     def _refuse(self, key: bytes, reason: str) -> None:
+        """Counts a key that cannot be imported, and prints the reason for the first few."""
         self._counts.refused += 1
         if self._counts.refused <= REFUSALS_SHOWN:
             note(f"refused {key[:80]!r}: {reason}")

@@ -1,4 +1,4 @@
-"""`raftcache scan`: keys in their order, one after the other as they come."""
+"""`raftcache scan`: prints keys in key order, as they arrive."""
 
 import json
 from collections.abc import Iterable
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftcache.client.model.options import Consistency
 
 LIMIT = 1_000
-"""One page of the client: nobody means to print a million keys by leaving an option out."""
+"""The default of `--limit`: one page of the client, so that a forgotten option does not print a million keys."""
 
 
 @click.command()
@@ -85,7 +85,9 @@ def _print_count(count: int, output: str) -> None:
 
 
 def _print_entries(entries: "Iterable[Entry]", limit: int, keys_only: bool, output: str) -> None:
-    """Writes entries as they come: there may be more than memory holds."""
+    """Prints up to `limit` entries (all if it is 0) as they arrive, because they may not fit into memory. It also says
+    whether there are more.
+    """
     shown, more = 0, False
     if output == JSON:
         click.echo('{"schema": "raftcache.scan/v1", "entries": [', nl=False)

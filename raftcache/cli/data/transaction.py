@@ -1,13 +1,13 @@
-"""`raftcache txn`: a transaction written as JSON, and its outcome as JSON.
+"""`raftcache txn`: reads a transaction as JSON, runs it, and prints its results.
 
     {"conditions": [{"key": "{u7}.name", "value": "ann"}, {"key": "{u7}.lock", "exists": false}],
      "then":       [{"put": {"key": "{u7}.name", "value": "bob"}}, {"incr": {"key": "{u7}.changes"}}],
      "otherwise":  [{"get": {"key": "{u7}.name"}}]}
 
 Rules of this file:
-- what is wrong is refused before anything is sent, with its place: `then[1].put: "value" is missing`;
-- keys and values are text, or `{"text": ...}`, or `{"b64": ...}`, which is also how answers write them;
-- 64-bit numbers may be written as numbers or as text; answers have text.
+- Invalid input is refused before anything is sent, with its position: `then[1].put: "value" is missing`.
+- Keys and values are strings, `{"text": ...}` or `{"b64": ...}`. The output uses the last two forms.
+- 64-bit numbers may be JSON numbers or strings. The output uses strings.
 """
 
 import base64
@@ -34,15 +34,15 @@ if TYPE_CHECKING:
     from raftcache.client.model.when import Condition
 
 INT_DIGITS_MAX = 20
-"""Of 64 bits: 18446744073709551615, -9223372036854775808."""
+"""The length of the longest 64-bit numbers: 18446744073709551615 and -9223372036854775808."""
 COMPARISONS = ("==", "!=", ">", "<")
 
 
 class OperationSyntax(NamedTuple):
-    """How an operation is written."""
+    """The JSON syntax of one operation in a transaction: its required and optional fields."""
 
     function: str
-    """The function of `raftcache.ops` that makes it."""
+    """The name of the function in `raftcache.ops` that builds the operation."""
     required: tuple[str, ...]
     optional: tuple[str, ...] = ()
 
@@ -58,7 +58,7 @@ OPERATION_SYNTAX = {
     "persist": OperationSyntax("persist", ("key",)),
 }
 PARAMETERS = {"by": "delta"}
-"""Fields that the function calls something else."""
+"""The JSON fields whose parameter in `raftcache.ops` has another name."""
 
 
 @click.command()
@@ -119,7 +119,9 @@ Operations = list["Operation[Any]"]
 
 
 def parse(data: bytes) -> "tuple[list[Condition], Operations, Operations]":
-    """The transaction that `data` describes. Raises: `UsageError` with the place of what is wrong."""
+    """Parses a transaction in JSON into its conditions, `then` operations and `otherwise` operations. Raises:
+    `UsageError` with the position of the mistake.
+    """
     try:
         document = json.loads(data)
     except (ValueError, RecursionError) as error:
@@ -133,6 +135,9 @@ def parse(data: bytes) -> "tuple[list[Condition], Operations, Operations]":
 
 
 def _parse_list(fields: Document, name: str, read: Callable[[Any, str], Any]) -> list[Any]:
+    """Parses each item of the JSON list `fields[name]` with `read`, which also gets the item's position for error
+    messages.
+    """
     items = fields.get(name, [])
     if not isinstance(items, list):
         _reject(name, "is not a list")
@@ -194,6 +199,9 @@ def _parse_operation(item: Any, where: str) -> "Operation[Any]":
 
 
 def _check_fields(item: Any, where: str, *, required: tuple[str, ...], optional: tuple[str, ...] = ()) -> Document:
+    """Returns `item` if it is a JSON object with all `required` fields and no unknown ones. Raises: `UsageError` that
+    names the position `where`.
+    """
     if not isinstance(item, dict):
         _reject(where, "is not an object")
     known = (*required, *optional)
@@ -207,6 +215,7 @@ def _check_fields(item: Any, where: str, *, required: tuple[str, ...], optional:
 
 
 def _suggestion(name: str, known: tuple[str, ...]) -> str:
+    """Returns ". Did you mean X?" for the word in `known` that is closest to `name`, or an empty string."""
     matches = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
     return f". Did you mean {matches[0]}?" if matches else ""
 
@@ -261,6 +270,7 @@ def _parse_number(value: Any, where: str, lo: int = INT64_MIN, hi: int = INT64_M
 
 
 def _reject(where: str, what: str) -> NoReturn:
+    """Raises a `UsageError` that says `what` is wrong at the position `where` in the transaction."""
     raise click.UsageError(f"{where}: {what}")
 
 
@@ -268,7 +278,9 @@ def _reject(where: str, what: str) -> NoReturn:
 
 
 def result_document(result: "TxnResult", operations: Operations) -> Document:
-    """The outcome: which branch ran, and what its operations gave, in their order."""
+    """Returns a transaction's result as a JSON document: whether its conditions held, and the result of each of
+    `operations`, the branch that ran.
+    """
     results = [
         _operation_document(operation, value) for operation, value in zip(operations, result.results, strict=True)
     ]
@@ -300,7 +312,7 @@ def _operation_document(operation: "Operation[Any]", value: Any) -> Document:
 
 
 def _result_line(result: Document) -> str:
-    """One operation's result for people."""
+    """Formats the JSON result of one operation as a line of text."""
     ((name, body),) = result.items()
     match name:
         case "get":

@@ -1,4 +1,4 @@
-"""`raftcache ttl touch persist`: the TTL of a key that exists."""
+"""`raftcache ttl`, `touch` and `persist`: show, change and remove the TTL of a key."""
 
 import math
 from datetime import datetime

@@ -1,4 +1,4 @@
-"""`raftcache watch`: one line for each change, as it happens."""
+"""`raftcache watch`: prints one line for each change of a key, as it happens."""
 
 from itertools import islice
 from typing import TYPE_CHECKING

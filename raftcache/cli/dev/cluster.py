@@ -1,12 +1,11 @@
-"""A development cluster's life: started, made one, killed and mended node by node, stopped.
+"""Starts, initializes and stops the node processes of a development cluster.
 
-Every node is a process `raftcache serve` of its own, in a session of its own: what the terminal sends (Ctrl-C) reaches the
-command that watches over them, not them.
+Every node is a `raftcache serve` process in its own session, so Ctrl-C reaches only the command that supervises them.
 
 Rules of this file:
-- a process is written down as soon as it is started: whatever happens next, `raftcache dev stop` finds it;
-- every wait has a bound, looks at a condition, and, where it fails, shows the last words of the node's log;
-- these functions run under the lock of the cluster's tag.
+- A process is recorded in the state file as soon as it starts, so `raftcache dev stop` finds it whatever happens next.
+- Every wait polls a condition and has a timeout. If it fails, the error shows the end of the node's log.
+- Callers hold the lock of the cluster's tag.
 """
 
 import json
@@ -35,26 +34,29 @@ from raftcache.errors import Unavailable
 
 HOST = "127.0.0.1"
 PORTS_PER_NODE = 10
-"""Between the first ports of two nodes: 7400, 7410, 7420 are the ones to remember."""
+"""The distance between the first ports of two nodes, which gives the memorable 7400, 7410 and 7420."""
 START_SECONDS = 60.0
-"""For a process to listen: about a second, or a minute where the machine does something else as well."""
+"""Timeout for a node to listen. It takes about a second, or up to a minute on a very busy machine."""
 LEADER_SECONDS = 60.0
 STOP_SECONDS = 20.0
-"""For a clean end: a node hands over for up to 5 s, and then closes its state."""
+"""Timeout for a clean shutdown, in which a node transfers its leaderships for up to 5 s and then closes its state."""
 POLL_SECONDS = 0.05
 RESERVED_SECTIONS = ("node", "listen", "tls")
-"""Of the settings: those that nobody else sets for a node of a development cluster."""
+"""The sections of the settings that `raftcache dev` chooses itself, and that users may not set."""
 LOG_LINES_SHOWN = 8
 RANDOM_PORTS = (10_000, 20_000)
-"""Below those that Linux gives to outgoing connections (from 32768): a node that was killed finds its ports free when it
-comes back."""
+"""The range of `--random-ports`. It lies below Linux's ephemeral ports (from 32768), so a killed node finds its ports
+free when it restarts.
+"""
 
 
 # --- Ports --------------------------------------------------------------------------------------------------------
 
 
 def ports_from(base: int, nodes: int) -> list[tuple[int, int, int]]:
-    """Client, peer and admin port of each node. Raises: `CliError` where there are not so many."""
+    """Returns the client, peer and admin port of each node, counting up from `base`. Raises: `CliError` if they exceed
+    65535.
+    """
     ports = [(first, first + 1, first + 2) for first in range(base, base + nodes * PORTS_PER_NODE, PORTS_PER_NODE)]
     if ports[-1][2] > 65_535:
         raise CliError(f"--base-port {base} is too high for {nodes} nodes", code=ExitCode.USAGE)
@@ -62,7 +64,7 @@ def ports_from(base: int, nodes: int) -> list[tuple[int, int, int]]:
 
 
 def require_free_ports(nodes: Iterable[DevNode]) -> None:
-    """Raises: `CliError` that names the first address in use."""
+    """Checks that all ports of `nodes` are free. Raises: `CliError` that names the first port in use."""
     for node in nodes:
         for purpose, port in _ports_of(node).items():
             if not _is_free(port):
@@ -74,7 +76,7 @@ def require_free_ports(nodes: Iterable[DevNode]) -> None:
 
 
 def random_ports(nodes: int, taken: Collection[int] = ()) -> list[tuple[int, int, int]]:
-    """Free ports, all different."""
+    """Returns a random client, peer and admin port for each node. All are free, distinct, and not in `taken`."""
     found: list[int] = []
     for _ in range(1000):
         port = RANDOM_PORTS[0] + secrets.randbelow(RANDOM_PORTS[1] - RANDOM_PORTS[0])
@@ -86,13 +88,15 @@ def random_ports(nodes: int, taken: Collection[int] = ()) -> list[tuple[int, int
 
 
 def new_node(number: int, ports: tuple[int, int, int]) -> DevNode:
-    """A node that was never started."""
+    """Returns the record of the node `n<number>` with these client, peer and admin ports. It starts no process."""
     client, peer, admin = (f"{HOST}:{port}" for port in ports)
     return DevNode(f"n{number}", client, peer, admin)
 
 
 def add_redis_ports(nodes: list[DevNode], *, random: bool) -> None:
-    """Gives each node the two ports behind its others, or any free ones. A node that has such ports keeps them."""
+    """Assigns a Redis port and a Redis Cluster port to each node that has none: the two after its admin port, or random
+    ones.
+    """
     if random:
         ports = random_ports(len(nodes), [port for node in nodes for port in _ports_of(node).values()])
     else:
@@ -108,7 +112,7 @@ def _ports_of(node: DevNode) -> dict[str, int]:
 
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
-        # As the node will: connections of an earlier process that are still winding down are no hindrance.
+        # Bind as the node will, so that connections in TIME_WAIT do not count.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((HOST, port))
@@ -122,7 +126,9 @@ def _is_free(port: int) -> bool:
 
 
 def spawn(cluster: DevCluster, node: DevNode) -> None:
-    """Starts the node's process on its data as they are, and writes it down. Does not wait."""
+    """Starts a node's process on its existing data, and records it in the state file. It does not wait for the node to
+    listen.
+    """
     directory = cluster.node_directory(node)
     directory.mkdir(parents=True, exist_ok=True)
     ready_file = _ready_file(cluster, node)
@@ -156,24 +162,26 @@ def spawn(cluster: DevCluster, node: DevNode) -> None:
 
 
 def _environment() -> dict[str, str]:
-    """Ours, without what a development cluster decides itself: a node's name, addresses and certificates."""
+    """Returns this process's environment without the variables that would set a node's name, addresses or
+    certificates.
+    """
     own = tuple(f"{ENVIRONMENT_PREFIX}{section.upper()}__" for section in RESERVED_SECTIONS)
     return {name: value for name, value in os.environ.items() if not name.startswith(own)}
 
 
 _children: list[subprocess.Popen[bytes]] = []
-"""What this very command started, to collect it when it ends."""
+"""The node processes that this command has started and not reaped yet."""
 
 
 def reap() -> None:
-    """Collects those of this command's processes that have ended."""
+    """Reaps the child processes that have exited, so that they leave no zombies."""
     for child in list(_children):
         if child.poll() is not None:
             _children.remove(child)
 
 
 def wait_ready(cluster: DevCluster, nodes: Iterable[DevNode]) -> None:
-    """Until the nodes listen. Raises: `CliError` with the log's last lines where one ends instead."""
+    """Waits until `nodes` listen. Raises: `CliError` with the end of its log if a node exits or times out."""
     for node in nodes:
         ready_file = _ready_file(cluster, node)
 
@@ -196,7 +204,7 @@ def _start_failure(cluster: DevCluster, node: DevNode, what: str) -> CliError:
 
 
 def log_tail(log: Path, lines: int = LOG_LINES_SHOWN) -> list[str]:
-    """The end of a log."""
+    """Returns the last `lines` lines of a log file, or one line that says why it cannot be read."""
     try:
         return log.read_text(errors="replace").splitlines()[-lines:]
     except OSError as error:
@@ -204,6 +212,7 @@ def log_tail(log: Path, lines: int = LOG_LINES_SHOWN) -> list[str]:
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
+    """Polls `condition` for up to `seconds`, and returns whether it became true."""
     clock = SystemClock()
     give_up_ns = clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
     while not condition():
@@ -217,14 +226,15 @@ def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
 
 
 def target_of(cluster: DevCluster, seconds: float) -> Target:
-    """How commands reach it."""
+    """Returns the `Target` with which a client reaches this development cluster, with a timeout of `seconds`."""
     return Target(cluster.endpoints, f"the development cluster {cluster.tag!r}", seconds)
 
 
 def start(cluster: DevCluster) -> int:
-    """Starts all nodes, makes them a cluster if they are none, waits until every shard has a leader; the cluster's id.
+    """Starts all nodes, initializes the cluster if it is new, and waits until every shard has a leader. Returns the
+    cluster's id.
 
-    Raises: `CliError`; whatever was started by then is the caller's to stop.
+    Raises: `CliError`. The caller must then stop the nodes that have started.
     """
     for node in cluster.nodes:
         spawn(cluster, node)
@@ -236,9 +246,10 @@ def start(cluster: DevCluster) -> int:
 
 
 def _init_cluster(cluster: DevCluster) -> None:
+    """Sends `Init` to the first node, unless it already belongs to a cluster."""
     first = Target((cluster.nodes[0].client,), "this command", START_SECONDS)
     with AdminClient(first) as admin:
-        # A node that is in a cluster answers; what it says is of no interest yet.
+        # The call succeeds only if the node already belongs to a cluster.
         with suppress(CliError):
             admin.cluster()
             return
@@ -248,7 +259,9 @@ def _init_cluster(cluster: DevCluster) -> None:
 
 
 def wait_leaders(cluster: DevCluster) -> int:
-    """Until every shard has a leader, and all nodes that run answer; the cluster's id. Raises: `CliError`."""
+    """Waits until every shard has a leader and every node responds, and returns the cluster's id. Raises:
+    `CliError`.
+    """
     missing = "no node answers"
     identity = 0
 
@@ -280,11 +293,13 @@ def wait_leaders(cluster: DevCluster) -> int:
 
 
 def stop(cluster: DevCluster) -> None:
-    """Ends all nodes and forgets the cluster: cleanly where the data is kept, at once where it goes anyway."""
+    """Stops all nodes and removes the cluster's state file. Nodes whose data is kept shut down cleanly; the others are
+    killed.
+    """
     processes = [node.process for node in cluster.nodes if node.process is not None]
     if not cluster.ephemeral:
         for process in processes:
-            # A paused process hears nothing until it goes on.
+            # A paused process handles SIGTERM only after SIGCONT.
             send_signal(process, signal.SIGTERM)
             send_signal(process, signal.SIGCONT)
         left = wait_gone(processes, STOP_SECONDS)
@@ -295,7 +310,7 @@ def stop(cluster: DevCluster) -> None:
 
 
 def kill(processes: Iterable[ProcessIdentity]) -> None:
-    """SIGKILL, and waits until they are gone. Raises: `CliError` if they are not."""
+    """Sends SIGKILL to `processes` and waits until they have exited. Raises: `CliError` if some have not."""
     processes = list(processes)
     for process in processes:
         send_signal(process, signal.SIGKILL)
@@ -306,7 +321,7 @@ def kill(processes: Iterable[ProcessIdentity]) -> None:
 
 
 def stop_node(cluster: DevCluster, node: DevNode) -> None:
-    """A clean end of one node: leaderships handed over, state closed. Raises: `CliError`."""
+    """Shuts one node down cleanly with SIGTERM, and waits for it to exit. Raises: `CliError` on a timeout."""
     if node.process is None or not is_alive(node.process):
         return
     send_signal(node.process, signal.SIGTERM)
@@ -320,7 +335,9 @@ def stop_node(cluster: DevCluster, node: DevNode) -> None:
 
 
 def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
-    """What a program wants to know of a cluster that is ready."""
+    """Returns the JSON document that tells scripts that the cluster is ready, with its endpoints and pids. `identity`
+    is the cluster's id.
+    """
     return {
         "event": "ready",
         "tag": cluster.tag,
@@ -346,5 +363,5 @@ def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
 
 
 def write_ready_file(path: Path, document: dict[str, object]) -> None:
-    """The same document, for who waits for a file."""
+    """Atomically writes the cluster's ready document to `path`, for scripts that wait for that file."""
     dev_state.write_file(path, json.dumps({"schema": "raftcache.dev-ready/v1", **document}))

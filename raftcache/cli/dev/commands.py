@@ -1,12 +1,12 @@
-"""`raftcache dev`: a cluster on this machine in one command, and its nodes killed, paused and brought back by name.
+"""`raftcache dev`: starts a cluster on this machine, and kills, pauses and restarts its nodes by name.
 
     raftcache dev ──► in the foreground until Ctrl-C   ─┐
     raftcache dev --detach                             ─┴─► dev ps | logs | kill | pause | resume | start | restart | stop
 
 Rules of this file:
-- it says where the data is and whether it survives, before anybody has written any;
-- a cluster is never left half-started: what does not come up is stopped again;
-- no process and no ephemeral data is left behind by `dev stop`, Ctrl-C or a failed start.
+- The banner says where the data is and whether it is kept, before anybody has written any.
+- A cluster is never left half started: if one node fails to start, all are stopped.
+- `dev stop`, Ctrl-C and a failed start leave no process and no temporary data behind.
 """
 
 import os
@@ -30,19 +30,21 @@ from raftcache.cli.toolkit.output import JSON, note, output_option, table, write
 from raftcache.cli.toolkit.pids import identity_of, is_alive, set_paused
 
 POLL_SECONDS = 0.5
-"""How often the foreground command looks after its nodes."""
+"""How often the foreground command checks whether its nodes are alive."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-"""What tells the foreground command to stop: Ctrl-C, `kill`, a closed terminal."""
+"""The signals that stop a cluster in the foreground: Ctrl-C, `kill`, and a closed terminal."""
 TARGET_VARIABLES = ("RAFTCACHE_ENDPOINTS", "RAFTCACHE_CA", "RAFTCACHE_CERT", "RAFTCACHE_KEY")
-"""With one of them in the environment commands do not find a development cluster."""
+"""The environment variables that point commands at another cluster. If one is set, the banner advises to unset it."""
 NODES_MAX = 9
-"""More would show nothing new, and only be slower on one machine."""
+"""The most nodes of a development cluster. More would show nothing new, and be slow on one machine."""
 DEV_SHARDS_MAX = 256
-"""Each is an environment of its own in every node of this machine; a cluster may have more (`raftcache.ids.SHARDS_MAX`)."""
+"""The most shards of a development cluster, because each replica is an LMDB environment on this machine. A real cluster
+may have more (`raftcache.ids.SHARDS_MAX`).
+"""
 
 
 def tag_option(function: Callable[..., None]) -> Callable[..., None]:
-    """Adds `--tag`; without it, the group's."""
+    """Adds `--tag` to a subcommand of `dev`. If it is not given, the tag of `raftcache dev --tag` applies."""
     return click.option("--tag", help="Name of the development cluster.")(function)
 
 
@@ -111,7 +113,7 @@ def dev(
 
 @dataclass(frozen=True, slots=True)
 class DevOptions:
-    """What was asked for on the command line; None = not said."""
+    """The command-line options of `raftcache dev`. None means that an option was not given."""
 
     nodes: int | None
     shards: int | None
@@ -127,12 +129,15 @@ class DevOptions:
 
 
 def _start_cluster(wanted: DevOptions, *, detach: bool, ready_file: Path | None, output: str) -> None:
+    """Starts a development cluster and announces it. Unless `detach` is set, it then waits for a signal and stops the
+    cluster.
+    """
     from raftcache.cli.dev import cluster as dev_cluster
 
     _check_settings(wanted.settings)
     if ready_file is not None:
         ready_file.unlink(missing_ok=True)
-    # Being told to end while nodes are being started is the same as Ctrl-C: they are stopped again.
+    # Treat SIGTERM and SIGHUP during the start like Ctrl-C, so that the nodes are stopped again.
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
     with locked(wanted.tag):
@@ -145,7 +150,7 @@ def _start_cluster(wanted: DevOptions, *, detach: bool, ready_file: Path | None,
             ending = _open_signal_pipe() if not detach else None
             _announce(cluster, identity, detach=detach, ready_file=ready_file, output=output)
         except BaseException:
-            # Interrupted, too, or unable to say that they are there: nobody is there to look after the nodes.
+            # This includes Ctrl-C and a failure to print the banner. Nobody else would stop the nodes.
             dev_cluster.kill([node.process for node in cluster.nodes if node.process is not None])
             dev_state.forget(cluster)
             raise
@@ -154,6 +159,9 @@ def _start_cluster(wanted: DevOptions, *, detach: bool, ready_file: Path | None,
 
 
 def _announce(cluster: DevCluster, identity: int, *, detach: bool, ready_file: Path | None, output: str) -> None:
+    """Reports that the cluster is ready: in the ready file, as a line of JSON for scripts, and as a banner for
+    people.
+    """
     from raftcache.cli.dev import cluster as dev_cluster
 
     document = dev_cluster.ready_document(cluster, identity)
@@ -170,7 +178,9 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
 
 
 def _open_signal_pipe() -> int:
-    """From here on a signal interrupts nothing half-way: it makes the returned file descriptor readable."""
+    """Installs handlers for the stop signals, and returns a file descriptor that becomes readable when one arrives.
+    From then on a signal interrupts nothing.
+    """
     reader, writer = os.pipe()
 
     def tell(number: int, frame: FrameType | None) -> None:
@@ -182,7 +192,9 @@ def _open_signal_pipe() -> int:
 
 
 def _check_settings(settings: list[str]) -> None:
-    """Raises: `ConfigError` with the nearest name, before anything is started."""
+    """Validates the `--set` assignments before any node starts. Raises: `ConfigError`; `UsageError` for a setting that
+    `raftcache dev` chooses itself.
+    """
     from raftcache.cli.dev.cluster import RESERVED_SECTIONS
     from raftcache.config.load import load, parse_assignment
 
@@ -194,7 +206,9 @@ def _check_settings(settings: list[str]) -> None:
 
 
 def _new_cluster(wanted: DevOptions) -> DevCluster:
-    """The cluster to start, its data directory in place. Raises: `CliError` where one runs already, or a port is in use."""
+    """Returns the description of the cluster to start, and creates its data directory. Raises: `CliError` if it is
+    already running, or a port is in use.
+    """
     from raftcache.cli.dev import cluster as dev_cluster
 
     _clear_stale(wanted.tag)
@@ -232,6 +246,9 @@ def _new_cluster(wanted: DevOptions) -> DevCluster:
 
 
 def _clear_stale(tag: str) -> None:
+    """Removes the state file of an earlier cluster with this tag whose processes are gone. Raises: `CliError` if it is
+    still running.
+    """
     found = dev_state.load(tag)
     if found is None:
         return
@@ -251,7 +268,9 @@ def _clear_stale(tag: str) -> None:
 
 
 def _reuse_cluster(shape: DevCluster, wanted: DevOptions) -> DevCluster:
-    """The cluster as it was made. Raises: `CliError` where something else is asked for now."""
+    """Returns the cluster that was saved in a data directory, ready to be started again. Raises: `CliError` if the
+    options contradict it, or it is already running.
+    """
     first_port = int(shape.nodes[0].client.rpartition(":")[2])
     for option, asked, made in (
         ("--nodes", wanted.nodes, len(shape.nodes)),
@@ -278,12 +297,13 @@ def _reuse_cluster(shape: DevCluster, wanted: DevOptions) -> DevCluster:
 
 
 def _addresses(node: DevNode) -> dict[str, str]:
-    """By the heads of their columns."""
+    """Returns a node's addresses for users, keyed by their column headings."""
     redis = {name.upper(): address for name, address in node.redis.items()}
     return {"CLIENTS": node.client, **redis, "CONSOLE": f"http://{node.admin}/"}
 
 
 def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
+    """Returns the text that greets the user: the nodes' addresses, where the data is, and commands to try."""
     count = len(cluster.nodes)
     stop = "raftcache dev stop" + ("" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}")
     endings = stop if detach else f"Ctrl-C, or {stop}"
@@ -310,7 +330,7 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
     if elsewhere := [name for name in TARGET_VARIABLES if os.environ.get(name)]:
         lines.append(f"    unset {' '.join(elsewhere)}      # set here, and not for this cluster")
     if others and cluster.tag != DEFAULT_TAG:
-        # Left alone, commands find the only cluster there is, or the one without a tag of its own.
+        # Without endpoints, commands find only the default cluster, or the only one that runs.
         lines.append(f"    export RAFTCACHE_ENDPOINTS={endpoints}")
     tag = "" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}"
     if redis := cluster.nodes[0].redis.get("redis"):
@@ -345,7 +365,9 @@ def _kill_suggestion(nodes: int, tag_option: str) -> list[str]:
 
 
 def _supervise(cluster: DevCluster, ending: int) -> None:
-    """Looks after the nodes until a signal comes, or somebody else has stopped the cluster."""
+    """Reports nodes that die, until a signal makes the file descriptor `ending` readable; then it stops the cluster. It
+    returns early if another command has stopped the cluster.
+    """
     from raftcache.cli.dev import cluster as dev_cluster
 
     told: set[object] = set()
@@ -370,11 +392,11 @@ def _supervise(cluster: DevCluster, ending: int) -> None:
 
 
 def _note_if_possible(text: str) -> None:
-    """`note`, to a terminal that may be closed: the nodes end all the same."""
+    """Prints a note to standard error, and ignores a closed terminal: the nodes must be stopped all the same."""
     try:
         note(text)
     except OSError:
-        # Whoever else says something on the way to the end fails no more.
+        # Later writes during the shutdown must not fail either.
         sys.stderr = open(os.devnull, "w")  # noqa: SIM115 - open until the end
 
 
@@ -382,7 +404,9 @@ def _note_if_possible(text: str) -> None:
 
 
 def _choose_tag(ctx: click.Context, tag: str | None) -> str:
-    """The tag that is meant. Raises: `CliError`."""
+    """Returns the tag of the development cluster that a subcommand acts on: the given one, the only one, or the
+    default. Raises: `UsageError` if that is ambiguous.
+    """
     wanted = dev_state.check_tag(tag) if tag else ctx.obj
     if wanted is not None:
         return str(wanted)
@@ -395,7 +419,7 @@ def _choose_tag(ctx: click.Context, tag: str | None) -> str:
 
 
 def _load_cluster(tag: str) -> DevCluster:
-    """The cluster of this tag. Raises: `CliError`."""
+    """Returns the development cluster with this tag. Raises: `CliError` if there is none."""
     cluster = dev_state.load(tag)
     if cluster is None:
         others = dev_state.all_tags()
@@ -487,7 +511,8 @@ def stop(ctx: click.Context, tag: str | None, every: bool, output: str) -> None:
     from raftcache.cli.dev import cluster as dev_cluster
 
     stopped = []
-    # Elsewhere the only cluster is meant; here a `dev stop` too many would delete the data of another one.
+    # Other subcommands fall back to the only cluster. Here, one `dev stop` too many would then delete another cluster's
+    # data.
     for each in dev_state.all_tags() if every else [_choose_tag(ctx, tag or ctx.obj or DEFAULT_TAG)]:
         with locked(each):
             cluster = _load_cluster(each)
@@ -507,7 +532,9 @@ _nodes_argument = click.argument("names", metavar="NODE...", nargs=-1, required=
 def _for_each_node(
     ctx: click.Context, tag: str | None, names: Nodes, act: Callable[[DevCluster, DevNode], str], output: str
 ) -> None:
-    """Does something with nodes of a cluster, under its lock, and says what was done; in JSON, how the cluster is now."""
+    """Calls `act` for each named node while holding the cluster's lock, and prints what it returns. With JSON output it
+    prints the cluster's new state instead.
+    """
     chosen = _choose_tag(ctx, tag)
     with locked(chosen):
         cluster = _load_cluster(chosen)
@@ -520,7 +547,7 @@ def _for_each_node(
 
 
 def _set_paused(node: DevNode, paused: bool) -> None:
-    """Raises: `CliError` where the node is dead."""
+    """Pauses or resumes a node's process. Raises: `CliError` if the node is dead."""
     if node.process is None or not set_paused(node.process, paused):
         raise CliError(f"{node.name} is dead", hint=f"`raftcache dev start {node.name}` brings it back")
 

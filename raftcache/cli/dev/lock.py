@@ -1,6 +1,6 @@
-"""One command at a time changes a development cluster.
+"""The file lock that lets only one command at a time change a development cluster.
 
-A module of its own, because it needs Unix (`fcntl`): commands that only look which clusters there are run anywhere.
+It is a separate module because it needs Unix (`fcntl`), while commands that only read the state files run anywhere.
 """
 
 import contextlib
@@ -14,13 +14,15 @@ from raftcache.cli.toolkit.output import note
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
 LOCK_SECONDS = 90.0
-"""Longer than a start takes; whoever waits for this long waits for something that hangs."""
+"""Timeout for getting the lock. It is longer than a start takes, so after it the holder probably hangs."""
 LOCK_POLL_SECONDS = 0.05
 
 
 @contextlib.contextmanager
 def locked(tag: str) -> Iterator[None]:
-    """Holds the lock of a tag. Raises: `CliError` where another command keeps it."""
+    """Holds the exclusive lock of the development cluster `tag` while the block runs. Raises: `CliError` if another
+    command holds it for too long.
+    """
     directory = state_directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     clock = SystemClock()

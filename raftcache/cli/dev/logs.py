@@ -1,4 +1,4 @@
-"""What the nodes of a development cluster say, put together in the order of time."""
+"""Prints the logs of a development cluster's nodes, merged by time."""
 
 import contextlib
 import json
@@ -14,12 +14,16 @@ from raftcache.cli.toolkit.output import printable
 
 FOLLOW_SECONDS = 0.2
 TAIL_BYTES_PER_LINE = 2_000
-"""More than a line has; what is not read cannot be shown, and a log of a gigabyte is not read for fifty lines."""
+"""A generous estimate of a log line's length. It decides how much of the end of a log is read to find its last
+lines.
+"""
 _HEADER_FIELDS = ("ts", "level", "event", "node", "node_id", "schema")
 
 
 def show(cluster: DevCluster, nodes: list[DevNode], *, lines: int, follow: bool, as_json: bool) -> None:
-    """Writes the last `lines` of each node, oldest first, and then, with `follow`, what comes."""
+    """Prints the last `lines` log lines of each node, oldest first. With `follow` it then prints new lines until it is
+    interrupted.
+    """
     with contextlib.ExitStack() as stack:
         tails = [stack.enter_context(contextlib.closing(LogTail(node.name, cluster.log(node)))) for node in nodes]
         found = [line for tail in tails for line in tail.read_last(lines)]
@@ -30,14 +34,14 @@ def show(cluster: DevCluster, nodes: list[DevNode], *, lines: int, follow: bool,
 
 
 def _write(lines: list[tuple[str, str, str]], *, as_json: bool) -> None:
-    # Stable: what has no time of its own has that of the line before.
+    # The sort is stable, and a line without a timestamp has that of the line before it.
     for _, name, line in sorted(lines, key=lambda each: each[0]):
         click.echo(line if as_json else f"{name}  {format_line(line)}")
 
 
 @dataclass
 class LogTail:
-    """The end of one log, as it grows."""
+    """Reads the end of one node's log file and follows it as it grows, like `tail -f`."""
 
     name: str
     path: Path
@@ -50,7 +54,7 @@ class LogTail:
             self._file.close()
 
     def read_last(self, lines: int) -> list[tuple[str, str, str]]:
-        """The last `lines`: time, node, line."""
+        """Opens the log and returns its last `lines` lines, each as (timestamp, node name, text)."""
         try:
             self._file = self.path.open("rb")
         except FileNotFoundError:
@@ -59,18 +63,21 @@ class LogTail:
         start = max(0, size - lines * TAIL_BYTES_PER_LINE)
         self._file.seek(start)
         found = self.read_new()
-        # Cut within a line.
+        # The first line is probably incomplete.
         found = found[1:] if start else found
         return found[-lines:] if lines else []
 
     def read_new(self) -> list[tuple[str, str, str]]:
-        """Whole lines that were written since."""
+        """Returns the complete lines that were written since the last read, each as (timestamp, node name, text)."""
         if self._file is None:
             return self.read_last(1_000_000) if self.path.exists() else []
         *whole, self._partial = (self._partial + self._file.read()).split(b"\n")
         return [self._with_timestamp(line) for line in whole if line]
 
     def _with_timestamp(self, line: bytes) -> tuple[str, str, str]:
+        """Returns (timestamp, node name, text) for a line. A line that is not JSON gets the timestamp of the previous
+        one.
+        """
         text = printable(line)
         try:
             self._timestamp = str(json.loads(text)["ts"])
@@ -80,7 +87,7 @@ class LogTail:
 
 
 def format_line(line: str) -> str:
-    """A line of the log for people: time, level, event, fields."""
+    """Formats a JSON log line as columns: time, level, event and fields. Any other line is returned unchanged."""
     try:
         record = json.loads(line)
         head = f"{record['ts'][11:23]} {record['level']:7} {record['event']:24}"

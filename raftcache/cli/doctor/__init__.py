@@ -1,1 +1,10 @@
-"""The commands that diagnose a cluster or a machine."""
+"""The commands that diagnose a cluster or a machine.
+
+- `commands`: `raftcache doctor`.
+- `collect`: gathers facts from the nodes of a cluster, or from this machine.
+- `checks`: pure functions that turn those facts into warnings and failures.
+- `support`: `raftcache support bundle`.
+- `support_bundle`: writes the ZIP file of a support bundle.
+
+Nodes only report facts (`NodeFacts`); all checks run in the command. A node removes secrets before it responds.
+"""

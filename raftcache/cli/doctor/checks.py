@@ -1,6 +1,6 @@
-"""The judgements of `raftcache doctor`: pure functions from facts to complaints.
+"""The checks of `raftcache doctor`: pure functions from the facts about nodes to results.
 
-A *failure* costs requests or data, now or at the next restart. A *warning* may be meant, or leaves time.
+A *failure* loses requests or data, now or at the next restart. A *warning* may be intended, or is not urgent.
 """
 
 import statistics
@@ -14,36 +14,44 @@ from raftcache.telemetry.facts import NodeFacts
 OK, WARNING, FAILURE = "ok", "warning", "failure"
 
 SYNC_MS_MAX = 10
-"""etcd asks the same of its disks."""
+"""A disk whose fsync takes more milliseconds than this gets a warning. etcd has the same limit."""
 CLOCK_OFFSET_MS_MAX = 500
-"""NTP keeps clocks a hundred times closer. No write depends on it; times of expiry and the order of events do."""
+"""A clock that is off by more milliseconds than this gets a warning; NTP keeps clocks a hundred times closer. Safety
+does not depend on it, but expiry times and the order of events do.
+"""
 UNFIT_FILE_SYSTEMS = {
     **dict.fromkeys(("tmpfs", "ramfs"), "which a reboot empties"),
     **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3", "9p"), "where locks and memory maps are unreliable"),
     "overlay": "which goes with its container",
 }
+"""The file system types that should not hold a data directory, each with the reason."""
 UNIFORM_SETTINGS = {
     **dict.fromkeys(("raft.tick_ms", "raft.election_timeout_ticks"), FAILURE),
     **dict.fromkeys(("raft.heartbeat_ticks", "storage.map_bytes", "limits.frame_bytes_max"), WARNING),
     **dict.fromkeys(("limits.key_bytes_max", "limits.value_bytes_max", "limits.batch_bytes_max"), WARNING),
 }
+"""The settings that should be equal on all nodes, each with the verdict for a difference."""
 NAMES_SHOWN_MAX = 5
 
 
 @dataclass(slots=True)
 class ExaminedNode:
-    """One node that has answered."""
+    """A node that has reported its facts to `raftcache doctor`."""
 
     name: str
     facts: NodeFacts
     node: str = ""
     offset_ms: tuple[int, int] = (0, 0)
-    """Its clock is ahead of this machine's by something between these two: the answer took time."""
+    """The lower and upper bound of how far the node's clock is ahead of this machine's. They differ by the round-trip
+    time.
+    """
 
 
 @dataclass(slots=True)
 class CheckResult:
-    """One line of the report."""
+    """One line of the doctor's report: the check's name, its verdict (ok, warning or failure), details, advice, and the
+    nodes concerned.
+    """
 
     check: str
     verdict: str
@@ -53,7 +61,11 @@ class CheckResult:
 
 
 def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[CheckResult]:
-    """What was `found` while asking, and all that the facts show. A check without complaint says what it has seen."""
+    """Runs all checks on the facts of `nodes`, and returns their results together with `found`, the results from
+    collecting the facts.
+
+    A check without a complaint gets one "ok" result. Equal results of several nodes are merged.
+    """
     results = found + [
         result for check in (_check_uniform_settings, _check_clocks, _check_connections) for result in check(nodes)
     ]
@@ -74,7 +86,7 @@ def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[Chec
 
 
 def report_text(results: list[CheckResult]) -> str:
-    """A table, with the advice below each complaint."""
+    """Returns the results as a table, with the advice below each warning or failure."""
     rows = []
     for result in results:
         verdict = OK if result.verdict == OK else result.verdict.upper()
@@ -87,11 +99,13 @@ def report_text(results: list[CheckResult]) -> str:
 
 
 def _join_names(names: list[str]) -> str:
+    """Joins the first few names with commas, and adds how many more there are."""
     more = len(names) - NAMES_SHOWN_MAX
     return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def _ok_summaries(nodes: list[ExaminedNode]) -> dict[str, str]:
+    """Returns, by check name, the text to show if that check finds nothing wrong."""
     facts = [node.facts for node in nodes]
     ends = [each.certificates_end_ms for each in facts if each.certificates_end_ms]
     seen = {
@@ -114,6 +128,7 @@ def _ok_summaries(nodes: list[ExaminedNode]) -> dict[str, str]:
 
 
 def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
+    """Yields results for low free space, an unsuitable file system and slow fsyncs."""
     free, floor = facts.disk_free_bytes, facts.settings["storage.disk_free_bytes_min"]
     if free < max(2 * floor, facts.disk_bytes // 10):
         text = f"{free // MIB:,} of {facts.disk_bytes // MIB:,} MiB are free; writes stop at {floor // MIB:,} MiB"
@@ -130,6 +145,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
+    """Yields results for a node that is short of file descriptors or memory."""
     connections, advice = facts.settings["limits.connections_max"], "raise LimitNOFILE, or `ulimit -Hn`"
     if facts.files_open > facts.files_max * 0.9:
         yield CheckResult("limits", FAILURE, f"{facts.files_open:,} of {facts.files_max:,} files are open", advice)
@@ -144,6 +160,7 @@ def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
+    """Yields results for expiring certificates, unsafe settings and the interpreted build."""
     settings = facts.settings
     for notice in facts.certificate_notices:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING
@@ -168,7 +185,9 @@ def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def describe_differences(values: list[tuple[str, object]]) -> str:
-    """Which node has which value; empty if all have the same."""
+    """Takes (node name, value) pairs and returns text such as "1 on n1; 2 on n2, n3". Returns an empty string if all
+    values are equal.
+    """
     names: dict[object, list[str]] = {}
     for name, value in values:
         names.setdefault(value, []).append(name)
@@ -176,13 +195,16 @@ def describe_differences(values: list[tuple[str, object]]) -> str:
 
 
 def _check_uniform_settings(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
+    """Yields a result for each setting that should be equal on all nodes and is not."""
     for setting, verdict in UNIFORM_SETTINGS.items():
         if told := describe_differences([(node.name, node.facts.settings[setting]) for node in nodes]):
             yield CheckResult("config", verdict, f"{setting} is {told}", "give all nodes the same value")
 
 
 def _check_clocks(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
-    """Against the median, and only by what slow answers cannot explain."""
+    """Yields a warning for each node whose clock differs from the median by more than the limit, after allowing for
+    round-trip times.
+    """
     if not nodes:
         return
     median_lo, median_hi = (statistics.median_low(node.offset_ms[end] for node in nodes) for end in (0, 1))
@@ -195,6 +217,7 @@ def _check_clocks(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
 
 
 def _check_connections(nodes: list[ExaminedNode]) -> Iterator[CheckResult]:
+    """Yields a failure for each node that has no connection to another running node."""
     running = {node.node: node.name for node in nodes}
     for node in nodes:
         if missed := [running[other] for other in node.facts.unreachable if other in running]:

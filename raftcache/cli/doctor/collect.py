@@ -1,4 +1,4 @@
-"""Collects what `raftcache doctor` judges: from the nodes of a running cluster, or from this machine."""
+"""Collects the facts that `raftcache doctor` checks, from the nodes of a running cluster or from this machine."""
 
 import os
 import socket
@@ -30,14 +30,18 @@ from raftcache.net.addresses import parse_address
 from raftcache.telemetry.facts import NodeFacts
 
 SETTLE_SECONDS = 2.0
-"""A node that has just started is connected to all others by then."""
+"""How long to wait before a missing connection is checked again. A node that has just started connects to all others
+within this time.
+"""
 DIAL_SECONDS = 2.0
 DIALS_MAX = 32
-"""At once: behind a firewall each takes its whole time."""
+"""The number of nodes whose ports are probed at once. Behind a firewall each probe takes its whole timeout."""
 
 
 def check_cluster(admin: AdminClient, cluster: Cluster) -> list[CheckResult]:
-    """A node that cannot be examined is a result like any other."""
+    """Examines every node of a running cluster and returns the doctor's results. A node that does not respond gives a
+    failed result, not an exception.
+    """
     nodes, silent = _examine_all(admin, cluster)
     if {node.node for node in nodes} & {other for node in nodes for other in node.facts.unreachable}:
         time.sleep(SETTLE_SECONDS)
@@ -50,6 +54,7 @@ def check_cluster(admin: AdminClient, cluster: Cluster) -> list[CheckResult]:
 
 
 def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[ExaminedNode], list[CheckResult]]:
+    """Asks each node for its facts. Returns the nodes that responded, and a failed result for each of the others."""
     nodes, silent = [], []
     for node in sorted(cluster.nodes, key=lambda each: each.name):
         name, asked_ms = node_name(cluster, node.node), SystemClock().wall_ms()
@@ -64,7 +69,9 @@ def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[ExaminedNod
 
 
 def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = False) -> admin_pb2.ExamineNodeResponse:
-    """The node's answer, or why there is none."""
+    """Returns the facts that `node` reports, and its metrics if `metrics` is set. If the node cannot be asked, the
+    response's `error` says why.
+    """
     if not node.alive:
         return admin_pb2.ExamineNodeResponse(error="no answer")
     try:
@@ -75,6 +82,7 @@ def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = Fa
 
 
 def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
+    """Yields the results that follow from the cluster's status: problems, fault tolerance and unfinished upgrades."""
     if cluster.problems:
         first, *more = cluster.problems
         yield CheckResult(
@@ -94,7 +102,9 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
 
 
 def _check_ports_reachable(node: admin_pb2.Node) -> list[CheckResult]:
-    """Only warnings: this machine may be meant to reach one node only."""
+    """Returns a warning for each client or admin address of `node` that this machine cannot connect to. It is no
+    failure, because a firewall may be meant to allow only one node.
+    """
     found = []
     for port, address in (("client", node.client_address), ("admin", node.admin_address)):
         try:
@@ -108,7 +118,9 @@ def _check_ports_reachable(node: admin_pb2.Node) -> list[CheckResult]:
 
 
 def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[CheckResult]:
-    """Whether a node with these settings would start here, and run well."""
+    """Returns the doctor's results for this machine: whether a node would start and run well with the settings file
+    `path` and the `--set` assignments.
+    """
     # Only a machine that runs nodes has the server's libraries.
     from raftcache.server.system.memory import MemoryMonitor
     from raftcache.server.system.process_count import plan_host, require_all_members, usable_cores
@@ -139,6 +151,7 @@ def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[Check
 
 
 def _check_ports_free(listen: ListenSection) -> Iterator[CheckResult]:
+    """Yields a failure for each address in `listen` that cannot be bound."""
     for port in ("client", "peer", "admin", "redis", "redis_cluster"):
         if address := getattr(listen, port):
             try:

@@ -1,4 +1,4 @@
-"""`raftcache doctor`: finds what will cause trouble, before it does."""
+"""`raftcache doctor`: checks a cluster or this machine for conditions that will cause trouble."""
 
 import sys
 from dataclasses import asdict

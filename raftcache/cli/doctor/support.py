@@ -1,4 +1,4 @@
-"""`raftcache support`: what somebody else needs in order to help."""
+"""`raftcache support`: collects diagnostics for a bug report."""
 
 from pathlib import Path
 

@@ -1,8 +1,9 @@
-"""The files of a support bundle.
+"""Writes a support bundle: a ZIP file with the status, events, jobs, facts and metrics of a cluster.
 
 Rules of this file:
-- a bundle is made of the admin service's answers only. No file is read, and nodes hide secrets before they answer;
-- it is needed when things are broken: a part that cannot be had is named in the manifest, and the rest is written.
+- A bundle holds only responses of the admin service. No file is read, and nodes hide secrets before they respond.
+- It is needed when things are broken, so a part that cannot be fetched is listed in the manifest, and the rest is
+  written.
 """
 
 import json
@@ -26,16 +27,20 @@ from raftcache.telemetry.events import LIMIT_MAX
 from raftcache.version import VERSION
 
 BundleFiles = Iterator[tuple[str, str]]
-"""Names and contents."""
+"""The files of one part of a support bundle, as (name, content) pairs that are fetched on demand."""
 
 
 def default_path() -> Path:
-    """In the working directory, by the time."""
+    """Returns a file name for a bundle in the working directory, with the current time in it."""
     return Path(f"raftcache-support-{re.sub('[-:]', '', format_timestamp(SystemClock().wall_ms())[:19])}Z.zip")
 
 
 def write_bundle(path: Path, admin: AdminClient) -> dict[str, str]:
-    """Returns the missing parts, with reasons. Never replaces a file. Raises: `OSError`; `CliError` if no node answers."""
+    """Writes a support bundle to the new file `path`. Returns the parts that could not be fetched, each with the
+    reason.
+
+    Raises: `OSError`, also if the file exists; `CliError` if no node responds.
+    """
     cluster = admin.cluster()
     parts = {"status": _status_files(admin, cluster), "events": _event_files(admin), "ops": _job_files(admin)}
     for node in cluster.nodes:
@@ -51,6 +56,9 @@ def write_bundle(path: Path, admin: AdminClient) -> dict[str, str]:
 
 
 def _write_parts(archive: ZipFile, parts: dict[str, BundleFiles]) -> dict[str, str]:
+    """Writes the files of all parts and a manifest into `archive`. Returns the parts that failed, each with the
+    reason.
+    """
     missing = {}
     for part, files in parts.items():
         try:
@@ -76,7 +84,7 @@ def _event_files(admin: AdminClient) -> BundleFiles:
 
 
 def _job_files(admin: AdminClient) -> BundleFiles:
-    """The open ones are part of the status."""
+    """Yields the file with the jobs that have ended. Open jobs are part of the status."""
     found = admin.query("ListOps", admin_pb2.ListOpsRequest(ended=True), admin_pb2.ListOpsResponse)
     yield "ops-history.json", json.dumps([job_document(op) for op in found.ops], indent=1)
 

@@ -1,4 +1,4 @@
-"""`raftcache certs`: a certificate authority for trying TLS out, and for deployments that one person looks after."""
+"""`raftcache certs`: a simple certificate authority, for trying out TLS and for small deployments."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING

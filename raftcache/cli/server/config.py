@@ -73,9 +73,9 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
 
 
 def check_certificates(settings: "Config") -> None:
-    """Reads the certificates that the settings name. Raises: `ConfigError`."""
+    """Checks that the TLS files which `settings` names can be loaded. Raises: `ConfigError`."""
     if settings.tls.client_cert or settings.tls.peer_cert:
-        # Its library comes with the server, and only who has certificates needs it.
+        # This needs `cryptography`, which only the server extra installs.
         from raftcache.server.system.tls_files import check_tls_files as check_files
 
         check_files(settings.tls)

@@ -1,10 +1,10 @@
-"""`raftcache serve`: one node, or the supervisor of several, from the settings to a clean end on SIGTERM.
+"""`raftcache serve`: runs one node, or the supervisor of several, until SIGTERM.
 
 Rules of this file:
-- standard output gets one line of JSON, when the node listens; the log goes to standard error;
-- what is wrong with the settings ends with `USAGE`, what goes wrong later with `FAILURE`: a supervisor need not restart the
-  first;
-- the server is imported when it runs, and nothing else of this package with it: a restart must be quick.
+- Standard output gets one line of JSON when the node listens. The log goes to standard error.
+- Invalid settings exit with `USAGE`, and later errors with `FAILURE`, so that a service manager knows when a restart is
+  useless.
+- The server is imported only when the command runs, and no other command with it, because a restart must be fast.
 """
 
 import contextlib
@@ -42,7 +42,7 @@ FLAGS = {
     "log_level": "log.level",
     "log_format": "log.format",
 }
-"""The settings that have a flag of their own; all others are set with --set."""
+"""The settings that have their own flag, by the flag's parameter name. All others are set with `--set`."""
 
 
 @click.command()
@@ -98,7 +98,7 @@ def serve(
     if insecure:
         given["tls.insecure"] = True
     if ready_file is not None:
-        # One of an earlier run would be believed.
+        # A file from an earlier run would announce the node too early.
         ready_file.unlink(missing_ok=True)
     given |= dict(parse_assignment(text) for text in assignments)
     config = load(path=config_path, environ=os.environ, flags=given)
@@ -117,12 +117,13 @@ def serve(
     try:
         run()
     except RaftCacheError as error:
-        # A supervisor need not try again on a directory that is a copy, or another cluster's.
+        # A restart does not help if the data directory is a stale copy, or belongs to another cluster.
         code = ExitCode.USAGE if isinstance(error, IdentityMismatch) else ExitCode.FAILURE
         raise CliError(error.message, code=code) from error
 
 
 def _run_alone(config: "Config", ready_file: Path | None) -> None:
+    """Runs the host's only node in this process until it stops."""
     from raftcache.server.process import NodeProcess, main_loop
 
     gc.enable()
@@ -130,6 +131,9 @@ def _run_alone(config: "Config", ready_file: Path | None) -> None:
 
 
 def _run_supervised(host: "Config", number: int) -> None:
+    """Runs node `number` of a host with several nodes, as a child of the supervisor. `host` holds the settings of the
+    whole host.
+    """
     from raftcache.config.processes import HostedNode
     from raftcache.server.process import NodeProcess, main_loop
     from raftcache.server.supervisor import follow_supervisor
@@ -145,6 +149,7 @@ def _run_supervised(host: "Config", number: int) -> None:
 
 
 def _plan_host(config: "Config") -> "Config":
+    """Returns the settings with the number of node processes chosen from this machine's cores and memory."""
     from raftcache.clock import SystemClock
     from raftcache.server.system.memory import MemoryMonitor
     from raftcache.server.system.process_count import plan_host, usable_cores
@@ -154,6 +159,9 @@ def _plan_host(config: "Config") -> "Config":
 
 
 def _supervise(host: "Config", ready_file: Path | None) -> None:
+    """Runs the supervisor, which keeps one child process running for each node of the host. Raises: `CliError` if nodes
+    have failed.
+    """
     import asyncio
 
     from raftcache.server.supervisor import Supervisor
@@ -166,13 +174,16 @@ def _supervise(host: "Config", ready_file: Path | None) -> None:
 
 
 def _prepare_process() -> None:
-    """What a process is to be sure of before it opens files and serves for months."""
-    # Operators send these to have files read again or a log reopened. By default each of them ends a process, and the node
-    # has something to do for SIGHUP only when it runs.
+    """Prepares the process for a long run: ignores stray signals, makes sure that descriptors 0 to 2 are open, and
+    enables stack dumps on crashes.
+    """
+    # Operators send these signals to reload files or reopen a log, and by default each ends the process. The node
+    # installs its SIGHUP handler later.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # The supervisor has held it back until now.
-    # Started with a standard stream closed (`2>&-`), a segment of the log would get that number, and our words for people.
+    # If a standard stream is closed (`2>&-`), a log segment could get its descriptor, and messages would be written
+    # into it.
     for descriptor in range(3):
         try:
             os.fstat(descriptor)
@@ -183,7 +194,9 @@ def _prepare_process() -> None:
 
 
 def _open_crash_output() -> int:
-    """Standard error once more, such that writing never waits: a full pipe that nobody reads must not keep a crashed node alive."""
+    """Returns a non-blocking descriptor of standard error for crash dumps, so that a full pipe cannot keep a crashed
+    node alive.
+    """
     try:
         return os.open("/dev/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
     except OSError:
@@ -191,7 +204,9 @@ def _open_crash_output() -> int:
 
 
 def _speed_up_imports() -> None:
-    """Half of a quick restart is imports: some 600 modules, two thirds of a second."""
+    """Makes the import of the server faster. Its 600 modules take two thirds of a second, which is half of a
+    restart.
+    """
     # structlog imports rich, where that is installed, for tracebacks in colour, which a node never prints: 50 ms.
     sys.modules.setdefault("rich", None)  # type: ignore[arg-type] # that is how an import is refused
     # Nothing that is imported becomes garbage. The node collects, and freezes, once when it has recovered.
@@ -199,6 +214,9 @@ def _speed_up_imports() -> None:
 
 
 def _announce_ready(addresses: "ListenAddresses", ready_file: Path | None) -> None:
+    """Announces that the node listens: writes its addresses as a line of JSON to `ready_file` and, if that does not
+    block, to standard output.
+    """
     document: dict[str, Any] = {
         "schema": "raftcache.ready/v1",
         "event": "ready",

@@ -1,4 +1,4 @@
-"""`raftcache verify`: what is damaged in a data directory, what it has lost, and what to do."""
+"""`raftcache verify`: reports what is damaged or lost in a data directory, and what to do about it."""
 
 from dataclasses import asdict
 from typing import TYPE_CHECKING

@@ -1,7 +1,7 @@
-"""`raftcache log dump`: the entries in a node's write-ahead log, with their commands.
+"""`raftcache log dump`: prints the entries of a node's write-ahead log with their commands.
 
-Operations are shown field by field, so a new one needs nothing here. Of bytes that are not known to be keys only the size is
-shown, unless asked for: dumps end up in bug reports.
+Operations are printed field by field, so a new operation needs no code here. Dumps end up in bug reports, so bytes that
+are not known to be keys are shown only by their size, unless `--values` is given.
 """
 
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 KEY_FIELDS = frozenset({"key", "keys", "lo", "hi", "name", "lock"})
 PAGE_BYTES = 1 << 20
-"""Entries in memory at once."""
+"""The most bytes of log entries that are held in memory at once."""
 
 
 @click.group()
@@ -79,7 +79,9 @@ def dump(
 
 
 def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> "Iterator[tuple[int, str, LogEntry]]":
-    """With shard and status. Raises: `CliError`."""
+    """Yields (shard, status, entry) for the log entries whose index is in `wanted`, of one shard or of all. Raises:
+    `CliError` if the log has no such shard.
+    """
     logs = [each for each in found.logs.values() if shard in (None, each.shard)]
     if shard is not None and not logs:
         raise CliError(f"this log has no replica of shard {shard}", code=ExitCode.NOT_FOUND)
@@ -94,6 +96,9 @@ def _read_entries(found: "WalInspection", shard: int | None, wanted: range) -> "
 
 
 def _decode_commands(entry: "LogEntry") -> list[object]:
+    """Returns the operations, or the Raft configuration, that a log entry holds. An undecodable entry gives one
+    placeholder with the reason.
+    """
     from raftcache.raft.configuration import decode_configuration
     from raftcache.raft.messages import EntryKind
     from raftcache.statemachine.codec import PutRun, decode_batch
@@ -108,7 +113,9 @@ def _decode_commands(entry: "LogEntry") -> list[object]:
 
 
 def _to_json(value: object, name: str, values: bool) -> Any:
-    """The field `name` as JSON, without the fields that have their defaults."""
+    """Converts `value`, the content of an operation's field `name`, to JSON. It omits fields that have their defaults,
+    and replaces bytes other than keys by their size unless `values` is set.
+    """
     if isinstance(value, bytes):
         return bytes_document(value) if values or name in KEY_FIELDS else {"bytes": len(value)}
     if isinstance(value, (list, tuple)):
@@ -125,7 +132,7 @@ def _to_json(value: object, name: str, values: bool) -> Any:
 
 
 def _to_text(document: Any) -> str:
-    """The same for people."""
+    """Formats the JSON form of an operation as compact text, such as `Put(key='a', value=<5 bytes>)`."""
     match document:
         case {"type": kind, **rest}:
             return f"{kind}({', '.join(f'{name}={_to_text(value)}' for name, value in rest.items())})"

@@ -1,1 +1,14 @@
-"""What all commands share: options, connections, output and exit codes."""
+"""What all commands share. Nothing here imports a command.
+
+- `options`: options and argument parsers: the target cluster, timeouts, sizes and keys.
+- `ttl_options`: the options that set the TTL of a key.
+- `endpoints`: chooses the default endpoints of a command.
+- `connect`: opens a client for the commands on keys, and completes keys in a shell.
+- `admin_client`: a client of the admin service that fails over between nodes.
+- `output`: tables, JSON, timestamps and the escaping of bytes.
+- `progress`: threads, rate limit and progress bar of a long transfer.
+- `exits`: the exit codes, and the error that carries one.
+- `failures`: maps raftcache's errors to exit codes and hints.
+- `dev_state`: the state files of development clusters.
+- `pids`: identifies and signals processes safely although pids are reused.
+"""

@@ -1,11 +1,12 @@
-"""The admin service as commands use it: any node will do, and the next one is asked where one does not answer.
+"""A client of the admin service that fails over between nodes.
 
 Rules of this file:
-- every call of the service may be repeated (see `admin.proto`), so a node that does not answer costs a try and nothing else;
-- a node that answers may be cut off from the others. Its view of the cluster is used only if no endpoint has a wider one;
-- a `CliError` of the transport ends here: what leaves is a `RaftCacheError`, the node's own where it sent one;
-- the deadline is one for all tries together;
-- what is changed is the cluster that was looked at: a node of another one refuses.
+- Every admin call is idempotent (see `admin.proto`), so a call that gets no response is sent to the next node.
+- A node that responds may be partitioned from the others. Its view of the cluster is used only if no other endpoint
+  sees more.
+- Transport failures end here. Callers get a `CliError` or a `RaftCacheError`, which is the node's own if it sent one.
+- All attempts of a call share one deadline.
+- Once a node has told the cluster's id, every call carries it, and a node of another cluster refuses the call.
 """
 
 from __future__ import annotations
@@ -32,34 +33,43 @@ if TYPE_CHECKING:
     from raftcache.cli.toolkit.options import Target
 
 RESPONSE_SECONDS_MAX = 3.0
-"""For one node to answer while there are others to ask: twice what it waits for nodes that are down itself."""
+"""Timeout of a call to one node while other endpoints are left to try. It is twice as long as that node itself waits
+for nodes that are down.
+"""
 
 ENDPOINT_CHOICE_SECONDS = 5.0
-"""For how long the endpoint with the widest view is relied on. A command that waits for longer compares the views again."""
+"""How long the endpoint that sees most of the cluster stays preferred. After that, the endpoints are compared again."""
 
 STARTUP_WAIT_SECONDS = 5.0
-"""For nodes that were started just before the command, as scripts do, to answer. They take about one."""
+"""How long a command waits for nodes that a script has started just before it. A node takes about one second to
+start.
+"""
 RETRY_PAUSE_SECONDS = 0.2
 
 _NODE_LOCAL_REASONS = frozenset({DeadlineExpired.reason, Unavailable.reason})
-"""Reasons for which a node that is cut off, removed or stopping refuses a change that another node may make."""
+"""Error reasons with which a partitioned, removed or stopping node refuses a change that another node could make."""
 
 Response = TypeVar("Response", bound=Message)
 Value = TypeVar("Value")
 
 
 class AdminClient:
-    """Asks the nodes of one cluster, in turn. A context manager."""
+    """A blocking client of the admin service, which tries a cluster's endpoints one after the other until a node
+    responds.
+
+    Use it as a context manager. All calls share one deadline, `target.timeout` seconds after construction, except
+    `query` and `call_with_retries`, which start a new one.
+    """
 
     def __init__(self, target: Target, cluster: int = 0) -> None:
         require_cluster(target)
         self._target = target
         self._endpoints = list(target.endpoints)
         self._cluster = str(cluster or "")
-        """Which one is meant; empty until a node has said it."""
+        """The id of the cluster that calls are meant for, in decimal; empty until a node has told it."""
         self._clock = SystemClock()
         self._chosen_until_ns = 0
-        """Until when the first of `_endpoints` counts as the one with the widest view."""
+        """The monotonic time until which the first of `_endpoints` counts as the one that sees most of the cluster."""
         self._deadline_ns = self._clock.monotonic_ns() + int(target.timeout * NS_PER_SECOND)
         self._transport = BlockingTransport(ClientOptions(endpoints=target.endpoints, tls=target.tls))
 
@@ -73,11 +83,15 @@ class AdminClient:
 
     @property
     def seconds_left(self) -> float:
-        """Until the deadline; never negative."""
+        """The seconds until this client's deadline; 0 once it has passed."""
         return max(0.0, (self._deadline_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
 
     def retry_during_startup(self, ask: Callable[[], Value], longer_seconds: float = 0.0) -> Value:
-        """What `ask` returns; it is called again while a node does not answer that may be starting. Raises: as `ask` in the end."""
+        """Calls `ask` and returns its result, retrying for a few seconds while the cluster is unavailable, because its
+        nodes may still be starting.
+
+        `longer_seconds` extends the retries. Raises: the last error of `ask`.
+        """
         give_up = max(0.0, self.seconds_left - STARTUP_WAIT_SECONDS - longer_seconds)
         while True:
             try:
@@ -109,53 +123,57 @@ class AdminClient:
         return widest
 
     def locate(self, key: bytes) -> admin_pb2.LocateKeyResponse:
-        """A key's slot and shard."""
+        """Returns the slot of `key` and the shard that owns the slot."""
         return self._read_metadata("LocateKey", admin_pb2.LocateKeyRequest(key=key), admin_pb2.LocateKeyResponse)
 
     def init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
-        """Makes a cluster of the first endpoint's node and others."""
+        """Creates a cluster from the node at the first endpoint and the peers that `request` names."""
         return self._change("Init", request, admin_pb2.InitResponse)
 
     def join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
-        """Takes a node in."""
+        """Adds a running node that belongs to no cluster to this one."""
         return self._change("JoinNode", request, admin_pb2.JoinNodeResponse)
 
     def replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
-        """Gives a node a successor."""
+        """Submits the jobs that move all replicas of the given nodes to a fresh node or host."""
         return self._change("ReplaceNode", request, admin_pb2.ReplaceNodeResponse)
 
     def remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
-        """Lets a node go."""
+        """Removes a node that holds no replicas from the cluster."""
         return self._change("RemoveNode", request, admin_pb2.RemoveNodeResponse)
 
     def change_replicas(self, request: admin_pb2.ChangeReplicasRequest) -> admin_pb2.ChangeReplicasResponse:
-        """Begins a change of a shard's members."""
+        """Submits a job that adds, removes, moves or promotes one replica of a shard."""
         return self._change("ChangeReplicas", request, admin_pb2.ChangeReplicasResponse)
 
     def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
-        """Files an op for some nodes."""
+        """Submits a job that drains, undrains, labels or decommissions nodes."""
         return self._change("ChangeNodes", request, admin_pb2.ChangeNodesResponse)
 
     def jobs(self, *, ended: bool) -> list[admin_pb2.Op]:
-        """The open ops, or the history."""
+        """Returns the jobs that are still open, or with `ended` those that have ended."""
         return list(
             self._read_metadata("ListOps", admin_pb2.ListOpsRequest(ended=ended), admin_pb2.ListOpsResponse).ops
         )
 
     def job(self, name: str, *, steps: bool = False) -> admin_pb2.GetOpResponse:
-        """The op with this number or key, if there is one."""
+        """Returns the job with this number or idempotency key. The response has no job if the cluster knows none.
+        `steps` also asks for the progress of each shard.
+        """
         return self._read_metadata("GetOp", admin_pb2.GetOpRequest(name=name, steps=steps), admin_pb2.GetOpResponse)
 
     def cancel_job(self, request: admin_pb2.CancelOpRequest) -> admin_pb2.Op:
-        """Stops an op."""
+        """Cancels a job and returns it in its new state."""
         return self._change("CancelOp", request, admin_pb2.CancelOpResponse).op
 
     def transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
-        """Hands a shard's lead over."""
+        """Transfers the leadership of a shard to another voter."""
         return self._change("TransferLeader", request, admin_pb2.TransferLeaderResponse)
 
     def raise_feature_level(self, request: admin_pb2.RaiseFeatureLevelRequest) -> admin_pb2.RaiseFeatureLevelResponse:
-        """Allows what all nodes understand since the last upgrade."""
+        """Raises the cluster's feature level, which enables the formats and features that all nodes support after an
+        upgrade.
+        """
         return self._change("RaiseFeatureLevel", request, admin_pb2.RaiseFeatureLevelResponse)
 
     def change_setting(self, request: admin_pb2.ChangeSettingRequest) -> admin_pb2.ChangeSettingResponse:
@@ -163,32 +181,38 @@ class AdminClient:
         return self._change("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
 
     def create_namespace(self, name: str, settings: admin_pb2.NamespaceSettings) -> str:
-        """Returns what was done, in words; so do the next two."""
+        """Creates a namespace, and returns a sentence that describes the change."""
         request = admin_pb2.CreateNamespaceRequest(name=name, settings=settings)
         return self._change("CreateNamespace", request, admin_pb2.CreateNamespaceResponse).description
 
     def change_namespace(self, name: str, settings: admin_pb2.NamespaceSettings) -> str:
-        """Changes the settings that are set."""
+        """Changes those settings of a namespace that are present in `settings`, and returns a sentence that describes
+        the change.
+        """
         request = admin_pb2.ChangeNamespaceRequest(name=name, settings=settings)
         return self._change("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse).description
 
     def drop_namespace(self, name: str) -> str:
-        """Drops it with all its keys."""
+        """Drops a namespace with all its keys, and returns a sentence that describes the change."""
         request = admin_pb2.DropNamespaceRequest(name=name)
         return self._change("DropNamespace", request, admin_pb2.DropNamespaceResponse).description
 
     def namespaces(self, name: str) -> list[admin_pb2.Namespace]:
-        """One namespace, or all without a name."""
+        """Returns the namespace `name` with its settings and statistics, or all namespaces if `name` is empty."""
         request = admin_pb2.ListNamespacesRequest(name=name)
         return list(self._read_metadata("ListNamespaces", request, admin_pb2.ListNamespacesResponse).namespaces)
 
     def query(self, name: str, request: Message, response: type[Response]) -> Response:
-        """A call that changes nothing. It has the whole timeout to itself, and each node is asked once."""
+        """Calls the read-only admin method `name` with a fresh deadline, trying each endpoint once. `response` is the
+        type of the result.
+        """
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         return self._read_metadata(name, request, response)
 
     def call_with_retries(self, name: str, request: Message, response: type[Response]) -> Response:
-        """One of the many calls of a long command. It has the whole timeout to itself, and is repeated while that may help."""
+        """Calls the admin method `name` with a fresh deadline, and retries until then while no node responds. Long
+        commands, such as a backup, use it for each of their calls.
+        """
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         while True:
             try:
@@ -203,7 +227,9 @@ class AdminClient:
     # --- Asking -------------------------------------------------------------------------------------------------------
 
     def _read(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Asks one node after the other, until one answers; that one is asked first from then on."""
+        """Sends a call to one endpoint after the other and returns the first response. That endpoint is tried first
+        from then on.
+        """
         failed: list[CallFailure] = []
         for endpoint in list(self._endpoints):
             last = endpoint == self._endpoints[-1]
@@ -229,15 +255,19 @@ class AdminClient:
         return self._read(name, request, response)
 
     def _prefer(self, endpoint: str) -> None:
+        """Moves `endpoint` to the front of the list, so that later calls try it first."""
         self._endpoints.remove(endpoint)
         self._endpoints.insert(0, endpoint)
 
     def _change(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Asks one node after the other, until one makes the change or refuses it for a reason that holds on every node.
+        """Sends a call that changes the cluster to one endpoint after the other, until a node makes the change or
+        refuses it for a reason that holds on every node.
 
-        A node may take as long as the whole deadline to answer. Commands look at the cluster before they change it, so the first
-        endpoint is the one with the widest view. A node waits only some seconds for the catalog; then the next node is asked, or
-        the same one again, while there is time for a definite answer.
+        A node may take the whole deadline to respond. Commands read the cluster's status before they change it, so the
+        first endpoint is the one that sees most of it. A node waits only a few seconds for the catalog; then the next
+        node is tried, or the same one again, while there is time for a definite response.
+
+        Raises: `OutcomeUnknown` if the call timed out and the change may be under way.
         """
         while True:
             failed: list[CallFailure] = []
@@ -264,7 +294,9 @@ class AdminClient:
     def _call(
         self, endpoint: str, name: str, request: Message, response: type[Response], seconds: float
     ) -> Response | CallFailure:
-        """One call to one node."""
+        """Sends one call to one endpoint with a timeout of `seconds`. Returns the response or the failure; it does not
+        raise.
+        """
         method = UnaryMethod(f"/raftcache.admin.v1.AdminService/{name}", response.FromString)
         answer: Response | CallFailure = self._transport.call(
             ClientCall(endpoint, method, request, seconds, self._cluster, can_fail_over=endpoint != self._endpoints[-1])
@@ -272,8 +304,11 @@ class AdminClient:
         return answer
 
     def _no_response_error(self, failed: list[CallFailure]) -> CliError | Unauthenticated:
+        """Returns the error to raise after a call has failed on every endpoint. Its message lists the distinct
+        reasons.
+        """
         if all(failure.reason == Unavailable.reason and not failure.unreachable for failure in failed):
-            # They did answer.
+            # The nodes did respond, so the addresses are right.
             return CliError(failed[0].error.message, code=ExitCode.UNAVAILABLE)
         reasons = "; ".join(dict.fromkeys(failure.error.message for failure in failed))
         if any(failure.reason == Unauthenticated.reason for failure in failed):

@@ -1,12 +1,12 @@
-"""What `raftcache dev` remembers between commands: one small file for each development cluster.
+"""The state that `raftcache dev` keeps between commands: two small files for each development cluster.
 
-    $XDG_STATE_HOME/raftcache/dev/TAG.json      while the cluster runs: its nodes, their processes, where the data is
-    DATA_DIR/dev.json                           as long as the data: its shape, so that it is started as it was made
+    $XDG_STATE_HOME/raftcache/dev/TAG.json      the state file, while the cluster runs: nodes, processes, data directory
+    DATA_DIR/dev.json                           the layout, as long as the data exists: nodes, ports, number of shards
 
 Rules of this file:
-- a file appears whole or not at all (written beside, then renamed), and changes under the lock of its tag only (`lock`);
-- a process is recorded with its start (`processes`), so that the file may be as old as it likes;
-- a data directory is deleted only if it was made by us for a cluster whose data is ephemeral, which its own file says.
+- A file is replaced atomically, and only under the lock of its tag (`raftcache.cli.dev.lock`).
+- A process is recorded with its start time (`pids`), so a stale file never leads to another process.
+- A data directory is deleted only if its own layout file says that it is temporary.
 """
 
 import contextlib
@@ -31,20 +31,20 @@ _TAG = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 @dataclass(slots=True)
 class DevNode:
-    """One node of a development cluster."""
+    """One node of a development cluster: its name, its client, peer and admin addresses, and its process."""
 
     name: str
     client: str
     peer: str
     admin: str
     process: ProcessIdentity | None = None
-    """The last that was started; it may be gone."""
+    """The process that was started last for this node. It may have exited."""
     redis: dict[str, str] = field(default_factory=dict)
-    """With `--redis`: the addresses of those ports, by their names in `[listen]`."""
+    """The node's Redis addresses by their names in `[listen]`; empty without `--redis`."""
 
     @property
     def state(self) -> str:
-        """`running`, `paused` or `dead`."""
+        """The present state of the node's process: `running`, `paused` or `dead`."""
         if self.process is None or not is_alive(self.process):
             return "dead"
         return "paused" if is_paused(self.process) else "running"
@@ -52,23 +52,23 @@ class DevNode:
 
 @dataclass(slots=True)
 class DevCluster:
-    """One development cluster."""
+    """A cluster that `raftcache dev` has started on this machine. Its `tag` is the name that tells it from others."""
 
     tag: str
     directory: Path
-    """Holds everything: the nodes' data and their logs."""
+    """The directory that holds the data and the log of every node."""
     ephemeral: bool
-    """Whether `directory` is ours, to be deleted when the cluster is stopped."""
+    """Whether `directory` is temporary, and is deleted when the cluster stops."""
     shards: int
     settings: list[str] = field(default_factory=list)
-    """`section.key=value`, for all nodes."""
+    """Extra settings for all nodes, each as `section.key=value`."""
     nodes: list[DevNode] = field(default_factory=list)
     supervisor: ProcessIdentity | None = None
-    """The `raftcache dev` in the foreground; None = detached."""
+    """The `raftcache dev` process that runs the cluster in the foreground, or None if the cluster is detached."""
 
     @property
     def alive(self) -> bool:
-        """Whether any process of it is left."""
+        """Whether any node of the cluster, or its foreground command, is still running."""
         processes = [*(node.process for node in self.nodes), self.supervisor]
         return any(process is not None and is_alive(process) for process in processes)
 
@@ -76,10 +76,11 @@ class DevCluster:
         return self.directory / node.name
 
     def log(self, node: DevNode) -> Path:
+        """Returns the path of a node's log file."""
         return self.node_directory(node) / "log.jsonl"
 
     def node(self, text: str) -> DevNode:
-        """The node of this number or name. Raises: `CliError`."""
+        """Returns the node whose name or number (from 1) is `text`. Raises: `CliError` if there is none."""
         for number, node in enumerate(self.nodes, 1):
             if text in (node.name, str(number)):
                 return node
@@ -90,7 +91,7 @@ class DevCluster:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Client addresses: of the nodes that run, or, if none does, of all."""
+        """The client addresses of the running nodes, or of all nodes if none is running."""
         running = tuple(node.client for node in self.nodes if node.state == "running")
         return running or tuple(node.client for node in self.nodes)
 
@@ -99,21 +100,25 @@ class DevCluster:
 
 
 def state_directory() -> Path:
-    """Where the state of programs belongs (XDG base directory specification)."""
+    """Returns the directory for the state files of development clusters, following the XDG base directory
+    specification.
+    """
     home = os.environ.get("XDG_STATE_HOME", "")
     base = Path(home) if Path(home).is_absolute() else Path.home() / ".local" / "state"
     return base / "raftcache" / "dev"
 
 
 def check_tag(tag: str) -> str:
-    """Raises: `UsageError` for what cannot name a file."""
+    """Returns `tag` if it is a valid name for a development cluster and its files. Raises: `UsageError`."""
     if not _TAG.fullmatch(tag):
         raise click.UsageError(f"{tag!r} is not a valid tag: use letters, digits, '.', '_' and '-', at most 63 of them")
     return tag
 
 
 def load(tag: str) -> DevCluster | None:
-    """The cluster of this tag, dead or alive; None if there is none. Raises: `CliError` for a file that is not ours."""
+    """Reads the state file of the development cluster `tag`, whose processes may be gone. Returns None if there is no
+    such file. Raises: `CliError` if it is unreadable.
+    """
     path = state_directory() / f"{tag}.json"
     try:
         return _decode(json.loads(path.read_text()))
@@ -127,14 +132,14 @@ def load(tag: str) -> DevCluster | None:
 
 
 def save(cluster: DevCluster) -> None:
-    """Records it."""
+    """Writes the state file of a development cluster."""
     directory = state_directory()
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_file(directory / f"{cluster.tag}.json", json.dumps(_encode(cluster), indent=1))
 
 
 def forget(cluster: DevCluster) -> None:
-    """Removes the record, and the data if that is ephemeral. The processes must be gone."""
+    """Deletes a development cluster's state file, and its data if that is temporary. Its nodes must have exited."""
     assert all(node.state == "dead" for node in cluster.nodes), cluster
     if cluster.ephemeral:
         _delete_ephemeral(cluster.directory)
@@ -142,7 +147,9 @@ def forget(cluster: DevCluster) -> None:
 
 
 def save_layout(cluster: DevCluster) -> None:
-    """Writes into the data directory how the cluster was made."""
+    """Writes the cluster's layout (nodes, ports and shards) into its data directory, so that it can be started again in
+    the same form.
+    """
     document = _encode(cluster)
     for node in document["nodes"]:
         node.pop("process")
@@ -151,7 +158,9 @@ def save_layout(cluster: DevCluster) -> None:
 
 
 def load_layout(directory: Path) -> DevCluster | None:
-    """How the cluster in a data directory was made; None if there is none. Raises: `CliError`."""
+    """Returns the cluster whose layout is saved in a data directory, or None if there is none. Raises: `CliError` if
+    the file is unreadable.
+    """
     path = directory / DATA_FILE
     try:
         return _decode(json.loads(path.read_text()))
@@ -162,7 +171,7 @@ def load_layout(directory: Path) -> DevCluster | None:
 
 
 def write_file(path: Path, text: str) -> None:
-    """Whole or not at all. Raises: `CliError`."""
+    """Replaces the file at `path` atomically with `text` and a newline. Raises: `CliError`."""
     temporary = path.with_name(f"{path.name}.{os.getpid()}.new")
     try:
         temporary.write_text(text + "\n")
@@ -182,12 +191,12 @@ def _delete_ephemeral(directory: Path) -> None:
 
 
 def all_tags() -> list[str]:
-    """The tags that have a record."""
+    """Returns the tags of all development clusters that have a state file, sorted."""
     return sorted(path.stem for path in state_directory().glob("*.json"))
 
 
 def running_clusters() -> list[DevCluster]:
-    """The clusters of which a node lives. A record that cannot be read is none."""
+    """Returns the development clusters that have at least one live node. It skips unreadable state files."""
     found = []
     for tag in all_tags():
         with contextlib.suppress(CliError):

@@ -1,4 +1,6 @@
-"""Which nodes a command asks when it is not told: those of the cluster that `raftcache dev` runs on this machine."""
+"""Chooses the endpoints of a command: those that were given, those of a local development cluster, or the default
+address.
+"""
 
 import socket
 from typing import TYPE_CHECKING
@@ -13,17 +15,18 @@ if TYPE_CHECKING:
     from raftcache.cli.toolkit.options import Target
 
 DEFAULT_ENDPOINT = "127.0.0.1:7400"
-"""Where a node listens whose settings say nothing else."""
+"""The client address of a node with default settings."""
 DEFAULT_ORIGIN = "the default address"
-"""Where such endpoints come from."""
+"""The value of `Target.origin` when nothing named a cluster and `DEFAULT_ENDPOINT` is used."""
 CONNECT_SECONDS = 1.0
-"""For this machine to say whether anybody listens there, which it does at once."""
+"""Timeout for checking whether anything listens on the default address. On loopback the result is immediate."""
 
 
 def find_endpoints(given: str | None) -> tuple[tuple[str, ...], str]:
-    """Client addresses, and in words where they come from.
+    """Returns the client addresses to use, and a phrase that says where they come from. `given` is the value of
+    `--endpoints`.
 
-    Raises: `UsageError`, `ConfigError` for what is no list of addresses.
+    Raises: `UsageError` if several development clusters could be meant; `ConfigError` if `given` is malformed.
     """
     if given is not None:
         from raftcache.client.model.options import parse_endpoints
@@ -42,7 +45,9 @@ def find_endpoints(given: str | None) -> tuple[tuple[str, ...], str]:
 
 
 def require_cluster(target: "Target") -> None:
-    """Raises: `CliError` where nobody has said that there is a cluster, and there is none: why wait for one?"""
+    """Fails at once if the user named no cluster and nothing listens on the default address, instead of retrying until
+    the timeout. Raises: `CliError`.
+    """
     # A command that has added the nodes' own addresses has found its cluster already.
     if target.origin != DEFAULT_ORIGIN or len(target.endpoints) > 1:
         return
@@ -61,7 +66,7 @@ def require_cluster(target: "Target") -> None:
 
 
 def check_address(address: str, option: str) -> None:
-    """Raises: `UsageError` where the peer address cannot be dialled."""
+    """Checks that `address` is a valid `host:port` to connect to. Raises: `UsageError` that names `option`."""
     try:
         parse_address(address, port_min=1, example_port=7401)
     except ValueError as error:

@@ -1,9 +1,9 @@
-"""How a command ends: the exit codes, and the error that carries one.
+"""The exit codes of commands, and the error that carries one.
 
 Rules of this file:
-- a code says what a script can do next, not which part of the program failed; `docs/using/command-line.md` has this table for people, and a
-  test holds the two equal;
-- a `CliError` has two parts: what happened, and what to do now. Both go to standard error, whatever `-o` says.
+- An exit code says what a script can do next, not which part of the program failed. `docs/using/command-line.md` has
+  the same table, and a test keeps the two equal.
+- A `CliError` has two parts: what happened, and what to do now. Both go to standard error, whatever `-o` says.
 """
 
 from enum import IntEnum
@@ -12,39 +12,39 @@ import click
 
 
 class ExitCode(IntEnum):
-    """The exit codes. 128 + n for a signal n is the shell's own convention."""
+    """The exit codes of `raftcache`. As in shells, 128 + n means signal n."""
 
     OK = 0
     FAILURE = 1
-    """It did not work, or the answer is no."""
+    """The command failed, or its result is "no"."""
     USAGE = 2
-    """The command line, a file or a value given is wrong as it stands; nothing was tried."""
+    """The command line, a file or a value is invalid. Nothing was tried."""
     NOT_FOUND = 3
     """There is no such key, node, shard or cluster."""
     UNAVAILABLE = 4
-    """Nobody answered in time, or no leader is there; nothing was changed. Try again later."""
+    """No node responded in time, or there is no leader. Nothing was changed, so the command may be retried later."""
     UNHEALTHY = 5
-    """The cluster answered, and something in it needs attention."""
+    """The cluster responded, and something in it needs attention."""
     PRECONDITION = 6
     """A condition did not hold, or a safety check refused; nothing was changed."""
     UNKNOWN = 7
-    """A write was sent and its outcome is not known. Read before you decide."""
+    """A write was sent and its outcome is unknown. Read the key before you retry."""
     PERMISSION = 8
-    """Not allowed, or not known who you are."""
+    """Authentication failed, or the caller lacks permission."""
     INTERRUPTED = 130
 
 
 class CliError(Exception):
-    """A command's bad end, as the person who typed it should read it."""
+    """An error that ends a command with a message, an exit code and an optional hint on what to do."""
 
     def __init__(self, message: str, *, code: ExitCode = ExitCode.FAILURE, hint: str = "") -> None:
-        """`hint` is what to do now: one or more lines."""
+        """`message` says what happened, and `hint` says in one or more lines what to do now."""
         super().__init__(message)
         self.message = message
         self.code = code
         self.hint = hint
 
     def show(self) -> None:
-        """Writes it to standard error."""
+        """Prints the message and the hint to standard error."""
         lines = [f"raftcache: {self.message}", *(f"  {line}" for line in self.hint.splitlines())]
         click.echo("\n".join(lines), err=True)

@@ -1,9 +1,9 @@
-"""From the errors of the layers below to how a command ends.
+"""Maps the errors of the client and the cluster to exit codes and hints.
 
 Rules of this file:
-- one table from an error's class to an exit code; a *write's* error that is not definite is `UNKNOWN`, whatever else it is:
-  a script that decides whether to repeat it must not do so on a guess;
-- a hint stands here where there is something to do that the error, which does not know of this command line, cannot say.
+- One table maps an error's reason to an exit code. But an indefinite error of a *write* is always `UNKNOWN`, so that a
+  script never retries on a guess.
+- An error has a hint here if the remedy involves this command line, which the error's own message cannot know.
 """
 
 from collections.abc import Iterator
@@ -36,7 +36,9 @@ EXIT_CODES: dict[str, ExitCode] = {
     "OUTCOME_UNKNOWN": ExitCode.UNKNOWN,
     "AMBIGUOUS_RESULT": ExitCode.UNKNOWN,
 }
-"""By reason; a class whose reason is not in it has the code of its nearest ancestor."""
+"""The exit code for each error reason. An error class whose reason is missing here gets the code of its nearest base
+class.
+"""
 
 _TIMEOUT_HINT = "`raftcache status` shows what is wrong; --timeout gives it longer"
 _UNKNOWN_OUTCOME_HINT = "the write may have happened, or may yet: read before you repeat it"
@@ -54,14 +56,16 @@ _Value = TypeVar("_Value")
 
 
 def exit_code_of(error: errors.RaftCacheError, *, writes: bool = False) -> ExitCode:
-    """The exit code that `error` means for a command that `writes`, or does not."""
+    """Returns the exit code for `error`. If the command `writes` and the error is indefinite, the code is `UNKNOWN`."""
     if writes and not error.definite:
         return ExitCode.UNKNOWN
     return _lookup_by_class(EXIT_CODES, error, ExitCode.FAILURE)
 
 
 def to_cli_error(error: errors.RaftCacheError, *, writes: bool = False) -> CliError:
-    """`error` as a command ends with it."""
+    """Returns `error` as a `CliError` with an exit code and a hint. `writes` says whether the command may have changed
+    something.
+    """
     code = exit_code_of(error, writes=writes)
     hint = (
         _UNKNOWN_OUTCOME_HINT if code is ExitCode.UNKNOWN else _lookup_by_class(HINTS, error, "") or _limit_hint(error)
@@ -71,7 +75,9 @@ def to_cli_error(error: errors.RaftCacheError, *, writes: bool = False) -> CliEr
 
 @contextmanager
 def translate_errors(*, writes: bool) -> Iterator[None]:
-    """While inside, what is raised ends the command. Raises: `CliError`."""
+    """Turns a `RaftCacheError` that the block raises into a `CliError`. `writes` says whether the block may change
+    something, which makes an indefinite error exit with `UNKNOWN`.
+    """
     try:
         yield
     except errors.RaftCacheError as error:
@@ -79,7 +85,9 @@ def translate_errors(*, writes: bool) -> Iterator[None]:
 
 
 def _limit_hint(error: errors.RaftCacheError) -> str:
-    """The limit that a request exceeds, in the unit in which people think of it."""
+    """Returns a hint that gives the size limit which a request exceeded in a readable unit, or an empty string for
+    other errors.
+    """
     setting, limit = (error.metadata.get(name, "") for name in ("setting", "limit"))
     if not setting.endswith("_bytes_max") or not limit.isdecimal():
         return ""
@@ -89,6 +97,7 @@ def _limit_hint(error: errors.RaftCacheError) -> str:
 
 
 def _lookup_by_class(table: dict[str, _Value], error: errors.RaftCacheError, otherwise: _Value) -> _Value:
+    """Returns the value in `table` for the reason of the error's class or its nearest base class, or `otherwise`."""
     for cls in type(error).__mro__:
         if issubclass(cls, errors.RaftCacheError) and cls.reason in table:
             return table[cls.reason]

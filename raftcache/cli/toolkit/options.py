@@ -1,9 +1,9 @@
-"""The options that many commands share: where the cluster is, how long to wait, what a key is.
+"""The options and argument parsers that many commands share: the target cluster, timeouts, sizes and keys.
 
 Rules of this file:
-- an option that names the cluster has an environment variable, `RAFTCACHE_` and one underscore between words. (Those with
-  two underscores are a node's settings, see `config.load`.) They are those that `Client.from_env` reads;
-- a duration on the command line is a number with a unit, `500ms`, `10s`, `2m`; a bare number is seconds.
+- An option that selects the cluster has an environment variable: `RAFTCACHE_` and words with single underscores, the
+  same that `Client.from_env` reads. Variables with a double underscore are a node's settings (see `config.load`).
+- A duration is a number with a unit, such as `500ms`, `10s` or `2m`. A bare number means seconds.
 """
 
 import base64
@@ -27,14 +27,18 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 SHARED_OPTIONS = frozenset(
     {"--endpoints", "--endpoint", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "--namespace", "-o", "--output"}
 )
-"""Those of `keys_options` and `output_option`, which may stand before the command as well. Each has a value."""
+"""The options that may also stand before the subcommand's name. Each takes a value."""
 
 TIMEOUT = "10s"
-"""Two elections and what a slow disk adds to them: a command that is typed during a failover succeeds."""
+"""The default of `--timeout`. It allows for two elections on a slow disk, so a command that is typed during a failover
+succeeds.
+"""
 FILE_BYTES_MAX = 32 << 20
-"""No node takes a larger request: the upper end of `limits.batch_bytes_max`. The file may be a disk's image, or have no end."""
+"""The most bytes that are read from a file or standard input, which could be endless. No node accepts a larger request
+(`limits.batch_bytes_max`).
+"""
 COMPLETION_SECONDS = 1.0
-"""Whoever presses TAB does not wait for longer."""
+"""Timeout of the scan that completes a key when the user presses TAB."""
 COMPLETIONS_MAX = 50
 DURATION_SECONDS_MAX = 24 * 3600.0
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "": 1.0}
@@ -42,13 +46,15 @@ _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d|)")
 
 
 def parse_seconds(text: str) -> float:
-    """Of a number with a unit of time; 0 where it is none."""
+    """Returns a duration such as `500ms` or `7d` in seconds, or 0 if `text` is not a duration."""
     match = _DURATION.fullmatch(text.strip())
     return float(match[1]) * _UNITS[match[2]] if match else 0.0
 
 
 def duration(value: str | float) -> float:
-    """`500ms`, `10s`, `2m`, as seconds. Raises: `BadParameter`."""
+    """Parses a duration option such as `500ms`, `10s` or `2m` into seconds. Raises: `BadParameter` unless it is above 0
+    and at most 24 hours.
+    """
     if isinstance(value, float):
         return value
     seconds = parse_seconds(value)
@@ -58,7 +64,7 @@ def duration(value: str | float) -> float:
 
 
 def size(value: str | int) -> int:
-    """`100`, `1KiB`, `2MB`, as bytes. Raises: `BadParameter`."""
+    """Parses a size option such as `100`, `1KiB` or `2MB` into bytes. Raises: `BadParameter`."""
     from raftcache.config.quantities import parse_size
 
     try:
@@ -68,7 +74,7 @@ def size(value: str | int) -> int:
 
 
 def base64_bytes(value: str | bytes) -> bytes:
-    """Bytes in base64. Raises: `BadParameter`."""
+    """Decodes an option that is given in base64. Raises: `BadParameter`."""
     if isinstance(value, bytes):
         return value
     try:
@@ -78,7 +84,7 @@ def base64_bytes(value: str | bytes) -> bytes:
 
 
 def text_bytes(value: str | bytes) -> bytes:
-    """Text, as its bytes in UTF-8. The root command has refused what is no text."""
+    """Encodes an argument as UTF-8. The root command has already refused arguments that are not text."""
     return value if isinstance(value, bytes) else value.encode()
 
 
@@ -87,27 +93,29 @@ def text_bytes(value: str | bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The cluster that a command talks to."""
+    """The cluster that a command talks to: its endpoints, the timeout, the TLS files and the namespace."""
 
     endpoints: tuple[str, ...]
     origin: str
-    """Where the endpoints come from, for error messages."""
+    """A phrase that says where the endpoints come from, for error messages."""
     timeout: float
-    """Seconds for the command as a whole."""
+    """The timeout of the whole command, in seconds."""
     tls: "Tls | None" = None
     namespace: str = ""
-    """Of the command's keys; empty: the default one."""
+    """The namespace of the command's keys; empty for the default namespace."""
 
 
 def with_default_timeout(ctx: click.Context, target: Target, seconds: float) -> Target:
-    """The target with a longer timeout, unless one was given: for what creates things on several disks."""
+    """Returns `target` with a timeout of `seconds`, unless the user gave `--timeout`. Slow commands use it to raise
+    their default.
+    """
     if ctx.get_parameter_source("timeout") is ParameterSource.DEFAULT:
         return replace(target, timeout=seconds)
     return target
 
 
 def target_options(function: Decorated) -> Decorated:
-    """Adds what names the cluster, as the parameter `target`."""
+    """Adds `--endpoints`, `--timeout` and the TLS options to a command, which gets them as the parameter `target`."""
 
     @functools.wraps(function)
     def run(
@@ -163,7 +171,9 @@ def target_options(function: Decorated) -> Decorated:
 
 
 def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """`target_options` for a command on keys: adds `--namespace`."""
+    """Adds the options of `target_options` and `--namespace` to a command on keys, which gets them as the parameter
+    `target`.
+    """
 
     @click.option(
         "--namespace",
@@ -204,7 +214,9 @@ def _client_tls(authority: str | None, certificate: str | None, key: str | None)
 
 
 class TextCommand(click.Command):
-    """A command whose arguments are any text, which may begin with a dash."""
+    """A click command whose arguments are arbitrary text. If one is mistaken for an option, the error explains how to
+    use `--`.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
@@ -230,7 +242,9 @@ def key_option(function: Decorated) -> Decorated:
 
 
 def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """Keys that begin with what was typed; none where it is no key, or nobody answers at once."""
+    """Returns the keys that begin with `incomplete`, for shell completion. Returns none if the argument is not a key,
+    or the cluster does not respond at once.
+    """
     from raftcache.cli.data.keys import open_client
     from raftcache.cli.toolkit.exits import CliError
     from raftcache.errors import RaftCacheError
@@ -248,7 +262,9 @@ def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str
 
 
 def take_key(words: list[str], key_b64: bytes | None) -> bytes:
-    """The key: `--key-b64`, else the first of `words`, which is taken away. Raises: `UsageError`."""
+    """Returns the command's key: `key_b64` if it is given, otherwise the first of `words`, which it removes. Raises:
+    `UsageError` if the key is missing or empty.
+    """
     if key_b64 is not None:
         key = key_b64
     elif words:
@@ -261,7 +277,9 @@ def take_key(words: list[str], key_b64: bytes | None) -> bytes:
 
 
 def take_keys(words: tuple[str, ...], key_b64: bytes | None) -> list[bytes]:
-    """All keys that were given, at least one. Raises: `UsageError`."""
+    """Returns all keys of a command: `key_b64`, if it is given, and `words`. Raises: `UsageError` if there is none, or
+    one is empty.
+    """
     left = list(words)
     keys = [take_key(left, key_b64)]
     while left:
@@ -270,13 +288,15 @@ def take_keys(words: tuple[str, ...], key_b64: bytes | None) -> list[bytes]:
 
 
 def reject_extra_arguments(words: list[str]) -> None:
-    """Raises: `UsageError` where arguments are left over."""
+    """Raises `UsageError` if any arguments are left in `words`."""
     if words:
         raise click.UsageError(f"Got unexpected extra argument {words[0]!r}; put quotes around text with spaces.")
 
 
 def read_file(path: Path) -> bytes:
-    """A file's bytes, or standard input's for `-`. Raises: `UsageError`."""
+    """Returns the content of a file, or of standard input for `-`. Raises: `UsageError` if it is unreadable or too
+    large.
+    """
     if str(path) == "-":
         if sys.stdin is None:
             raise click.UsageError("there is no standard input to read from")

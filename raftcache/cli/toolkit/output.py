@@ -1,12 +1,14 @@
-"""How answers are written: tables for people, JSON for programs, bytes as they are.
+"""How commands print: tables for people, JSON for programs, and raw bytes for pipes.
 
 Rules of this file:
-- answers go to standard output, everything else (progress, notes, errors) to standard error;
-- a table has a heading in capitals, columns that line up, and no boxes: grep and awk find their way;
-- JSON is one object with a `schema`, as in `raftcache.status/v1`. Within a version fields are only added. Integers that may
-  outgrow a double (ids, revisions, indexes, terms, numbers of users) are *strings*: jq and JavaScript would round them;
-- bytes in JSON are `{"text": ...}` where they are UTF-8, else `{"b64": ...}`;
-- what others wrote is never sent raw to a terminal, which obeys control characters: it is escaped there.
+- Results go to standard output. Progress, notes and errors go to standard error.
+- A table has headings in capitals, aligned columns and no borders, so that grep and awk work on it.
+- JSON output is one object with a `schema`, such as `raftcache.status/v1`. Within a version, fields are only added.
+  Integers that may exceed 53 bits (ids, revisions, indexes, terms, users' numbers) are *strings*, because jq and
+  JavaScript would round them.
+- Bytes in JSON are `{"text": ...}` if they are UTF-8, and `{"b64": ...}` otherwise.
+- Stored data is escaped on a terminal, which would obey its control characters.
+- Times are in UTC, like those in the nodes' logs.
 """
 
 import base64
@@ -39,17 +41,19 @@ def output_option(function: Decorated) -> Decorated:
 
 
 def write_json(schema: str, document: Document) -> None:
-    """One JSON object on one line, with its schema first."""
+    """Prints `document` as one line of JSON, whose first field is `"schema": "raftcache.<schema>/v1"`."""
     click.echo(json.dumps({"schema": f"raftcache.{schema}/v1", **document}, ensure_ascii=False))
 
 
 def note(text: str) -> None:
-    """Words beside the answer. Raises: `OSError` where nobody reads them any more, which ends most commands."""
+    """Prints a line for the user to standard error. Raises: `OSError` if that is closed, which ends most commands."""
     click.echo(text, err=True)
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]], *, right: frozenset[int] = frozenset()) -> str:
-    """Columns that line up; those in `right` are numbers."""
+    """Returns the rows as aligned columns below their headings. The columns whose indexes are in `right` are aligned to
+    the right.
+    """
     cells = [[str(heading) for heading in headings], *([str(cell) for cell in row] for row in rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     lines = []
@@ -63,7 +67,7 @@ def table(headings: Sequence[str], rows: Sequence[Sequence[object]], *, right: f
 
 
 def bytes_document(data: bytes) -> dict[str, str]:
-    """Bytes in JSON."""
+    """Returns bytes in their JSON form: `{"text": ...}` if they are valid UTF-8, otherwise `{"b64": ...}`."""
     try:
         return {"text": data.decode()}
     except UnicodeDecodeError:
@@ -71,9 +75,10 @@ def bytes_document(data: bytes) -> dict[str, str]:
 
 
 def printable(data: bytes, *, lines: bool = False) -> str:
-    """Bytes as one may show them: text as it is, the rest as escapes. `lines` lets line ends and tabs through.
+    """Returns bytes as text that is safe for a terminal, with everything unprintable escaped. `lines` lets newlines and
+    tabs through.
 
-    A backslash is doubled where anything was escaped, so that the reader can tell.
+    If anything is escaped, backslashes are doubled, so that the result is unambiguous.
     """
     try:
         text = data.decode()
@@ -97,7 +102,9 @@ def _escape_character(character: str) -> str:
 
 
 def write_value(value: bytes) -> None:
-    """A value: on a terminal as text, elsewhere exactly its bytes and nothing more."""
+    """Writes a stored value to standard output: escaped on a terminal, and otherwise as its exact bytes without a
+    newline.
+    """
     if sys.stdout is None:
         raise CliError("there is no standard output to write the value to")
     if not sys.stdout.isatty():
@@ -111,12 +118,12 @@ def write_value(value: bytes) -> None:
 
 
 def format_timestamp(time_ms: int) -> str:
-    """RFC 3339: `2026-01-31T09:30:00.250Z`."""
+    """Formats milliseconds since 1970 in RFC 3339 and UTC, as in `2026-01-31T09:30:00.250Z`."""
     return datetime.fromtimestamp(time_ms / 1000, tz=UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def format_age(passed_ms: int) -> str:
-    """Roughly: `90s`, `12m`, `3d`."""
+    """Formats a duration in milliseconds roughly, as in `90s`, `12m` or `3d`."""
     seconds = max(0, passed_ms) // 1000
     for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds >= 2 * length:

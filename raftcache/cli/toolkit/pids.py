@@ -1,12 +1,12 @@
-"""Processes that an earlier command started, found again by more than their number.
+"""Identifies and signals processes that an earlier command started, although pids are reused.
 
-A pid says nothing by itself: the process may be long gone and its number somebody else's. What identifies a process is its
-pid together with when it started, in ticks since this boot of the machine (proc(5), field 22 of stat).
+A process is identified by its pid together with its start time, in ticks since the machine booted (proc(5), field 22 of
+stat).
 
 Rules of this file:
-- nothing is signalled but the very process that was recorded: a file descriptor of the process is opened first, then its
-  start is compared, then the descriptor is signalled (pidfd_open(2)). Between the last two steps nothing can change;
-- a process that has ended and was not yet collected by its parent (a zombie) counts as gone.
+- Only the recorded process is ever signalled: a pidfd is opened first, then the start time is compared, then the pidfd
+  is signalled (pidfd_open(2)). The process cannot change between the last two steps.
+- A zombie, which has exited but was not reaped by its parent, counts as gone.
 """
 
 import os
@@ -20,38 +20,40 @@ from raftcache.clock import NS_PER_SECOND, SystemClock
 
 POLL_SECONDS = 0.02
 SIGNAL_SECONDS = 5.0
-"""For a signal to show its effect: at once, or when the kernel is done with what the process asked of a slow disk."""
+"""Timeout for SIGSTOP or SIGCONT to take effect. That is immediate unless the process is waiting for a slow disk."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessIdentity:
-    """One process, for ever."""
+    """A pid together with the process's start time. Unlike a pid alone, it never refers to a later process."""
 
     pid: int
     started: str
-    """When, in words that no other process with this pid can have; compared, never read."""
+    """The start time as an opaque string, which no other process with this pid has."""
 
 
 def identity_of(pid: int) -> ProcessIdentity | None:
-    """The process that has this pid now; None if none has."""
+    """Returns the identity of the process that has this pid now, or None if there is none."""
     found = _read_status(pid)
     return None if found is None else ProcessIdentity(pid, found[0])
 
 
 def is_alive(process: ProcessIdentity) -> bool:
-    """Whether that very process still runs (or is paused)."""
+    """Returns whether this very process still exists, running or paused."""
     found = _read_status(process.pid)
     return found is not None and found[0] == process.started
 
 
 def is_paused(process: ProcessIdentity) -> bool:
-    """Whether it was stopped by a signal, as `SIGSTOP`."""
+    """Returns whether the process exists and was stopped by a signal such as `SIGSTOP`."""
     found = _read_status(process.pid)
     return found is not None and found[0] == process.started and found[1] in "Tt"
 
 
 def send_signal(process: ProcessIdentity, number: signal.Signals) -> bool:
-    """Signals that very process; false if it is gone. Raises: `PermissionError`."""
+    """Sends a signal to this very process, never to a later one with its pid. Returns False if it has exited. Raises:
+    `PermissionError`.
+    """
     try:
         descriptor = os.pidfd_open(process.pid)
     except ProcessLookupError:
@@ -81,7 +83,9 @@ def _send_without_descriptor(process: ProcessIdentity, number: signal.Signals) -
 
 
 def set_paused(process: ProcessIdentity, paused: bool) -> bool:
-    """Pauses that very process or lets it go on, and waits until it does; false if it is gone. Raises: `PermissionError`."""
+    """Pauses or resumes a process, and waits until that has taken effect. Returns False if it has exited. Raises:
+    `PermissionError`.
+    """
     if not send_signal(process, signal.SIGSTOP if paused else signal.SIGCONT):
         return False
     clock = SystemClock()
@@ -92,7 +96,7 @@ def set_paused(process: ProcessIdentity, paused: bool) -> bool:
 
 
 def wait_gone(processes: Iterable[ProcessIdentity], seconds: float) -> list[ProcessIdentity]:
-    """Waits until they have ended; returns those that have not after `seconds`."""
+    """Waits up to `seconds` for the processes to exit, and returns those that are still alive."""
     clock = SystemClock()
     give_up_ns = clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
     left = [process for process in processes if is_alive(process)]
@@ -103,7 +107,9 @@ def wait_gone(processes: Iterable[ProcessIdentity], seconds: float) -> list[Proc
 
 
 def _read_status(pid: int) -> tuple[str, str] | None:
-    """When the process started, and its state's letter; None if there is none, or a zombie."""
+    """Returns the start time and the state letter of process `pid` from /proc, or None if it does not exist or is a
+    zombie.
+    """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except (FileNotFoundError, ProcessLookupError):

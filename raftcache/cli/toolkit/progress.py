@@ -1,4 +1,4 @@
-"""Long transfers: their threads, their rate limit and their progress bar."""
+"""The worker threads, rate limit and progress bar of a long transfer, such as a backup."""
 
 import sys
 import threading
@@ -10,19 +10,23 @@ import click
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
 BURST_NS = NS_PER_SECOND // 4
-"""So much of a pause may be made up for."""
+"""The burst of the rate limit: after a pause, a transfer may catch up on at most this much time."""
 
 
 class TransferProgress:
-    """One transfer. The bar is on standard error, if that is a terminal."""
+    """Runs the tasks of a long transfer in threads, limits their rate, and shows a progress bar if standard error is a
+    terminal.
+    """
 
     def __init__(self, label: str, records: int, *, bytes_per_second: int = 0) -> None:
-        """`records` may be an estimate. `bytes_per_second`: of all threads together; 0: no limit."""
+        """`records` is the expected total, which may be an estimate. `bytes_per_second` limits all threads together; 0
+        means no limit.
+        """
         self._bar = click.progressbar(length=max(1, records), label=label, file=sys.stderr)
         self._bytes_per_second = bytes_per_second
         self._clock = SystemClock()
         self._due_ns = self._clock.monotonic_ns()
-        """When the bytes so far are within the limit."""
+        """The monotonic time at which the bytes transferred so far are within the rate limit."""
         self._lock = threading.Lock()
         self._stopped = threading.Event()
 
@@ -37,7 +41,9 @@ class TransferProgress:
                 pool.shutdown(cancel_futures=True)
 
     def advance(self, *, records: int, size: int = 0) -> None:
-        """A task has moved so much. Waits as the limit demands. Raises: `CancelledError`."""
+        """Counts `records` and `size` bytes as transferred, and sleeps as long as the rate limit requires. Raises:
+        `CancelledError` once the transfer is stopped.
+        """
         with self._lock:
             self._bar.update(records)
             now_ns = self._clock.monotonic_ns()
@@ -47,6 +53,6 @@ class TransferProgress:
         self.pause(seconds)
 
     def pause(self, seconds: float) -> None:
-        """Raises: `CancelledError` once the transfer is stopped."""
+        """Sleeps for `seconds` in a task. Raises: `CancelledError` as soon as the transfer is stopped."""
         if self._stopped.wait(seconds):
             raise CancelledError

@@ -1,4 +1,4 @@
-"""How commands take a TTL: `--ttl`, `--sliding`, `--keep-ttl`."""
+"""The options that set the TTL of a key: `--ttl`, `--sliding` and `--keep-ttl`."""
 
 import contextlib
 import functools
@@ -13,7 +13,9 @@ from raftcache.cli.toolkit.options import Decorated, parse_seconds
 
 
 def parse_ttl(text: str) -> float | datetime:
-    """`30s`, `7d`, `never`, or a time by ISO 8601, local unless it names a zone. Raises: `BadParameter`."""
+    """Parses a TTL: a duration such as `30s` (returned in seconds), `never` (infinity), or an ISO 8601 time, which is
+    local unless it names a zone. Raises: `BadParameter`.
+    """
     if seconds := math.inf if text == "never" else parse_seconds(text):
         return seconds
     if "-" in text:
@@ -26,7 +28,9 @@ sliding_option = click.option("--sliding", is_flag=True, help="Count the TTL fro
 
 
 def ttl_options(*, replaces: bool) -> Callable[[Decorated], Decorated]:
-    """Adds them, as the parameter `expiry`. `replaces`: whether the command replaces the TTL of a key that exists."""
+    """Returns a decorator that adds `--ttl` and `--sliding` to a command, which gets them as the dict `expiry`.
+    `replaces` says that the command overwrites the TTL of an existing key, and adds `--keep-ttl`.
+    """
 
     def decorate(function: Decorated) -> Decorated:
         @functools.wraps(function)

@@ -1,4 +1,4 @@
-"""`raftcache upgrade` and `raftcache restart`: all hosts, one after the other, without a failed request."""
+"""`raftcache upgrade` and `raftcache restart`: restart all hosts one after the other, without failing a request."""
 
 import signal
 from typing import TYPE_CHECKING
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from raftcache.cli.upgrade.runner import RollingRunner
 
 HOST_SECONDS = 3600.0
-"""For one host to restart and catch up: a person may be doing it by hand."""
+"""The default timeout for one host to restart and catch up. It is long because a person may be doing it by hand."""
 
 
 def _require_host_placeholder(ctx: click.Context, parameter: click.Parameter, command: str | None) -> str | None:
@@ -98,6 +98,7 @@ def _with_host_timeout(target: Target) -> Target:
 
 
 def _run_or_preview(schema: str, rolling: "RollingRunner", *, dry_run: bool, output: str) -> None:
+    """Runs a rolling restart, or previews it with `dry_run`, and prints the outcome. `schema` names the JSON output."""
     # A closed terminal ends the command as Ctrl-C does, so that it can mark its record as paused.
     fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
     for number in fatal:

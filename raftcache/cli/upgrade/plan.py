@@ -1,13 +1,13 @@
-"""Decides the next step of a rolling restart or upgrade from successive states of the cluster. It does no I/O.
+"""Decides the next step of a rolling restart or upgrade from successive polls of the cluster's status. It does no I/O.
 
-    Wait ──► Restart(first host) ──► Wait ──► Restart(next host) ──► ... ──► Wait ──► Finish
+    wait ──► restart the first host ──► wait ──► restart the next host ──► ... ──► wait ──► finish
 
 Rules of this file:
-- it needs only the response of `GetCluster`, which nodes of both releases give during an upgrade;
-- a host keeps its turn until it has restarted: two hosts are never told to stop;
-- the whole cluster is judged before each host, not only the host before it;
-- a replica has caught up when its *leader* knows that it holds what was committed one look ago. That needs no threshold, and comes
-  true under any load.
+- It needs only the response of `GetCluster`, which nodes of both releases give during an upgrade.
+- A host stays the current one until it has restarted, so two hosts are never told to stop.
+- The whole cluster is checked before each host, not only the previous host.
+- A replica has caught up when its *leader* knows that it holds what was committed at the previous poll. That needs no
+  threshold, and becomes true under any load.
 """
 
 from collections.abc import Iterator
@@ -21,51 +21,55 @@ VOTING = ("voter", "leaving")
 
 @dataclass(slots=True, frozen=True)
 class WaitForCluster:
-    """No host may stop now."""
+    """The step of a rolling restart in which no host may stop yet, for this `reason`."""
 
     reason: str
 
 
 @dataclass(slots=True, frozen=True)
 class RestartHost:
-    """This host may stop now."""
+    """The step of a rolling restart in which `host` may be restarted now."""
 
     host: str
 
 
 @dataclass(slots=True, frozen=True)
 class FinishRestart:
-    """All hosts have restarted and caught up."""
+    """The last step of a rolling restart: all hosts have restarted and caught up."""
 
 
 class RollingPlan:
-    """One pass over all hosts. A node without the label `host` is a host of its own."""
+    """Tracks which hosts have restarted during a rolling restart or upgrade, and decides the next step. A node without
+    a `host` label counts as its own host.
+    """
 
     def __init__(self, cluster: Cluster, release: str, *, force: bool = False) -> None:
-        """`release`: what all nodes are to run; empty: any, after a restart. `force`: problems and outages are accepted."""
+        """`release` is the version that all nodes should run; if it is empty, any restart counts. `force` accepts
+        problems and outages.
+        """
         self.cluster = cluster
-        """The newest look."""
+        """The cluster's status at the latest poll."""
         self.release = release
         self.done: set[int] = set()
-        """The nodes that need no restart any more."""
+        """The ids of the nodes that have restarted, or already run the wanted release."""
         self._force = force
         self._started_ms = {node.node: node.started_ms for node in cluster.nodes}
         self._current_host = ""
         self._update_done()
 
     def hosts(self) -> dict[str, set[int]]:
-        """The nodes of each host, in the order of their turns."""
+        """Returns the node ids of each host, in the order in which the hosts restart."""
         hosts: dict[str, set[int]] = {}
         for node in self.cluster.nodes:
             hosts.setdefault(node.host or node_name(self.cluster, node.node), set()).add(node.node)
         return dict(sorted(hosts.items()))
 
     def pending_hosts(self) -> list[str]:
-        """The hosts that have yet to restart."""
+        """Returns the hosts that have yet to restart."""
         return [host for host, nodes in self.hosts().items() if not nodes <= self.done]
 
     def next_step(self, cluster: Cluster) -> WaitForCluster | RestartHost | FinishRestart:
-        """Takes a new look, a moment after the last."""
+        """Takes the status from a new poll, compares it with the previous one, and returns what to do now."""
         if cluster.epoch < self.cluster.epoch or not cluster.nodes:
             return WaitForCluster("the node that answers has an old directory")
         before, self.cluster = self.cluster, cluster
@@ -92,7 +96,9 @@ class RollingPlan:
         return node.started_ms not in (0, first_ms)
 
     def _reasons_to_wait(self, before: Cluster, host: str) -> Iterator[str]:
-        """Why `host` may not stop now; without a host, why the pass is not over."""
+        """Yields the reasons why `host` may not stop now, or, if `host` is empty, why the restart is not finished.
+        `before` is the status at the previous poll.
+        """
         cluster, stopping = self.cluster, self.hosts().get(host, set())
         yield from _unstable_nodes(cluster, before=before)
         if host or not self._force:
@@ -109,6 +115,7 @@ class RollingPlan:
 
 
 def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
+    """Yields a reason to wait for each node that is down, or has started or come back since the poll `before`."""
     for node in cluster.nodes:
         if not node.alive:
             advice = "" if node.replicas else "; it holds nothing: `raftcache node remove` it if it is gone for good"
@@ -120,6 +127,9 @@ def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
 
 
 def _lagging_shards(cluster: Cluster, *, before: Cluster, stopping: set[int]) -> Iterator[str]:
+    """Yields a reason to wait for each shard without a leader, and for each voter outside `stopping` that lacks what
+    was committed at the poll `before`.
+    """
     committed = {shard.shard: shard.commit_index for shard in before.shards}
     for shard in cluster.shards:
         if not shard.leader:

@@ -1,11 +1,11 @@
 """Carries out a rolling restart or upgrade: polls the cluster, prints the next step, runs the operator's command, and
-records the progress in the cluster.
+records the progress in a job.
 
 Rules of this file:
-- `plan` decides;
-- a step is taken only after the cluster has recorded it. So a cancel stops this command, and a
-  second one is refused;
-- nodes that do not answer are waited for: restarts are the point.
+- `RollingPlan` makes the decisions.
+- A step is taken only after the cluster has recorded it. So cancelling the job stops this command, and a second command
+  is refused.
+- Nodes that do not respond are waited for, because they are expected to restart.
 """
 
 import contextlib
@@ -29,20 +29,26 @@ from raftcache.feature_level import BASE, FIRST_RELEASES
 from raftcache.version import VERSION
 
 POLL_SECONDS = 0.5
-"""Between two looks: shorter than a restart, and longer than nodes take to connect to one that is back."""
+"""The time between two polls of the cluster. It is shorter than a restart, and longer than nodes take to reconnect to
+one that is back.
+"""
 CALL_SECONDS = 15.0
-"""For one call, through whichever node answers: several elections."""
+"""Timeout of one admin call across all endpoints. It allows for several elections."""
 STANDARD_ERROR = 2
 
 
 def fetch_cluster(target: Target) -> Cluster:
-    """Raises: `CliError` at once if no node answers: the address may be wrong."""
+    """Returns the cluster's status before a rolling restart. Raises: `CliError` without retries if no node responds,
+    because the address may be wrong.
+    """
     with AdminClient(replace(target, timeout=min(target.timeout, CALL_SECONDS))) as admin:
         return admin.cluster()
 
 
 def choose_release(cluster: Cluster, wanted: str | None) -> str:
-    """The release to go to: `wanted`, or the newest in sight. Raises: `CliError` if it cannot run in this cluster."""
+    """Returns the release to upgrade to: `wanted`, or else the newest that a node or this command runs. Raises:
+    `CliError` if the cluster cannot move to it node by node.
+    """
     for node in cluster.nodes:
         if node.version and is_older(node.version, than=FIRST_RELEASES[BASE]):
             raise CliError(
@@ -66,7 +72,7 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
 
 
 def is_older(release: str, *, than: str) -> bool:
-    """Compares two releases by their numbers."""
+    """Returns whether `release` is older than `than`, by their major, minor and patch numbers."""
     return _version_numbers(release) < _version_numbers(than)
 
 
@@ -80,11 +86,13 @@ def _version_numbers(release: str) -> list[int]:
 
 
 class RollingRunner:
-    """One run of the command."""
+    """Runs one rolling restart or upgrade from start to end, following a `RollingPlan`."""
 
     def __init__(self, target: Target, rotation: RollingPlan, *, command: str | None, raises_level: bool) -> None:
-        """`target.timeout` is for each host. `command` restarts one; None: the operator does."""
-        # The nodes that were named will restart too.
+        """`target.timeout` applies to each host. `command` is the shell command that restarts a host, or None if the
+        operator does it by hand. `raises_level` says whether to raise the feature level at the end.
+        """
+        # The given endpoints will restart too, so use the addresses of all nodes.
         endpoints = dict.fromkeys((*target.endpoints, *(node.client_address for node in rotation.cluster.nodes)))
         anywhere = replace(target, endpoints=tuple(endpoints), timeout=CALL_SECONDS)
         self._admin = AdminClient(anywhere, rotation.cluster.cluster)
@@ -94,13 +102,13 @@ class RollingRunner:
         self._timeout_seconds = target.timeout
         self._runner_id = secrets.randbits(62) + 1
         self._job_id = 0
-        """The id of the record; 0: there is none yet."""
+        """The id of the job that records the progress; 0 until it exists."""
         self._last_commanded_host = ""
-        """The host for which the command ran last."""
+        """The host for which the restart command ran last."""
         self._last_message = ""
 
     def preview(self) -> str:
-        """What `run` would do."""
+        """Returns the steps that `run` would take, as text, without changing anything."""
         with self._admin:
             step = self._poll()
             if isinstance(step, FinishRestart):
@@ -111,7 +119,9 @@ class RollingRunner:
         return "\n".join([*waits, *plan, "(dry run: nothing was changed)"])
 
     def run(self) -> str:
-        """Until all hosts have restarted; returns the outcome in words. Raises: `CliError`, `RaftCacheError`."""
+        """Restarts all hosts one by one, and returns a sentence about the outcome. If it is interrupted, it marks the
+        job as paused. Raises: `CliError`, `RaftCacheError`.
+        """
         with self._admin:
             try:
                 return self._restart_hosts()
@@ -122,6 +132,9 @@ class RollingRunner:
                 raise
 
     def _restart_hosts(self) -> str:
+        """Polls the cluster and takes each step until all hosts have restarted. Raises: `CliError` if no node restarts
+        within the timeout.
+        """
         rotation, clock = self._plan, SystemClock()
         done, since_ns = len(rotation.done), clock.monotonic_ns()
         while True:
@@ -145,11 +158,13 @@ class RollingRunner:
                 )
 
     def _poll(self) -> WaitForCluster | RestartHost | FinishRestart:
+        """Sleeps for one poll interval, fetches the cluster's status, and returns the next step."""
         time.sleep(POLL_SECONDS)
         request = admin_pb2.GetClusterRequest()
         return self._plan.next_step(self._admin.call_with_retries("GetCluster", request, admin_pb2.GetClusterResponse))
 
     def _poll_and_record(self) -> WaitForCluster | RestartHost | FinishRestart:
+        """Returns the next step, after recording it in the cluster's job."""
         if not self._job_id:
             # First, because the record knows which nodes an earlier run has restarted.
             self._record("its first step")
@@ -170,6 +185,9 @@ class RollingRunner:
         return outcome
 
     def _conclude(self, *, dry_run: bool) -> str:
+        """Raises the feature level if that was requested, and returns the sentence that reports the end of the restart
+        or upgrade.
+        """
         release = self._plan.release
         if not release:
             return "all nodes have restarted"
@@ -180,6 +198,9 @@ class RollingRunner:
         return f"all nodes run {release}; {raised.description}"
 
     def _record(self, words: str, state: "admin_pb2.RollState.ValueType" = admin_pb2.ROLL_STATE_RUNNING) -> None:
+        """Creates or updates the job that records this rolling restart, with `words` as its note. It also learns which
+        nodes an earlier run has restarted.
+        """
         rotation = self._plan
         request = admin_pb2.RecordRollRequest(
             runner=self._runner_id,
@@ -211,6 +232,7 @@ class RollingRunner:
         return f"now: {self._instruction(step.host)}"
 
     def _instruction(self, host: str) -> str:
+        """Returns what must be done to `host`, as an instruction for the operator."""
         release = self._plan.release
         return f"stop {host}, install {release}, start it" if release else f"restart {host}"
 
