@@ -1,11 +1,12 @@
-"""The address book of a node: where other nodes were heard last, and in which life. It is kept over restarts.
+"""What a node remembers about its peers across restarts: their addresses, incarnations, boot ids and durable log
+positions.
 
-It is written beside the event loop, one save after the other, because a disk may hang. A save that fails is no loss at once: the
-next one has all of it.
+The address book is written off the event loop, one save at a time, because a disk may hang. A failed save loses nothing
+yet: the next one has everything.
 
-How far the other nodes' disks are changes with every write, so it also goes into a `PeerProgressFile` at once. That write reaches
-only the page cache and runs on the event loop, like a write to the log. It waits while the file is synced, so a disk that hangs
-stops these writes and not the loop.
+A peer's log position changes with every write, so it also goes into a `PeerProgressFile` at once. That write reaches
+only the page cache and runs on the event loop, like a write to the log. It is postponed while the file is being synced,
+so a hanging disk stops these writes and not the loop.
 """
 
 from collections.abc import Callable, Container
@@ -15,26 +16,29 @@ from raftcache.ids import NodeId
 from raftcache.storage.data_directory import DataDirectory
 
 SAVE_EVERY_NS = 10 * NS_PER_SECOND
-"""How often a busy node writes the whole book, which replaces a damaged file."""
+"""How often a busy node rewrites the whole address book, which also replaces a damaged file."""
 SYNC_EVERY_NS = NS_PER_SECOND // 4
 """The interval between syncs of the peers' log positions, and so the most that a power cut can lose of them. Four more
 syncs a second cost even a rotating disk under 5 %."""
 
 RunBlocking = Callable[[Callable[[], None], Callable[[], None]], None]
-"""Does the first off the loop, then the second on it."""
+"""A function that runs its first argument in a thread, and then its second on the event loop."""
 
 
 class AddressBook:
-    """See the module."""
+    """Persists the last known address, incarnation, boot id and log position of each peer. They let a restarted node
+    find its peers, and refuse one that runs on a stale copy of its data directory.
+    """
 
     def __init__(self, data: DataDirectory, clock: Clock, run_blocking: RunBlocking) -> None:
         self.incarnations = data.incarnations()
-        """The newest life of each node; the network keeps it up to date."""
+        """The highest incarnation number seen of each peer. The peer network updates it."""
         self.met = data.peer_progress()
-        """The last life of each node, and how far its disk was; the network keeps it up to date, too."""
+        """The last boot id and durable log position seen of each peer. The peer network updates it."""
         self.addresses = data.addresses()
-        """Where nodes said that they want to be dialed: newer than the directory where a node has moved, older where it
-        has moved and could not tell us."""
+        """The address that each peer last advertised. After a peer has moved it may be newer than the cluster metadata,
+        or older if the peer could not reach this node.
+        """
         self._data = data
         self._clock = clock
         self._run_blocking = run_blocking
@@ -43,19 +47,20 @@ class AddressBook:
         self._saved = self._peer_boots()
         self._progress = data.open_peer_progress()
         for node, met in self._progress.found.items():
-            # The book says in which life a node was met last. Deleting it thus makes this node forget all of them.
+            # The address book decides which boot id counts for a peer. So deleting it makes this node forget all peers.
             if node in self.met and self.met[node][0] == met[0]:
                 self.met[node] = max(self.met[node], met)
         self._syncing = self._unsynced = False
         self._synced_ns = 0
         self._unwritten: set[NodeId] = set()
-        """The nodes that have advanced during the running sync."""
+        """The peers whose log position has advanced during the running sync."""
 
     def on_address(self, node: NodeId, address: str, members: Container[NodeId] | None) -> None:
-        """The node wants to be dialed at `address`. Saved only where this is news: an address, or another life of the node.
+        """Records that `node` advertises `address`, and saves the book if an address, incarnation or boot id has
+        changed.
 
-        Nodes that are no `members` any more are forgotten, or the book would only grow. Not their incarnations: a restored copy of
-        one is refused for good.
+        The addresses of nodes that are no longer in `members` are dropped, or the book would only grow. Their
+        incarnations stay, so that a restored copy of one is refused for good.
         """
         if self.addresses.get(node) == address and self._saved == self._peer_boots():
             return
@@ -86,7 +91,7 @@ class AddressBook:
                 self._save()
 
     def close(self) -> None:
-        """Saves what the next start should know."""
+        """Closes the progress file and saves the address book, unless a save is already running."""
         self._progress.close()
         if not self._saving:
             self._data.save_addresses(self.addresses, self.incarnations, self.met)
@@ -97,10 +102,11 @@ class AddressBook:
             self.on_met(self._unwritten.pop())
 
     def _peer_boots(self) -> list[object]:
-        """What is saved at once when it changes."""
+        """Returns the incarnation and boot id of each peer. A change in these causes an immediate save."""
         return [dict(self.incarnations), {node: met[0] for node, met in self.met.items()}]
 
     def _save(self) -> None:
+        """Writes the address book in a thread. If a save is already running, another one follows it."""
         if self._saving:
             self._unsaved = True
             return

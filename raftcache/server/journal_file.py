@@ -1,10 +1,10 @@
-"""Keeps the journal of events in the data directory: each line behind its CRC32C.
+"""Persists the event journal in the data directory, as one line for each event behind its CRC32C.
 
 Rules of this file:
-- nothing depends on the file. A damaged or torn line is skipped, and a write that fails is made up for with the next event;
-- a thread of its own writes, so a disk that hangs delays neither the node nor its end;
-- new lines are appended without a sync, which would delay the log's in the middle of a failover. They outlive the process; a power
-  cut may take the last half minute, which other nodes have.
+- Nothing depends on the file. A damaged or torn line is skipped, and a failed write is retried with the next event.
+- A separate thread writes, so a hanging disk delays neither the node nor its shutdown.
+- New lines are appended without a sync, which would delay the log's syncs in the middle of a failover. They survive a
+  crash of the process. A power cut may lose the last half minute, which other nodes have.
 """
 
 import threading
@@ -18,15 +18,17 @@ from raftcache.telemetry.journal import BYTES_MAX, EventJournal
 
 EVENTS_FILE = "events.log"
 FILE_BYTES_MAX = 2 * BYTES_MAX
-"""At this size the file is written anew, without what the journal has dropped."""
+"""The size at which the file is rewritten without the events that the journal has dropped."""
 FREE_BYTES_MIN = 4 * FILE_BYTES_MAX
-"""The last room on a disk belongs to the log."""
+"""With less free disk space than this, events are not saved. The last free space is for the write-ahead log."""
 PAUSE_SECONDS = 0.1
 CLOSE_SECONDS = 1.0
 
 
 class JournalFile:
-    """See the module."""
+    """Loads the event journal from `events.log` at the start, and appends new events to that file from a background
+    thread.
+    """
 
     def __init__(self, disk: Disk, directory: str, journal: EventJournal) -> None:
         self._disk = disk
@@ -38,20 +40,20 @@ class JournalFile:
         self._thread = threading.Thread(target=self._run_writer, name="raftcache-events", daemon=True)
 
     def open(self) -> None:
-        """Loads the journal, and saves it from now on."""
+        """Loads the file into the journal, and starts the thread that saves new events."""
         self.load()
         self._journal.on_added = self._due.set
         self._thread.start()
 
     def close(self) -> None:
-        """Saves the rest, if the disk takes it within `CLOSE_SECONDS`."""
+        """Saves the remaining events and stops the thread. It waits at most `CLOSE_SECONDS` for the disk."""
         self._journal.end_round()
         self._closing.set()
         self._due.set()
         self._thread.join(CLOSE_SECONDS)
 
     def load(self) -> None:
-        """Gives the journal every sound line."""
+        """Adds every line of the file whose checksum is right to the journal."""
         with suppress(OSError), closing(self._disk.open(self._path)) as file:
             for row in file.pread(FILE_BYTES_MAX, 0).split(b"\n"):
                 checksum, _, line = row.partition(b" ")
@@ -61,7 +63,9 @@ class JournalFile:
         self._saved = self._journal.lines()
 
     def save(self) -> None:
-        """Writes what the file lacks. Raises: `OSError`."""
+        """Appends the events that the file lacks, or rewrites the file if it would grow too large. Raises:
+        `OSError`.
+        """
         lines = self._journal.lines()
         rows = _encode_rows(lines - self._saved)
         if not rows or self._disk.free_bytes(self._directory) < FREE_BYTES_MIN:
@@ -85,6 +89,8 @@ class JournalFile:
 
 
 def _encode_rows(lines: Iterable[str]) -> bytes:
-    """With a line break at either end, so that a torn write spoils no neighbour."""
+    """Encodes event lines with their checksums. The result begins and ends with a newline, so that a torn write spoils
+    no neighbouring line.
+    """
     rows = b"".join(b"%08x %s\n" % (crc32c(line), line) for line in map(str.encode, sorted(lines)))
     return rows and b"\n" + rows

@@ -1,10 +1,10 @@
-"""The fronts of a node: the ports through which clients come in, and what is spoken there.
+"""The client listeners of a node: its gRPC and Redis ports, and the gateway behind them.
 
-To add one:
-- `edge/`: a class for its connections, which is a `clients.ServedConnection`. Limits, TLS, housekeeping and a clean end are there;
-- `gateway/`: what its commands mean;
-- `config/settings.py`: where it listens, as a setting of `[listen]`, and its line in `config/validation.py`, `_ports`;
-- here: a `ConfiguredListener` in `build_listeners`, with a `ClientListener` that makes such connections.
+To add a protocol:
+- In `gateway/`, add a package with its commands and a connection class that implements `ServedConnection`. Connection
+  limits, TLS and a clean shutdown are shared by all protocols.
+- In `config/`, add its address as a setting of `[listen]`, and to the check that ports are distinct.
+- Here, add a `ConfiguredListener` in `build_listeners`.
 """
 
 import asyncio
@@ -38,40 +38,45 @@ from raftcache.storage.data_directory import NO_CLUSTER
 from raftcache.time_budget import SharedBudget
 
 MESSAGE_SLACK_BYTES = 64 << 10
-"""Received beyond the largest request, so that the gateway's refusal, which says what to do, is what callers see."""
+"""How far a gRPC message may exceed the largest valid request and still be received. The caller then gets the gateway's
+helpful error instead of the transport's.
+"""
 
 
 class ProtocolServer(Protocol):
-    """One port for clients, and what is spoken there."""
+    """A server for one client protocol on one port, such as gRPC or Redis."""
 
     async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
-        """Listens. Returns the address; port 0 has become a free one. `shared`: beside other processes (SO_REUSEPORT).
+        """Starts listening, and returns the bound address; port 0 picks a free port. `shared` lets other processes
+        listen on the same port (SO_REUSEPORT).
 
-        May be called again after `stop`. Raises: `OSError`; `ConfigError` for certificates.
+        It may be called again after `stop`. Raises: `OSError`; `ConfigError` for unusable certificates.
         """
         ...
 
     def reload_tls(self, tls: ClientPortTls) -> None:
-        """New connections get the new certificates; connections that are up stay."""
+        """Uses new certificates for new connections. Open connections stay."""
         ...
 
     async def stop(self, grace_s: float) -> None:
-        """Takes no more clients, finishes what is in flight for up to `grace_s` seconds, cuts off the rest. May be called twice."""
+        """Stops accepting clients, lets requests in flight finish for up to `grace_s` seconds, and closes all
+        connections. It may be called twice.
+        """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class ConfiguredListener:
-    """A front, and where it listens."""
+    """A protocol server together with the address that it should listen on."""
 
     name: str
-    """Of the address in `[listen]`."""
+    """The name of the address's setting in `[listen]`, such as `client` or `redis`."""
     address: str
     server: ProtocolServer
 
 
 class ListenerGroup:
-    """Fronts that begin, change their certificates and end together."""
+    """A set of client listeners that start, reload their certificates and stop together."""
 
     def __init__(self, listeners: Sequence[ConfiguredListener], *, shared: bool = False) -> None:
         self._listeners = listeners
@@ -79,7 +84,7 @@ class ListenerGroup:
         self.open = False
 
     async def start(self, tls: ClientPortTls | None) -> dict[str, tuple[str, int]]:
-        """Listens everywhere. Returns the addresses by their names. Raises: `ConfigError`."""
+        """Starts all listeners, and returns their bound addresses by name. Raises: `ConfigError`."""
         addresses = {
             listener.name: await bind_listener(
                 f"listen.{listener.name}",
@@ -92,12 +97,12 @@ class ListenerGroup:
         return addresses
 
     def reload_tls(self, tls: ClientPortTls) -> None:
-        """New connections get the new certificates. Raises: `ConfigError`."""
+        """Makes all listeners use new certificates for new connections. Raises: `ConfigError`."""
         for listener in self._listeners if self.open else ():
             listener.server.reload_tls(tls)
 
     async def stop(self, grace_s: float) -> None:
-        """Ends all at the same time; see `ProtocolServer.stop`."""
+        """Stops all listeners in parallel, giving requests in flight up to `grace_s` seconds."""
         self.open = False
         async with asyncio.TaskGroup() as tasks:
             for listener in self._listeners:
@@ -115,9 +120,10 @@ def build_listeners(
     descriptors_max: int,
     shared: ListenSection | None,
 ) -> tuple[ListenerGroup, ListenerGroup]:
-    """The node's own fronts, and those at the `shared` addresses of its host, over one gateway to `node`.
+    """Builds the gateway and returns two groups of listeners on top of it: those on the node's own addresses, and those
+    on the addresses that it shares with the other nodes of its host.
 
-    `descriptors_max`: see `open_files.for_clients`.
+    Client connections may use file descriptors below `descriptors_max`.
     """
     tracer = reporting.tracer
     gateway = Gateway(
@@ -143,7 +149,8 @@ def build_listeners(
         clients,
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
     )
-    # Also without a port: it runs the transactions that other nodes send to the leaders here.
+    # The Redis server is built even without a Redis port: it runs the transactions that other nodes send to the leaders
+    # here.
     settings = RedisSettings(
         config.redis.deadline_ms,
         config.redis.strict_multi,
@@ -171,7 +178,9 @@ def build_listeners(
 
 
 def build_routes(host: Node, realm: str) -> MetadataRoutes:
-    """Who leads what, as this node knows it; nobody and nothing before it belongs to a cluster."""
+    """Returns the gateway's live view of the cluster metadata, slot owners and shard leaders. The view is empty until
+    the node belongs to a cluster.
+    """
     nowhere = ClusterMetadata(NO_CLUSTER, 0)
     unowned = nowhere.slot_table()
     return MetadataRoutes(
@@ -186,7 +195,9 @@ def build_routes(host: Node, realm: str) -> MetadataRoutes:
 def build_grpc_server(
     kind: str, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int
 ) -> ProtocolServer:
-    """gRPC, by whichever implementation `front.kind` names. `message_bytes_max`: of one received message."""
+    """Returns a gRPC server: grpcio's if `kind` is "grpcio", otherwise the built-in HTTP/2 server. `message_bytes_max`
+    limits one received message.
+    """
     if kind == "grpcio":
         return GrpcioServer(handlers, clients, message_bytes_max=message_bytes_max)
     front = Http2GrpcServer(handlers, clients, message_bytes_max=message_bytes_max)

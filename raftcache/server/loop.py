@@ -1,12 +1,12 @@
-"""The engine on an asyncio loop: soon, later, off the loop, and the tick.
+"""Runs the engine on an asyncio event loop: callbacks, worker threads and the tick.
 
 Rules of this file:
-- worker threads do what must not hold the loop up. There are several: the log's fdatasync never waits for a segment that is
-  allocated ahead, which takes as long as a dozen of them;
-- what leaves the engine's turn as an exception is no replica's doing (the engine supervises those): it ends the process.
-  An event loop would only log it, and go on with an engine that has lost what it was about to make durable;
-- a tick that comes late is one tick, however late: time that the process slept through (a stopped process, a stalled
-  disk) must not be made up for in one go, or a leader that was merely paused would be voted out by its own followers' clocks.
+- Worker threads do the blocking work. There are several, so that the log's fdatasync never waits for the preallocation
+  of a segment, which takes as long as a dozen syncs.
+- An exception that escapes the engine ends the process. The engine itself handles the errors of single replicas. The
+  event loop would only log the exception, and go on with an engine that has lost what it was about to make durable.
+- A late tick is one tick, however late. If the ticks of a pause (a stopped process, a stalled disk) were made up at
+  once, followers would vote out a leader that had only been paused with them.
 """
 
 import asyncio
@@ -18,13 +18,19 @@ from queue import SimpleQueue
 from raftcache.clock import NS_PER_SECOND, Clock
 
 THREADS_MAX = 3
-"""For a sync, the next segment and the scrub: none waits for another."""
+"""The number of worker threads: one each for the log's sync, the next segment and the scrub, so that none waits for
+another.
+"""
 HANG_SECONDS_MAX = 10
-"""For the end of a node. Who asked for it gives up after ten seconds (Docker) or more."""
+"""How long a stopping node waits for a worker thread's disk I/O. Docker kills a stopping container after ten
+seconds.
+"""
 
 
 class LoopScheduler:
-    """Implements the engine's `Scheduler` on the running loop."""
+    """Implements the engine's `Scheduler`: it runs callbacks on the asyncio event loop, and blocking work in a few
+    threads. Any exception from them goes to `on_error`.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_error: Callable[[BaseException], None]) -> None:
         self._loop = loop
@@ -33,14 +39,14 @@ class LoopScheduler:
         self._queue: SimpleQueue[tuple[Callable[[], None], Callable[[], None], threading.Lock] | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._running: set[threading.Lock] = set()
-        """One for each job, held until its work has ended."""
+        """One lock for each piece of blocking work, held until that work has ended."""
 
     def call_soon(self, function: Callable[[], None]) -> None:
-        """Runs `function` in the loop's next round."""
+        """Runs `function` in the next iteration of the event loop."""
         self._loop.call_soon(self.run_guarded, function)
 
     def run_guarded(self, function: Callable[[], None]) -> None:
-        """Runs `function`; see the module on what it raises."""
+        """Runs `function`, and passes any exception to `on_error`, which ends the process."""
         try:
             function()
         except Exception as error:  # noqa: BLE001 - the supervisor of the process
@@ -57,6 +63,9 @@ class LoopScheduler:
             self._threads[-1].start()
 
     def _work(self) -> None:
+        """Runs queued blocking work in a worker thread, and posts each completion callback to the event loop, until
+        `close`.
+        """
         while (job := self._queue.get()) is not None:
             work, done, ended = job
             try:
@@ -72,14 +81,15 @@ class LoopScheduler:
         self.run_guarded(done)
 
     def wait(self) -> None:
-        """Returns when all work that was given to the threads has ended. A disk that hangs keeps nobody from stopping: the
-        process then ends as if it were killed, which loses nothing."""
+        """Blocks until all work in the worker threads has ended. If the disk hangs, it gives up and calls `on_error`;
+        the process then ends as if it were killed, which loses nothing.
+        """
         running, self._running = self._running, set()
         if not all(ended.acquire(timeout=HANG_SECONDS_MAX) for ended in running):
             self._on_error(TimeoutError(f"the disk has not answered for {HANG_SECONDS_MAX} s, and the node is to stop"))
 
     def close(self) -> None:
-        """Ends the threads."""
+        """Stops the worker threads, and waits for them to exit."""
         for _ in self._threads:
             self._queue.put(None)
         for thread in self._threads:
@@ -87,7 +97,9 @@ class LoopScheduler:
 
 
 class Ticker:
-    """Calls `tick` every `interval_ns`; see the module on late ticks."""
+    """Calls `tick` on the event loop every `interval_ns`. Ticks that were missed during a pause are skipped, not made
+    up.
+    """
 
     def __init__(self, clock: Clock, interval_ns: int, tick: Callable[[], None]) -> None:
         self._clock = clock
@@ -97,13 +109,13 @@ class Ticker:
         self._handle: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Begins; needs a running loop."""
+        """Schedules the first tick. It needs a running event loop."""
         assert self._handle is None, "started twice"
         self._due_ns = self._clock.monotonic_ns()
         self._arm()
 
     def stop(self) -> None:
-        """Ends; may be called twice."""
+        """Cancels the next tick. It may be called twice."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None

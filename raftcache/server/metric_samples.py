@@ -1,4 +1,4 @@
-"""What the node shows when it is scraped: plain numbers read off the engine at that moment."""
+"""Reads the current values of a node's metrics off the engine when Prometheus scrapes it."""
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import NO_REPLICA
@@ -13,7 +13,9 @@ from raftcache.transport.outbound import LinkState
 
 
 def sample_node(host: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeSample:
-    """The node now; before it belongs to a cluster, only its disk."""
+    """Returns the current gauges and counters of a node, its replicas, namespaces and peers. Before the node belongs to
+    a cluster, only the free disk space is set.
+    """
     engine = host.engine
     if engine is None:
         return NodeSample(disk_free_bytes=disk_free_bytes)
@@ -107,4 +109,5 @@ def _sample_peers(network: PeerNetwork) -> list[PeerSample]:
 
 
 def _count_keys_on_leaders(engine: Engine, namespace: int) -> int:
+    """Returns the number of keys in `namespace`, summed over the shards that this node leads."""
     return sum(each.machine.keys_in(namespace) for each in engine.replicas.values() if each.machine and each.is_leader)

@@ -1,16 +1,16 @@
-"""A node's home on disk, as the host uses it: the first steps into a cluster, and the last directory it knew.
+"""The node-level files in a data directory: the cached cluster metadata, the plan of a running `init`, and the log.
 
-    directory.json      the newest directory seen: routes and addresses for the next start
-    directory.patch     of a large directory: what has changed since directory.json was written
-    init-plan.json      the cluster that an `init` on this node is making; kept, so that a repeated `init` goes on with it
+    directory.json      the newest cluster metadata seen: routes and addresses for the next start
+    directory.patch     if the metadata is large: what has changed since directory.json was written
+    init-plan.json      the cluster that an `init` on this node is creating, so that a repeated `init` continues it
 
 Rules of this file:
-- all files are replaced atomically and synced, and carry a checksum: one wrong digit in a directory would misdirect what
-  this node does to its replicas;
-- a patch names the epoch that it was made from, and is ignored beside another one;
-- all are copies of what others have, too: where the disk is full they are saved later, where they are damaged the node
-  asks the others;
-- a log that is opened *fresh* belongs to an init or join that did not finish: what lies there is removed.
+- All files are replaced atomically, synced and checksummed. One wrong digit in the metadata would misdirect what this
+  node does to its replicas.
+- A patch names the epoch that it is based on, and is ignored next to metadata of another epoch.
+- Other nodes have the same information. So if the disk is full a file is saved later, and if it is damaged the node
+  asks the others.
+- Opening the log as *fresh* removes what an unfinished init or join has left.
 """
 
 import contextlib
@@ -35,11 +35,15 @@ PATCH_FILE = "directory.patch"
 PLAN_FILE = "init-plan.json"
 
 PATCH_BYTES_MAX = 16 << 10
-"""Four pages, whose syncs cost more than their bytes. A directory up to this size is always written whole."""
+"""The largest patch, and the size up to which the metadata is always written whole. It is four pages, for which the
+syncs cost more than the bytes.
+"""
 
 
 class DiskNodeFiles:
-    """Implements the host's `NodeFiles` over an open data directory."""
+    """Implements `NodeFiles` on an open data directory: it stores the node's cluster membership, its copy of the
+    cluster metadata and its init plan, and opens its log.
+    """
 
     def __init__(
         self, disk: Disk, data: DataDirectory, wal_config: WalConfig, fatal: Callable[[str], NoReturn]
@@ -50,21 +54,25 @@ class DiskNodeFiles:
         self._wal_config = wal_config
         self._fatal = fatal
         self._base: ClusterMetadata | None = None
-        """What this process has durably written to `METADATA_FILE`, if patches may refer to it."""
+        """The metadata that this process last wrote whole, if it is large enough for later changes to be saved as
+        patches.
+        """
 
     @property
     def cluster(self) -> ClusterId | None:
-        """The cluster that this node is committed to; None before init or join."""
+        """The id of the cluster that this node belongs to; None before init or join."""
         cluster = self._data.identity.cluster
         return None if cluster == NO_CLUSTER else cluster
 
     @property
     def boot_ids(self) -> BootHistory:
-        """By which peers tell this directory from a copy."""
+        """The history of this data directory's boot ids, by which peers tell it from a stale copy."""
         return self._data.boot_ids
 
     def load_metadata(self) -> ClusterMetadata | None:
-        """Raises: `Corruption`, `UnsupportedVersion`."""
+        """Returns the saved cluster metadata with its patch applied, or None if there is none. Raises: `Corruption`,
+        `UnsupportedVersion`.
+        """
         base, path = self._load(METADATA_FILE), f"{self._data.path}/{PATCH_FILE}"
         if base is None or not self._disk.exists(path):
             return base
@@ -74,7 +82,7 @@ class DiskNodeFiles:
         return metadata
 
     def save_metadata(self, metadata: ClusterMetadata) -> bool:
-        """Durable on return; False where the disk is full."""
+        """Durably saves the cluster metadata, whole or as a patch. Returns False if the disk is full."""
         if self._base is not None:
             patch = patch_between(self._base, metadata)
             if len(patch) <= PATCH_BYTES_MAX:
@@ -82,7 +90,7 @@ class DiskNodeFiles:
         self._base, document = None, metadata.encode()
         if not self._save(METADATA_FILE, metadata.epoch, document):
             return False
-        # The old patch may be damaged, which would cost every start its directory.
+        # Empty the old patch: if it were damaged, every start would fail to load the metadata.
         if self._disk.exists(f"{self._data.path}/{PATCH_FILE}") and not self._save(PATCH_FILE, 0, b"0\n"):
             return False
         if len(document) > PATCH_BYTES_MAX and self.cluster:
@@ -90,11 +98,16 @@ class DiskNodeFiles:
         return True
 
     def load_plan(self) -> ClusterMetadata | None:
-        """Raises: `Corruption`, `UnsupportedVersion`."""
+        """Returns the cluster metadata that an earlier `init` on this node planned, or None. Raises: `Corruption`,
+        `UnsupportedVersion`.
+        """
         return self._load(PLAN_FILE)
 
     def save_plan(self, plan: ClusterMetadata) -> bool:
-        """Durable on return; False where the disk is full. Raises: `PreconditionFailed` while data is set aside."""
+        """Durably saves the metadata of the cluster that `init` is about to create. Returns False if the disk is full.
+
+        Raises: `PreconditionFailed` while the data directory holds quarantined data.
+        """
         # A script that runs `init` at every start would turn the loss of a cluster into an empty one that looks healthy.
         if kept := quarantine.list_quarantined(self._disk, self._data.path):
             raise PreconditionFailed(
@@ -112,6 +125,9 @@ class DiskNodeFiles:
         return metadata
 
     def _save(self, name: str, epoch: int, document: bytes) -> bool:
+        """Atomically writes `document` to the file `name`, behind a line with its epoch and checksum. Returns False if
+        the disk is full; any other I/O error ends the process.
+        """
         path = f"{self._data.path}/{name}"
         try:
             head = b"%d %08x\n" % (epoch, _checksum(epoch, document))
@@ -123,18 +139,22 @@ class DiskNodeFiles:
         return True
 
     def join_cluster(self, cluster: ClusterId) -> None:
-        """This node is a member from here on; durable on return."""
+        """Durably records that this node is a member of `cluster`."""
         self._data.set_cluster(cluster)
 
     def require_level(self, level: int) -> None:
-        """Releases that do not know this feature level do not start here any more; durable on return. Raises: `StorageFull`."""
+        """Durably records the feature level, so that releases which do not know it refuse this data directory. Raises:
+        `StorageFull`.
+        """
         self._data.require_level(level)
 
     def open_wal(self, cluster: ClusterId, *, fresh: bool) -> Wal:
-        """The node's log. Raises: see `Wal.open`."""
+        """Opens the node's write-ahead log. With `fresh`, it first deletes any existing log and replica state. Raises:
+        what `Wal.open` raises.
+        """
         if not fresh:
             wal = self._data.open_log(self._wal_config, fatal=self._fatal)
-            # What a crash left of replicas that had gone. Where it cannot be deleted, it lies there until the next start.
+            # Delete what a crash left of removed replicas. If that fails, the next start tries again.
             with contextlib.suppress(OSError):
                 self._data.delete_replica_directories(wal.removed())
             return wal
@@ -158,7 +178,9 @@ class DiskNodeFiles:
 
 
 def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
-    """Whether the cluster could replace this node. If not, starting over would make a passing fault of the disk final."""
+    """Returns whether the cluster could replace this node: the other catalog voters form a majority, or the metadata is
+    unreadable. If not, starting over as an empty node would make a transient disk fault permanent.
+    """
     try:
         voters = read_metadata(disk, data.path).shards[CATALOG_SHARD].voters()
     except (Corruption, OSError, KeyError):
@@ -167,19 +189,24 @@ def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
 
 
 def read_metadata(disk: Disk, home: str) -> ClusterMetadata:
-    """The copy in a data directory. Raises: `Corruption`, `UnsupportedVersion`, `FileNotFoundError`."""
+    """Reads the cluster metadata that is saved in the data directory `home`. Raises: `Corruption`,
+    `UnsupportedVersion`, `FileNotFoundError`.
+    """
     whole, patch = f"{home}/{METADATA_FILE}", f"{home}/{PATCH_FILE}"
     base = decode_metadata(read_file(disk, whole), whole)
     return _with_patch(base, read_file(disk, patch), patch) if disk.exists(patch) else base
 
 
 def decode_metadata(content: bytes, path: str) -> ClusterMetadata:
-    """Of `METADATA_FILE` or `PLAN_FILE`. Raises: `Corruption`, `UnsupportedVersion`."""
+    """Verifies and decodes the content of a metadata or init plan file. `path` is for error messages. Raises:
+    `Corruption`, `UnsupportedVersion`.
+    """
     with _translate_decode_errors(path):
         return ClusterMetadata.decode(*_verify_checksum(content))
 
 
 def _with_patch(base: ClusterMetadata, content: bytes, path: str) -> ClusterMetadata:
+    """Returns `base` with the patch file's `content` applied, or `base` itself if the patch is for another epoch."""
     with _translate_decode_errors(path):
         document, epoch = _verify_checksum(content)
         base_epoch, _, patch = document.partition(b"\n")
@@ -187,7 +214,7 @@ def _with_patch(base: ClusterMetadata, content: bytes, path: str) -> ClusterMeta
 
 
 def _verify_checksum(content: bytes) -> tuple[bytes, int]:
-    """A file's document and epoch. Raises: `ValueError`."""
+    """Verifies the checksum in a file's first line, and returns the document and its epoch. Raises: `ValueError`."""
     head, _, document = content.partition(b"\n")
     epoch, checksum = head.split()
     if int(checksum, 16) != _checksum(int(epoch), document):
@@ -197,6 +224,7 @@ def _verify_checksum(content: bytes) -> tuple[bytes, int]:
 
 @contextlib.contextmanager
 def _translate_decode_errors(path: str) -> Iterator[None]:
+    """Turns an error from decoding the file at `path` into `Corruption`."""
     try:
         yield
     except (ValueError, KeyError, TypeError, AttributeError) as error:

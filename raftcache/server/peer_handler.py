@@ -1,4 +1,6 @@
-"""What the peer network tells the node, and what it asks it: messages, requests, snapshots, addresses."""
+"""Connects the peer network to the node: delivers its messages, RPCs and snapshots, and supplies the addresses of
+peers.
+"""
 
 import contextlib
 from collections.abc import Callable
@@ -18,36 +20,44 @@ from raftcache.transport.handshake import Address
 from raftcache.transport.local_node import Respond
 
 STARTUP_GRACE_NS = 30 * NS_PER_SECOND
-"""For the nodes of a cluster that is started as a whole to be up."""
+"""How long after its start a node refuses known peers at unknown addresses. All nodes of a cluster that is started as a
+whole are up by then.
+"""
 
 ESTABLISHED_NS = 30 * NS_PER_SECOND
-"""Who has worked with a majority for so long is not ended by the word of one that comes later."""
+"""A node that has been connected to a majority for this long ignores a single peer's claim that it runs on a stale copy
+of its data directory.
+"""
 
 
 class NodePeerHandler:
-    """Implements the transport's `PeerHandler` and `BeginSnapshot` over a host."""
+    """Implements the transport's `PeerHandler`: it passes Raft messages, RPCs and snapshots from peers to the node, and
+    keeps the address book up to date.
+    """
 
     def __init__(
         self, data: DataDirectory, *, clock: Clock, run_blocking: RunBlocking, fatal: Callable[[str], NoReturn]
     ) -> None:
         self.host: Node | None = None
-        """Set once it is built; the network may ask for addresses before."""
+        """The node, or None until it is built. The network may ask for addresses before that."""
         self.book = AddressBook(data, clock, run_blocking)
         self._data = data
         self._clock = clock
         self._fatal = fatal
         self._started_ns = self._clock.monotonic_ns()
         self._connected_ns: dict[NodeId, int] = {}
-        """Since when each node is connected."""
+        """The monotonic time since which each peer has been connected."""
         self._last_dialed: dict[NodeId, str] = {}
-        """What was dialed last, by nodes that have not been met since."""
+        """The address that was dialed last, for each peer that has not connected since."""
 
     @property
     def _engine(self) -> Engine | None:
         return self.host.engine if self.host is not None else None
 
     def address_of(self, node: NodeId) -> Address | None:
-        """Asked at each dial: what the node itself said last and what the directory says, in turns until it is met."""
+        """Returns the address at which to dial a peer, or None if none is known. Until the peer connects, it alternates
+        between the address that the peer last advertised and the one in the cluster metadata.
+        """
         engine = self._engine
         listed = engine.metadata.nodes.get(node) if engine is not None else None
         candidates = [self.book.addresses[node]] if node in self.book.addresses else []
@@ -67,7 +77,7 @@ class NodePeerHandler:
 
     def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
         if self.host is None:
-            # The ports are open and the node is not: whoever asks is told so, and need not wait for his deadline.
+            # The node is not built yet. Say so at once, so that the caller need not wait for its deadline.
             respond(b"")
             return
         self.host.on_request(from_node, kind, payload, respond)
@@ -75,7 +85,9 @@ class NodePeerHandler:
     def on_snapshot(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
     ) -> IncomingSnapshot:
-        """See `BeginSnapshot`. Raises: `RaftCacheError` where it is not wanted."""
+        """Begins to receive a snapshot from a peer, and returns the object that takes its bytes. Raises:
+        `RaftCacheError` if the snapshot is not wanted.
+        """
         engine = self._engine
         if engine is None:
             raise Unavailable("this node does not belong to a cluster yet")
@@ -95,7 +107,11 @@ class NodePeerHandler:
         self.book.tick()
 
     def on_stale_copy(self, reason: str, by: NodeId, life: int) -> None:
-        """Ends the process before it promises anything more under a name that is not its own; but see `_has_worked_with_majority`."""
+        """Handles the claim of the peer `by` that this node runs on a stale copy of its data directory. It marks the
+        directory as a copy and ends the process, before the node can vote or acknowledge anything more.
+
+        The claim is ignored if this node has been working with a majority: then the peer is the copy.
+        """
         lives = self._data.boot_ids
         if life in lives.disowned:
             return
@@ -109,9 +125,11 @@ class NodePeerHandler:
         self._fatal(reason)
 
     def _has_worked_with_majority(self, but: NodeId, least_ns: int) -> bool:
-        """Whether this node has worked with a majority, `but` one node left out, for so long.
+        """Returns whether this node and the peers that have been connected for `least_ns`, except `but`, form a
+        majority of the cluster.
 
-        One copy that ran elsewhere and takes a dead node's place has met the other copies: by its word all healthy nodes would end.
+        A copy that ran elsewhere and takes a dead node's place has seen the other copies. If its claim counted, all
+        healthy nodes would exit.
         """
         host = self.host
         if host is None or host.engine is None:
@@ -125,9 +143,12 @@ class NodePeerHandler:
         return 2 * (with_us + 1) > len(members)
 
     def must_wait_for_original(self, node: NodeId, address: Address) -> bool:
-        """A cluster starts, and copies of all its nodes run elsewhere, which were made while it was down: any node that is met is
-        the node, for nobody has met it since. Those that are where they always were come first. Where this node has moved
-        itself, all may have.
+        """Returns whether to refuse a peer for now, because it connects from an unknown address shortly after this node
+        has started.
+
+        Copies of all nodes, made while the cluster was down, may run elsewhere, and nothing tells them from the
+        originals. So peers at their known addresses get a head start. If this node has moved itself, all may have, and
+        none is refused.
         """
         host = self.host
         if (
@@ -142,7 +163,9 @@ class NodePeerHandler:
         return bool(known) and format_address(address) not in known
 
     def on_address_learned(self, node: NodeId, address: Address) -> None:
-        """All nodes may have moved at once: then only an operator can say where one is, and what is known leads nowhere."""
+        """Records the address at which a disconnected peer was found through an operator's command. If all nodes have
+        moved at once, that is the only way to find them.
+        """
         if self.host is not None and node != self.host.node and not self.host.network.connected(node):
             self._last_dialed.pop(node, None)
             self.book.addresses[node] = format_address(address)

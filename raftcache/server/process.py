@@ -1,14 +1,14 @@
-"""The composition root: from a configuration to a serving node, until SIGTERM.
+"""The composition root: builds a node from its configuration, and serves until SIGTERM.
 
-    config ─► data directory (locked) ─► peer network ─► host ─► gateway ─► fronts
+    config ─► data directory (locked) ─► peer network ─► node ─► gateway ─► client listeners
                                              │            └► engine, once there is a cluster
                                           admin HTTP: /livez from the first moment, /readyz when shards have leaders
 
 Rules of this file:
-- everything is built here and handed down; nothing below reaches for a global;
-- the order of stopping is the order in which clients notice least: not ready, the host's shared ports left, leaderships handed
-  over, fronts drained, state closed clean, peers told goodbye;
-- an error that an operator can mend is a `RaftCacheError` with a sentence that says how; it ends `serve` with exit status 1.
+- Everything is built here and passed down; nothing below uses a global.
+- A node stops in the order that clients notice least: it reports not ready, leaves the host's shared ports, transfers
+  its leaderships, drains its listeners, closes its state cleanly, and disconnects from its peers.
+- An error that an operator can fix is a `RaftCacheError` whose message says how. It ends `serve` with exit status 1.
 """
 
 import asyncio
@@ -76,35 +76,50 @@ from raftcache.transport.network import PeerNetwork
 from raftcache.version import BUILD, VERSION
 
 BOOTSTRAP_KINDS = frozenset({KIND_IDENTIFY, KIND_INIT, KIND_JOIN})
+"""The RPCs that may pass between nodes which do not share a cluster yet."""
 DRAIN_SECONDS = 5.0
-"""To hand over all leaderships: each takes one round trip; five seconds are for a successor that must catch up first."""
+"""How long a stopping node tries to transfer its leaderships. A transfer takes one round trip, unless the successor
+must catch up first.
+"""
 DRAIN_POLL_SECONDS = 0.02
 GIL_SWITCH_SECONDS = 0.0005
-"""How long a thread whose fdatasync has returned waits for the loop to let it say so; CPython's own 5 ms is a whole batch."""
+"""The interpreter's switch interval: how long a thread whose fdatasync has returned waits for the GIL. CPython's
+default of 5 ms is as long as a whole batch.
+"""
 GARBAGE_THRESHOLDS = (10_000, 5, 400)
-"""For Python's garbage collector. With its defaults (700, 10, 10) it takes up to a tenth of a busy node's CPU time, and with many
-shards blocks the event loop for 10 to 30 ms several times a second; a node makes hardly any cycles.
+"""The thresholds of Python's garbage collector. With the defaults (700, 10, 10) it takes up to a tenth of a busy node's
+CPU time, and with many shards it blocks the event loop for 10 to 30 ms several times a second. A node creates hardly
+any cycles.
 
-A collection of the middle generation looks at up to the product of the first two numbers of objects, which takes 35 ms."""
+A collection of the middle generation visits up to the product of the first two numbers of objects, which takes 35 ms.
+"""
 HEALTH_SECONDS = 0.2
-"""Between looks at what gRPC's health says: quick beside any probe, and nothing beside a tick."""
+"""How often the status of the gRPC health service is updated. That is fast compared with any probe, and cheap compared
+with a tick.
+"""
 SWEEP_NS = 100 * NS_PER_MS
-"""A thousand idle states close their files within 15 s."""
+"""How often idle LMDB states are closed. At this rate a thousand of them close their files within 15 s."""
 EXIT_SECONDS_MAX = 30
-"""From the end of the loop to the end of the process; it takes a tenth of a second, on a crowded machine longer."""
+"""How long the process may take to exit after its event loop has ended, before SIGALRM kills it. It normally takes a
+tenth of a second.
+"""
 LISTENER_GRACE_SECONDS = 5.0
-"""For calls in flight when the fronts stop; they are answered in milliseconds, or wait for a leader elsewhere."""
+"""How long requests in flight may take when the client listeners stop. Most finish in milliseconds; some wait for a
+leader on another node.
+"""
 
 ListenAddresses = Mapping[str, tuple[str, int]]
-"""Where a started node listens, by the names of `[listen]`."""
+"""The (host, port) pairs on which a started node listens, by their names in `[listen]`."""
 
 
 class _LogLost(Exception):
-    """Log or hard state are beyond repair. The data directory knows it, and starts over when it is opened next."""
+    """Signals that the log or the hard state is beyond repair. The data directory is marked, and starts over as a new
+    node when it is opened again.
+    """
 
 
 class NodeProcess:
-    """One node. `run` serves until `stop` is called or a signal comes."""
+    """Builds and runs one node with its storage, peer network and listeners. `run` serves until `stop` is called."""
 
     def __init__(
         self,
@@ -113,11 +128,15 @@ class NodeProcess:
         seat: HostedNode | None = None,
         on_ready: Callable[[ListenAddresses], None] = lambda addresses: None,
     ) -> None:
-        """`seat`: where the node is one of several on its host."""
+        """`seat` gives the node's position if it is one of several on its host. `on_ready` is called with its addresses
+        once it listens.
+        """
         require_assertions()
         self._seat = seat
         self._serves_init = seat is not None and seat.number == 1 and not joined_nodes(seat.host.node.data_dir)
-        """The host is fresh, and this node answers `init` at its shared address."""
+        """Whether this node listens on the host's shared address before it has joined a cluster, to receive `init`.
+        Only node 1 of a fresh host does.
+        """
         self._on_ready = on_ready
         self._clock = NodeClock()
         self._memory = MemoryMonitor(config.limits.memory_bytes_max, self._clock)
@@ -125,14 +144,14 @@ class NodeProcess:
         self._stopping = asyncio.Event()
         self._draining = False
         self._opened = False
-        """The log has been recovered."""
+        """Whether the log has been recovered."""
         self._disk = OsDisk()
         self._files_max = open_files.raise_limit()
         self._open_states = OpenEnvironments(open_files.open_states_max(self._files_max), map_large_blocks)
         self._certificates = CertificateReloader(config.tls, self._clock)
 
     def reload(self) -> None:
-        """Reads the certificates again, also where they seem to be the same."""
+        """Reloads the TLS certificates, even if their files seem unchanged."""
         self._certificates.reload()
 
     def stop(self) -> None:
@@ -140,13 +159,20 @@ class NodeProcess:
         self._stopping.set()
 
     async def run(self) -> None:
-        """Raises: `RaftCacheError` with what to do, where the node cannot start."""
+        """Starts the node and serves until it is stopped. If its log is beyond repair, it starts over once as an empty
+        node.
+
+        Raises: `RaftCacheError` that says what to do, if the node cannot start.
+        """
         try:
             await self._run()
         except _LogLost:
             await self._run()
 
     async def _run(self) -> None:
+        """Locks the data directory and serves from it. Raises: `_LogLost` if recovery finds damage and the cluster can
+        replace this node.
+        """
         config = self._config
         data = DataDirectory.open(
             self._disk,
@@ -171,6 +197,9 @@ class NodeProcess:
             data.close()
 
     async def _serve(self, data: DataDirectory) -> None:
+        """Builds telemetry, the peer network and the node on an open data directory, serves until the node stops, and
+        closes them.
+        """
         config, clock = self._config, self._clock
         name = config.node.name or socket.gethostname()
         reporting = open_telemetry(config, clock, data.identity.node, name)
@@ -206,7 +235,7 @@ class NodeProcess:
                         scheduler.close()
                         reporting.tracer.close()
         except BaseExceptionGroup as group:
-            # The group wraps what its own body raised too; an operator is owed the one sentence inside.
+            # The task group also wraps errors of its own body. Show the operator the one message inside.
             refusals, others = group.split(RaftCacheError)
             if refusals is not None and others is None:
                 raise refusals.exceptions[0] from None
@@ -217,7 +246,7 @@ class NodeProcess:
             reporting.close()
 
     def _local_node(self, data: DataDirectory, handler: NodePeerHandler, reporting: NodeTelemetry) -> LocalNode:
-        """This node as other nodes see it."""
+        """Returns this node's identity, settings and callbacks for the peer network."""
         config, identity = self._config, data.identity
         settings, realm = peer_settings(config), config.node.realm
         return LocalNode(
@@ -235,7 +264,9 @@ class NodeProcess:
         )
 
     def _metadata_entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> NodeMetadata:
-        """This node as the directory should have it. `peer` is where it listens, also where the setting says port 0."""
+        """Returns this node's entry for the cluster metadata: name, addresses and labels. `peer` is the bound peer
+        address, which has the real port even if the setting says 0.
+        """
         listen, labels = self._config.listen, self._config.node
         return NodeMetadata(
             node,
@@ -297,6 +328,9 @@ class NodeProcess:
         return host
 
     def _notices(self, reporting: NodeTelemetry) -> dict[str, Any]:
+        """Returns the problems and notices that this process adds to the node's status (certificates and quarantined
+        data), with their codes and start times.
+        """
         certificates = self._certificates.notices()
         problems = dict.fromkeys(certificates["problems"], "certificate_expired")
         notices = dict.fromkeys(certificates["notices"], "certificate_expires")
@@ -305,6 +339,7 @@ class NodeProcess:
         return {"problems": list(problems), "notices": list(notices), "codes": problems | notices, "since": since}
 
     async def _copy_events(self) -> None:
+        """Sends this node's new events to other nodes once a second, until the node stops."""
         while not self._stopping.is_set():
             self._event_copies.tick()
             with contextlib.suppress(TimeoutError):
@@ -314,6 +349,9 @@ class NodeProcess:
     async def _serve_cluster(
         self, host: Node, network: PeerNetwork, peer: tuple[str, int], reporting: NodeTelemetry
     ) -> None:
+        """Opens the admin port, recovers the node, starts its timers and client listeners, and serves until it has shut
+        down.
+        """
         config, clock = self._config, self._clock
         metrics, observer = reporting.metrics, reporting.observer
         metrics.registry.register(
@@ -344,7 +382,7 @@ class NodeProcess:
             gc.collect()
             gc.freeze()
             gc.set_threshold(*GARBAGE_THRESHOLDS)
-            # Behind recovery: what that has opened is not for clients.
+            # Count after recovery, because the descriptors that it opened are not available to clients.
             for_clients = open_files.for_clients(self._files_max)
             if for_clients < config.limits.connections_max:
                 observer.event("few_files", files=self._files_max, for_clients=for_clients)
@@ -403,7 +441,9 @@ class NodeProcess:
                 each.reload_tls(self._certificates.client)
 
     async def _update_shared_listeners(self, host: Node, shared: ListenerGroup) -> None:
-        """Listens at the host's addresses while the node is a member: any other would refuse its share of the clients."""
+        """Starts or stops listening on the host's shared addresses. A node listens there only while it is a cluster
+        member, because otherwise it would refuse its share of the clients.
+        """
         wanted = self._serves_init if host.engine is None else not host.not_member_reason()
         if wanted and not shared.open:
             await shared.start(self._certificates.client)
@@ -411,10 +451,10 @@ class NodeProcess:
             await shared.stop(LISTENER_GRACE_SECONDS)
 
     async def _serve_until_stopped(self, host: Node, health: HealthService, shared: ListenerGroup) -> None:
-        """Keeps gRPC's health and the shared ports up to date, until the node is told to stop.
+        """Keeps the gRPC health status and the shared listeners up to date, until the node is told to stop.
 
-        The services are healthy in any cluster: with one shard down, requests for the others still pass through here.
-        Readiness is /readyz.
+        The services count as serving in any cluster: with one shard down, requests for the others still work. Readiness
+        is stricter, as in /readyz.
         """
         while not self._stopping.is_set():
             ready = all(check.ok for check in readiness_checks(host, draining=self._draining))
@@ -434,7 +474,9 @@ class NodeProcess:
         *,
         shared: ListenerGroup,
     ) -> None:
-        """Shared ports and leaderships first, while everything still works; then the fronts; the rest is the caller's `finally`."""
+        """Drains the node: leaves the shared ports, transfers its leaderships while everything still works, and then
+        stops its listeners. The caller closes the rest.
+        """
         self._draining = True
         observer.event("node_draining")
         await shared.stop(LISTENER_GRACE_SECONDS)
@@ -442,7 +484,7 @@ class NodeProcess:
         if engine is not None:
             give_up_ns = self._clock.monotonic_ns() + int(DRAIN_SECONDS * NS_PER_SECOND)
             led = left = engine.leader_transfers.drain()
-            # Polled: whether a leadership is gone is decided in the core, which knows no events of a loop.
+            # This polls, because leadership is decided in the Raft core, which has no asyncio events.
             while left and self._clock.monotonic_ns() < give_up_ns:
                 await asyncio.sleep(DRAIN_POLL_SECONDS)
                 left = engine.leader_transfers.drain()
@@ -453,6 +495,9 @@ class NodeProcess:
 
 
 def _report_start(data: DataDirectory, entry: NodeMetadata, observer: TelemetryObserver) -> None:
+    """Logs the damaged files that were found when the data directory was opened, and whether it started over as a new
+    node.
+    """
     for path in data.damaged:
         observer.event("damage_found", file=path, reason="it is unreadable or fails its checksum, and is written anew")
     if data.quarantine_reason:
@@ -464,7 +509,9 @@ def _report_start(data: DataDirectory, entry: NodeMetadata, observer: TelemetryO
 
 
 def main_loop(process: NodeProcess) -> None:
-    """Runs a node on uvloop, where there is one. SIGTERM and SIGINT stop it cleanly; SIGHUP has it read its certificates again."""
+    """Runs a node until it stops, on uvloop if that is installed. SIGTERM and SIGINT stop it cleanly, and SIGHUP
+    reloads its certificates.
+    """
 
     async def run() -> None:
         loop = asyncio.get_running_loop()
@@ -482,7 +529,7 @@ def main_loop(process: NodeProcess) -> None:
         else:
             uvloop.run(run())
     finally:
-        # The loop leaves it with its default effect, which would turn a clean end into a killed process.
+        # The closed loop restores the default handler, with which SIGHUP would kill a process that is exiting cleanly.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-        # What is left is to say why. Where nobody reads that, the kernel ends the process (SIGALRM).
+        # Only the last messages remain to be written. If nobody reads them, SIGALRM ends the process.
         signal.alarm(EXIT_SECONDS_MAX)

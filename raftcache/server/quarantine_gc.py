@@ -1,7 +1,9 @@
-"""Watches over what the data directory has set aside, and deletes it once the cluster has replaced all of it.
+"""Deletes quarantined data once the cluster has replaced all of it.
 
-The proof is a directory that lists this node and no longer lists the old one. It is newer than the old node's membership, because
-this node is. And a node leaves the list only after each of its groups has committed a configuration without it.
+A node whose data directory has lost votes or writes moves its files into quarantine and starts over with a new node id.
+The old files may go when the cluster metadata lists the new node and no longer the old one. That metadata is newer than
+the old node's membership, because the new node is. And a node leaves the list only after each of its groups has
+committed a configuration without it.
 """
 
 import asyncio
@@ -19,7 +21,9 @@ POLL_SECONDS = 1.0
 
 
 class QuarantineGc:
-    """See the module."""
+    """Deletes the quarantined files of an earlier node in this data directory, once the cluster has replaced that
+    node.
+    """
 
     def __init__(self, disk: Disk, path: str) -> None:
         self._disk = disk
@@ -27,14 +31,16 @@ class QuarantineGc:
         self._quarantined = quarantine.list_quarantined(disk, path)
 
     def notices(self) -> list[str]:
-        """For `raftcache status`."""
+        """Returns a notice for `raftcache status` about each quarantined directory."""
         return [
             f"{path} keeps the data of an earlier node (docs/operating/data-directories.md)"
             for path in self._quarantined
         ]
 
     async def run(self, host: Node, stopping: asyncio.Event) -> None:
-        """Returns when nothing is left, or the node stops."""
+        """Checks once a second whether quarantined data can be deleted, and deletes it. Returns when none is left, or
+        the node stops.
+        """
         while self._quarantined and not stopping.is_set():
             if host.engine is not None:
                 await asyncio.to_thread(self.discard_replaced, host.engine.metadata, host.node)
@@ -43,7 +49,9 @@ class QuarantineGc:
                     await stopping.wait()
 
     def discard_replaced(self, metadata: ClusterMetadata, node: NodeId) -> None:
-        """Blocks. Data whose identity cannot be read is left to an operator."""
+        """Deletes each quarantined directory whose node has left the cluster, provided that `node` is a member. It
+        blocks on disk I/O. Data whose identity is unreadable is left to an operator.
+        """
         for path in self._quarantined:
             with suppress(OSError, RaftCacheError):
                 old = read_identity(self._disk, path)

@@ -1,4 +1,4 @@
-"""Limits and times for each part of a node, from its settings."""
+"""Derives the settings and limits of each component of a node from the configuration."""
 
 from dataclasses import replace
 
@@ -17,9 +17,11 @@ from raftcache.transport.local_node import PeerSettings
 
 
 def fit_to_memory(config: Config, memory_bytes: int) -> Config:
-    """The configuration for so much memory. Full buffers must leave the reserve free, or a node would refuse writes for ever.
+    """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. Full buffers must leave the memory
+    reserve free, or the node would refuse writes for ever.
 
-    Only defaults shrink, and a memtable that could never fill; none below what `config.rules` asks. A request in flight is held about three times.
+    Only values at their default shrink, and a memtable that could never fill; none goes below what `config.rules`
+    requires. A request in flight takes about three times its size.
     """
 
     def fit(value: int, default: int, *, part: int, least: int = 0) -> int:
@@ -50,13 +52,13 @@ def fit_to_memory(config: Config, memory_bytes: int) -> Config:
 
 
 def wal_config(config: Config) -> WalConfig:
-    """The log's sizes, from a `fit_to_memory` configuration."""
+    """Returns the segment and cache sizes of the write-ahead log. `config` must come from `fit_to_memory`."""
     cache_bytes_max = min(WalConfig().cache_bytes_max, config.limits.memory_bytes_max // 16)
     return WalConfig(segment_bytes=config.storage.segment_bytes, cache_bytes_max=cache_bytes_max)
 
 
 def engine_settings(config: Config) -> EngineSettings:
-    """The engine's limits from a `fit_to_memory` configuration."""
+    """Returns the settings of the engine, which runs the node's replicas. `config` must come from `fit_to_memory`."""
     raft, storage, limits = config.raft, config.storage, config.limits
     return EngineSettings(
         tick_ns=raft.tick_ms * NS_PER_MS,
@@ -93,7 +95,7 @@ def engine_settings(config: Config) -> EngineSettings:
 
 
 def kv_limits(config: Config) -> KvLimits:
-    """The data model's limits from the configuration."""
+    """Returns the state machine's limits on keys, values, transactions, scans and sessions."""
     limits = config.limits
     return KvLimits(
         key_bytes_max=limits.key_bytes_max,
@@ -110,7 +112,7 @@ def kv_limits(config: Config) -> KvLimits:
 
 
 def gateway_settings(config: Config) -> GatewaySettings:
-    """The gateway's limits of one request and its reply."""
+    """Returns the gateway's limits on batches, their replies and the bytes in flight."""
     limits = config.limits
     return GatewaySettings(
         batch_operations_max=limits.batch_operations_max,
@@ -121,7 +123,9 @@ def gateway_settings(config: Config) -> GatewaySettings:
 
 
 def client_limits(config: Config, *, descriptors_max: int) -> ClientLimits:
-    """What clients may use, whichever port they come through. `descriptors_max`: see `open_files.for_clients`."""
+    """Returns the limits on client connections, for all client ports together. Clients may use file descriptors below
+    `descriptors_max`.
+    """
     limits = config.limits
     return ClientLimits(
         in_flight_max=limits.in_flight_requests_max,
@@ -133,7 +137,7 @@ def client_limits(config: Config, *, descriptors_max: int) -> ClientLimits:
 
 
 def peer_settings(config: Config) -> PeerSettings:
-    """Where other nodes reach this one, and how much they may send."""
+    """Returns the settings of the peer network: this node's address, and the limits on frames and snapshots."""
     advertise = config.listen.advertise_peer
     return PeerSettings(
         listen=parse_address(config.listen.peer),

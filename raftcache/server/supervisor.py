@@ -1,14 +1,15 @@
-"""Starts the nodes of one host, each in a process of its own, and starts again those that end. No request passes through here.
+"""Runs the nodes of one host, each in its own process, and restarts those that exit. No request passes through here.
 
-    a node's environment        the host's settings as they were at the start, whatever has happened to the file since
-             standard input     a pipe that ends with the supervisor; the node then stops cleanly
+    a node's environment        the host's settings as they were at the start, even if the file has changed since
+             standard input     a pipe that closes when the supervisor exits; the node then stops cleanly
              standard output    one line, when the node listens
-             standard error     the supervisor's: one log
+             standard error     the supervisor's, so that there is one log
 
 Rules of this file:
-- a node that cannot start holds no other back. Only if none has started does the supervisor give up;
-- a node whose event loop stands still is ended by the kernel (`follow_supervisor`), and so started again;
-- every child is collected, also unknown ones: as process 1 of a container the supervisor inherits a dead node's helpers.
+- A node that cannot start does not hold the others back. The supervisor gives up only if none has started.
+- A node whose event loop stalls is killed by SIGALRM (`follow_supervisor`), and then restarted.
+- Every child is reaped, even an unknown one: as process 1 of a container, the supervisor inherits the children of a
+  dead node.
 """
 
 import asyncio
@@ -34,25 +35,32 @@ from raftcache.telemetry.logging import EventLogger, StandardError
 
 BACKOFF_SECONDS_MIN = 0.25
 BACKOFF_SECONDS_MAX = 30.0
-"""Before a restart. A node that keeps failing then costs a thirtieth of a core."""
+"""The longest delay before a node is restarted. A node that keeps failing then costs a thirtieth of a core."""
 STEADY_SECONDS = 60.0
-"""A node that has served for so long starts with the shortest pause again."""
+"""A node that has served for this long is restarted with the shortest backoff again."""
 STOP_SECONDS = 50.0
-"""From SIGTERM to SIGKILL; less than the files in deploy/ give the supervisor."""
+"""The time from SIGTERM to SIGKILL for the nodes. It is shorter than the stop timeout that the files in deploy/ give
+the supervisor.
+"""
 STALL_SECONDS = 60
-"""As WatchdogSec of the systemd unit."""
+"""A node whose event loop stalls for this long is killed. It equals WatchdogSec of the systemd unit."""
 SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
+"""The environment variables from systemd that the node processes must not inherit."""
 
 
 def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
-    """Exponential back-off."""
+    """Returns the delay before the next restart of a node: twice the last one, within bounds, or the minimum if the
+    node had served steadily.
+    """
     if served_seconds >= STEADY_SECONDS:
         return BACKOFF_SECONDS_MIN
     return min(max(2 * last_seconds, BACKOFF_SECONDS_MIN), BACKOFF_SECONDS_MAX)
 
 
 def follow_supervisor(stop: Callable[[], None]) -> None:
-    """A node's side, once it listens: calls `stop` when the supervisor is gone, and has SIGALRM end a stalled process."""
+    """Ties a node's process to its supervisor: calls `stop` when the supervisor exits, and lets SIGALRM kill the
+    process if its event loop stalls. The node calls it once it listens.
+    """
     loop = asyncio.get_running_loop()
 
     def on_orphaned() -> None:
@@ -69,25 +77,33 @@ def follow_supervisor(stop: Callable[[], None]) -> None:
 
 @dataclass(slots=True)
 class _SupervisedNode:
+    """The supervisor's record of one node and its current process."""
+
     number: int
     name: str
     pid: int | None = None
-    """Invariant: set only until the process is collected, so a signal never hits another one."""
+    """The pid of the node's process. Invariant: it is set only until the process is reaped, so a signal never hits
+    another process.
+    """
     listening_since_ns: int | None = None
     status: int = 0
-    """Of its last process; negative for a signal."""
+    """The exit status of the node's last process; negative if a signal ended it."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     first_start_ended: asyncio.Event = field(default_factory=asyncio.Event)
-    """Its first process has listened or ended."""
+    """An event that is set once the node's first process has started listening or has exited."""
 
 
 class Supervisor:
-    """See the module."""
+    """Starts one child process for each node of a host, restarts those that exit, forwards signals to them, and serves
+    the host's admin port.
+    """
 
     def __init__(
         self, config: Config, command: Sequence[str], on_ready: Callable[[dict[str, tuple[str, int]]], None]
     ) -> None:
-        """`config`: from `plan_host`. `command` runs a node when its number is appended."""
+        """`config` comes from `plan_host`. `command` runs a node when its number is appended. `on_ready` gets the
+        host's addresses once the nodes have started.
+        """
         self._config = config
         self._command = command
         self._on_ready = on_ready
@@ -106,7 +122,9 @@ class Supervisor:
         )
 
     async def run(self) -> bool:
-        """Until SIGTERM or SIGINT. Returns whether all nodes ended cleanly. Raises: `RaftCacheError` with what to do."""
+        """Runs the nodes until SIGTERM or SIGINT, and returns whether all ended cleanly. Raises: `RaftCacheError` that
+        says what to do.
+        """
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._stop)
         loop.add_signal_handler(signal.SIGINT, self._stop)
@@ -132,7 +150,9 @@ class Supervisor:
         return [node.name for node in self._nodes if node.listening_since_ns is not None]
 
     async def _wait_for_starts(self) -> None:
-        """Not for ever if some node listens: systemd would end them all for the one that hangs."""
+        """Waits until every node has started or failed once. If some node listens it gives up after a timeout, because
+        systemd would stop them all for the one that hangs.
+        """
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(STALL_SECONDS):
@@ -143,7 +163,9 @@ class Supervisor:
                 return
 
     async def _announce(self) -> bool:
-        """Tells who waits for the start. Returns False if it has failed."""
+        """Waits for the nodes to start, and then reports readiness to systemd and `on_ready`. Returns False if no node
+        has started.
+        """
         await self._wait_for_starts()
         started = len(self._listening_nodes())
         if self._stopping.is_set():
@@ -160,6 +182,9 @@ class Supervisor:
         return True
 
     async def _keep_running(self, node: _SupervisedNode, lifeline: int) -> None:
+        """Runs a node's process, and restarts it with backoff until the supervisor stops. `lifeline` is the pipe that
+        becomes its standard input.
+        """
         pause_seconds = 0.0
         while not self._stopping.is_set():
             try:
@@ -180,6 +205,7 @@ class Supervisor:
         node.first_start_ended.set()
 
     async def _run_once(self, node: _SupervisedNode, lifeline: int) -> None:
+        """Starts one process for `node`, notes when it listens, and waits for it to exit."""
         loop = asyncio.get_running_loop()
         ours, theirs = os.pipe()
 
@@ -213,7 +239,9 @@ class Supervisor:
                         node.ended.set()
 
     def _stop(self) -> None:
-        """All at once: no shard has two replicas here."""
+        """Sends SIGTERM to all nodes, and SIGKILL after a timeout. They may stop at once, because no shard has two
+        replicas on one host.
+        """
         if not self._stopping.is_set():
             self._stopping.set()
             systemd.notify(systemd.STOPPING)

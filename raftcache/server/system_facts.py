@@ -1,7 +1,7 @@
-"""Gathers the `NodeFacts` about this machine: in a running node, or before one starts.
+"""Collects the `NodeFacts` about this machine for `raftcache doctor`, in a running node or before one starts.
 
-A setting that is free text leaves the node only if `PUBLIC_TEXTS` lists it. So a secret that a later release adds is hidden
-without anybody thinking of it.
+A free-text setting leaves the node only if `PUBLIC_TEXTS` lists it. So a secret setting that is added later is hidden
+by default.
 """
 
 import json
@@ -32,11 +32,14 @@ PUBLIC_TEXTS = frozenset(
     {"node.name", "node.data_dir", "node.zone", "node.rack", "node.host", "redis.keyspace_events"}
     | {"tls.client_cert", "tls.client_ca", "tls.peer_cert", "tls.peer_ca"}
 )
+"""The free-text settings that hold no secrets, and may be reported."""
 TRIAL_SYNCS = 9
 
 
 class FactsCollector:
-    """See the module."""
+    """Collects a node's version, settings, disk, memory, file limits and certificate expiry as `NodeFacts`, for
+    `raftcache doctor`.
+    """
 
     def __init__(self, config: Config, clock: Clock, memory: MemoryMonitor, certificates: CertificateReloader) -> None:
         self._config = config
@@ -45,7 +48,9 @@ class FactsCollector:
         self._certificates = certificates
 
     def on_request(self, host: Node, metrics: Callable[[], bytes], payload: bytes) -> dict[str, Any]:
-        """The answer to `KIND_EXAMINE`. Writes nothing: the log has timed the disk. Raises: `Unavailable`."""
+        """Serves the RPC that examines this node: returns its facts and, on request, its metrics. It writes nothing to
+        disk; the fsync time comes from the log writer. Raises: `Unavailable`.
+        """
         engine = host.require_engine()
         try:
             facts = self._collect(Path(self._config.node.data_dir).resolve())
@@ -57,7 +62,9 @@ class FactsCollector:
         return {"facts": asdict(facts), "metrics": metrics().decode() if json.loads(payload)["metrics"] else ""}
 
     def collect_before_start(self) -> NodeFacts:
-        """Times a few writes in the data directory, or in its parent, and leaves nothing behind. Raises: `OSError`."""
+        """Returns the facts of a machine on which no node runs yet. It times a few fsyncs of a temporary file in the
+        data directory or its parent. Raises: `OSError`.
+        """
         directory = Path(self._config.node.data_dir).resolve()
         if not directory.exists():
             directory = directory.parent
@@ -95,7 +102,9 @@ class FactsCollector:
 
 
 def public_settings(config: Config) -> dict[str, Any]:
-    """All settings; see the module."""
+    """Returns all settings by `section.key`. A free-text setting that may be secret and is not at its default is
+    replaced by `<hidden>`.
+    """
     found = {}
     for section in section_names():
         for key, item in section_fields(section).items():
@@ -106,7 +115,9 @@ def public_settings(config: Config) -> dict[str, Any]:
 
 
 def file_system_of(directory: Path, mounts: Path = Path("/proc/self/mounts")) -> str:
-    """The type of the innermost, latest mount that holds it."""
+    """Returns the type of the file system that holds `directory`, such as `ext4`, or `unknown`. The innermost and
+    latest mount counts.
+    """
     found, depth = "unknown", 0
     with suppress(OSError):
         for line in os.fsdecode(mounts.read_bytes()).splitlines():

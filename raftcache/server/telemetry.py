@@ -1,4 +1,4 @@
-"""How a node tells of itself: log, journal, metrics and traces."""
+"""Builds a node's telemetry: its logger, metrics, event journal and tracer."""
 
 import secrets
 import traceback
@@ -20,7 +20,7 @@ from raftcache.telemetry.tracing import Tracer, make_tracer
 
 @dataclass(slots=True, frozen=True)
 class NodeTelemetry:
-    """All of it, for who builds the parts of a node."""
+    """The telemetry objects of one node, bundled for the code that builds its components."""
 
     log: EventLogger
     metrics: Metrics
@@ -31,30 +31,32 @@ class NodeTelemetry:
     journal_file: JournalFile
 
     def close(self) -> None:
-        """Writes what is left of journal and log."""
+        """Writes out what is left in the event journal and the log."""
         self.journal_file.close()
         self.log.close()
 
     def fatal(self, reason: str) -> NoReturn:
-        """Ends the process at once: going on could lose or invent data."""
+        """Logs `reason` and ends the process at once. It is called when going on could lose or corrupt data."""
         self.observer.event("node_fatal", reason=reason)
         self.log.flush()
         self.journal_file.close()
         exit_process(reason)
 
     def client_refused(self, address: str, certificate: str, reason: str) -> None:
-        """A client got no connection."""
+        """Logs that a client's connection was refused."""
         self.observer.event("client_refused", address=address, certificate=certificate, reason=reason)
 
     def request_failed(self, error: Exception) -> None:
-        """A bug: a request's handler raised."""
+        """Logs an exception that a request handler raised, which is a bug, with its file and line."""
         found = traceback.extract_tb(error.__traceback__)
         place = f" at {found[-1].filename}:{found[-1].lineno}" if found else ""
         self.observer.event("request_failed", reason=f"{type(error).__name__}: {error}{place}")
 
 
 def open_telemetry(config: Config, clock: Clock, node: NodeId, name: str) -> NodeTelemetry:
-    """As the settings want it; every line and span names the node."""
+    """Creates a node's telemetry from its settings, and loads its saved events. Every log line and span carries the
+    node's id and name.
+    """
     fields = {"node_id": str(node), "node": name}
     log = EventLogger(
         stream=StandardError(),

@@ -1,9 +1,10 @@
-"""The console's paths: four files and four JSON documents.
+"""Serves the web console: four static files and four JSON documents.
 
 Rules of this file:
-- viewers share the work: a document is made once for all who wait, and reused for `CACHE_NS`. Without viewers no node is asked;
-- no document needs a quorum: the console matters most when there is none;
-- the tasks belong to no group, so that a bug in one ends its connections and leaves the node running.
+- Viewers share the work: a document is built once for all who wait, and cached for `CACHE_NS`. Without viewers no node
+  is asked.
+- No document needs a quorum, because the console matters most when there is none.
+- The tasks belong to no task group, so a bug in one closes its connections and leaves the node running.
 """
 
 import asyncio
@@ -21,7 +22,9 @@ from raftcache.server.http.console_api import Document
 from raftcache.server.http.server import HandlerResult, HttpRequest, HttpResponse, not_found
 
 CACHE_NS = 2 * NS_PER_SECOND
-"""Below the 5 s between two refreshes of the page, so a single viewer always gets news."""
+"""How long a JSON document is cached. It is below the page's refresh interval of 5 s, so a single viewer always gets
+new data.
+"""
 
 _FILES = {
     b"/": ("index.html", "text/html"),
@@ -44,7 +47,9 @@ _MISDIRECTED = (
 
 
 class WebConsole:
-    """See the module. Is an `admin_http.Site`."""
+    """The HTTP handler of the web console. It checks access, and serves the static files and the JSON documents under
+    /api/v1/.
+    """
 
     def __init__(self, host: Node, access: ConsoleAccess) -> None:
         self._access = access
@@ -73,13 +78,13 @@ class WebConsole:
         return self._files.get(request.path) or not_found(request)
 
     def close(self) -> None:
-        """Gives up the documents that are being made."""
+        """Cancels the tasks that are building documents."""
         for response in (*self._public.values(), *self._private.values()):
             response.cancel()
 
 
 class CachedResponse:
-    """One document for all who ask at about the same time."""
+    """Builds one JSON response for all concurrent requests, and caches it for `CACHE_NS`."""
 
     def __init__(self, clock: Clock, make: Callable[[], Awaitable[Document]]) -> None:
         self._clock = clock
@@ -88,13 +93,15 @@ class CachedResponse:
         self._stale_ns = 0
 
     def get(self) -> asyncio.Future[HttpResponse]:
-        """The document, or status 503 with the reason."""
+        """Returns a future of the response, and starts building a new one if the cached one is stale. If that fails,
+        the response has status 503 and the reason.
+        """
         if self._task is None or (self._task.done() and self._clock.monotonic_ns() >= self._stale_ns):
             self._task = asyncio.get_running_loop().create_task(self._respond(), name="console")
         return self._task
 
     def cancel(self) -> None:
-        """Those who wait lose their connections."""
+        """Cancels the building of the response. The connections that wait for it are closed."""
         if self._task is not None:
             self._task.cancel()
 

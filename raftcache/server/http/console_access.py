@@ -1,8 +1,9 @@
-"""Who gets an answer from the console, and who sees the names of keys. The admin port has neither TLS nor users.
+"""Decides who may use the web console, and who may see key names in it. The admin port has neither TLS nor users.
 
-- A hostile web page can point its own DNS name at a node, and read answers through an operator's browser (DNS rebinding; etcd had it
-  until 3.4). The browser sends that name as Host. So only addresses and known names are answered.
-- Names of keys are users' data. By default they go only to callers who could read the keys at the client port anyway.
+- A hostile web page can point its own DNS name at a node, and read responses through an operator's browser (DNS
+  rebinding; etcd was open to it until 3.4). The browser sends that name as Host, so only IP addresses and known names
+  are served.
+- Key names are users' data. By default they go only to callers who could read the keys on the client port anyway.
 """
 
 import ipaddress
@@ -17,7 +18,7 @@ _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::\d+)?", re.ASCII)
 
 
 class ConsoleAccess:
-    """See the module."""
+    """The access rules of the web console: which Host headers it accepts, and which callers may see key names."""
 
     def __init__(self, config: Config) -> None:
         listen, console = config.listen, config.console
@@ -29,7 +30,9 @@ class ConsoleAccess:
             self._key_names = "never" if config.tls.client_cert else "local"
 
     def allows_host(self, request: HttpRequest) -> bool:
-        """Whether the request was meant for this node. Any port will do: tunnels change it."""
+        """Returns whether the request's Host header is an IP address or a known name of this node, which prevents DNS
+        rebinding. The port is ignored, because tunnels change it.
+        """
         name = _host_name(request.host)
         try:
             ipaddress.ip_address(name)
@@ -38,13 +41,15 @@ class ConsoleAccess:
         return True
 
     def shows_key_names(self, request: HttpRequest) -> bool:
-        """See the setting `console.key_names`."""
+        """Returns whether this caller may see the names of hot keys. By the setting `console.key_names` that is
+        everybody, nobody, or only callers on loopback.
+        """
         if self._key_names == "local":
             return is_loopback(request.caller) and is_loopback(_host_name(request.host))
         return self._key_names == "always"
 
 
 def _host_name(host: str) -> str:
-    """The name or address in `host[:port]`; empty if that is malformed."""
+    """Returns the lower-case name or IP address in `host[:port]`, or an empty string if that is malformed."""
     found = _HOST.fullmatch(host.strip().lower())
     return (found[1] or found[2]) if found else ""

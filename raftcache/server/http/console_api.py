@@ -1,7 +1,8 @@
-"""Cluster, changes and events as the console's JSON. docs/operating/console.md explains each field.
+"""The console's JSON documents for the cluster, its jobs and its events. docs/operating/console.md explains each field.
 
-Fields are named one by one: the port asks for no certificate, so nothing becomes public by being added to a class. Ids of nodes and
-clusters are strings: JavaScript rounds numbers beyond 53 bits. Each function raises `Unavailable` outside a cluster.
+Fields are listed one by one: the port has no authentication, so nothing must become public just by being added to a
+class. Ids of nodes and clusters are strings, because JavaScript rounds numbers beyond 53 bits. Each `fetch_` function
+raises `Unavailable` if the node belongs to no cluster.
 """
 
 from typing import Any
@@ -18,16 +19,18 @@ Document = dict[str, Any]
 
 EVENTS_MAX = 100
 ENDED_JOBS_MAX = 10
-"""Both fill a screen; `raftcache events` and `raftcache ops history` have more."""
+"""The number of ended jobs that the console shows. Like `EVENTS_MAX` it fills a screen; `raftcache jobs history` has
+more.
+"""
 
 
 async def fetch_cluster(host: Node) -> Document:
-    """Nodes, shards and findings, as `raftcache status` sees them."""
+    """Collects the cluster's status, as `raftcache status` does, and returns the document of /api/v1/cluster."""
     return cluster_document(await ClusterAdmin(host).cluster(), host.env.realm)
 
 
 def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
-    """The same for a given cluster."""
+    """Returns the nodes, shards and findings of `info` as the console's JSON document."""
     return {
         "cluster": str(cluster_id_in_realm(info.cluster, realm)),
         "healthy": info.healthy,
@@ -40,14 +43,16 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
 
 
 async def fetch_jobs(host: Node) -> Document:
-    """Open changes, then those that ended last, by this node's copy of the directory."""
+    """Returns the console's document of the open jobs, followed by those that ended last. It reads this node's copy of
+    the cluster metadata.
+    """
     metadata = host.require_engine().metadata
     ended = sorted((job for job in metadata.ops.values() if not job.is_open), key=lambda job: -job.ended_ms)
     return {"ops": [_job_document(job) for job in metadata.open_jobs() + ended[:ENDED_JOBS_MAX]]}
 
 
 async def fetch_events(host: Node) -> Document:
-    """The latest events of all nodes, newest first."""
+    """Returns the console's document of the latest events of all nodes, newest first."""
     found, _ = await ClusterAdmin(host).diagnostics.events(EventFilter(limit=EVENTS_MAX))
     return {"events": [_event_document(event) for event in reversed(found)]}
 

@@ -1,9 +1,10 @@
-"""Load and latency: each node records windows of 5 s, and the node that serves the console adds them up.
+"""Load and latency for the console: each node records windows of 5 s, and the node that serves the console combines
+them.
 
 Rules of this file:
-- a node keeps ten minutes, in memory, so that a page that is opened after a hiccup still shows it;
-- windows of different nodes are matched by their age: wall clocks may differ;
-- rates add up over nodes. Percentiles do not: the cluster's is that of its slowest node.
+- A node keeps ten minutes in memory, so a page that is opened after an incident still shows it.
+- Windows of different nodes are matched by their age, because wall clocks may differ.
+- Rates are summed over the nodes. Percentiles cannot be summed, so the cluster's is that of its slowest node.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ WINDOWS_MAX = 120
 HOT_KEYS_MAX = 10
 
 LoadHistory = dict[str, list[float | None]]
-"""Values by their name, newest first."""
+"""Time series by name, with one value for each window, newest first. None means that a window had no samples."""
 
 _Counted = TypeVar("_Counted")
 _TOPIC = b"console.load"
@@ -40,7 +41,9 @@ _RATE = "operations_per_second"
 
 
 class LoadRecorder:
-    """Measures this node, and answers the nodes that ask."""
+    """Records this node's request rate, latencies, CPU use and hot keys in windows of 5 s, and reports them to the node
+    that serves the console.
+    """
 
     def __init__(self, host: Node, metrics: Metrics, sampler: KeySampler) -> None:
         self._host = host
@@ -56,7 +59,9 @@ class LoadRecorder:
         host.relay.handlers[_TOPIC] = self._on_request
 
     def end_window(self) -> None:
-        """To be called every `WINDOW_SECONDS`. After a pause of the process, its mean stands for all windows that it covered."""
+        """Ends the current window and adds it to the history. Call it every `WINDOW_SECONDS`. If the process was
+        paused, the mean is recorded for every window that the pause covered.
+        """
         now_ns, cpu_ns = self._host.clock.monotonic_ns(), self._host.env.cpu_ns()
         seconds = (now_ns - self._began_ns) / NS_PER_SECOND
         windows = min(round(seconds / WINDOW_SECONDS), WINDOWS_MAX)
@@ -74,6 +79,7 @@ class LoadRecorder:
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
 
     def _latencies(self) -> dict[str, float | None]:
+        """Returns the p50 and p99 in milliseconds of gets, puts, fsyncs and event-loop lag since the previous call."""
         metrics = self._metrics
         tallies = {
             "get": metrics.rpc_seconds("Get", "redis.get"),
@@ -90,6 +96,7 @@ class LoadRecorder:
         return latencies
 
     def _shard_rates(self, seconds: float) -> list[tuple[int, float]]:
+        """Returns (shard, requests per second) for each local replica that got requests in the last `seconds`."""
         replicas = self._host.engine.replicas if self._host.engine is not None else {}
         before, self._offered = self._offered, {number: each.requests_received for number, each in replicas.items()}
         counts = ((each.shard, each.requests_received - before.get(number, 0)) for number, each in replicas.items())
@@ -100,7 +107,9 @@ class LoadRecorder:
 
 
 def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) -> float | None:
-    """Of the buckets of a `Tally` of seconds; None if they are empty. Linear within a bucket, as in Prometheus."""
+    """Returns a percentile in milliseconds from a histogram with bucket `bounds` in seconds, or None if it is empty. It
+    interpolates linearly within a bucket, as Prometheus does.
+    """
     totals = list(accumulate(counts))
     if not any(totals):
         return None
@@ -111,7 +120,11 @@ def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) 
 
 
 async def fetch_cluster_load(host: Node, *, key_names: bool) -> Document:
-    """The load of all nodes that answer. Raises: `Unavailable` outside a cluster, `UnsupportedVersion`."""
+    """Returns the document of /api/v1/load: hot keys, rates and latencies of all nodes that respond. Keys are named
+    only if `key_names` is set.
+
+    Raises: `Unavailable` if the node belongs to no cluster; `UnsupportedVersion`.
+    """
     reports = await _collect_reports(host)
     shards: defaultdict[int, float] = defaultdict(float)
     keys: defaultdict[NamespacedKey, float] = defaultdict(float)
@@ -140,6 +153,7 @@ async def fetch_cluster_load(host: Node, *, key_names: bool) -> Document:
 
 
 async def _collect_reports(host: Node) -> dict[NodeId, Document]:
+    """Asks all nodes in parallel for their load reports, and returns those that arrive in time."""
     nodes = host.require_engine().metadata.nodes
     deadline_ns = host.clock.monotonic_ns() + RPC_TIMEOUT_NS
     reports = {}
@@ -157,7 +171,9 @@ async def _collect_reports(host: Node) -> dict[NodeId, Document]:
 
 
 def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
-    """The cluster's history from those of its nodes."""
+    """Merges the nodes' histories into the cluster's, window by window. Rates are summed, and latencies take the
+    maximum.
+    """
     cluster: LoadHistory = {}
     for name in sorted({name for history in histories for name in history}):
         windows = zip_longest(*(history.get(name, ()) for history in histories))
@@ -167,7 +183,9 @@ def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
 
 
 def printable(key: bytes) -> str:
-    """The key as text. Backslashes, bytes that are not UTF-8, and control characters, which could disguise a key, become `\\xNN`."""
+    """Returns a key as text. Backslashes, bytes that are not UTF-8, and control characters, which could disguise a key,
+    become `\\xNN`.
+    """
     return "".join(
         each if each.isprintable() and each != "\\" else _escape(each) for each in key.decode(errors="surrogateescape")
     )

@@ -1,4 +1,4 @@
-"""What readiness means: /readyz shows these checks, and gRPC's health service sums them up."""
+"""The conditions under which a node is ready. /readyz lists them, and the gRPC health service reports their result."""
 
 from raftcache.controller.node_replacement import is_replacing_in_place
 from raftcache.node.node import Node
@@ -7,7 +7,9 @@ from raftcache.telemetry.events import redact_keys
 
 
 def readiness_checks(host: Node, *, draining: bool) -> list[ReadinessCheck]:
-    """A node is ready when it is in a cluster and not draining, and every replica here works, knows a leader and has caught up."""
+    """Returns the readiness checks of a node. It is ready when it belongs to a cluster and is not draining, and every
+    local replica works, knows a leader and has caught up.
+    """
     engine, outside = host.engine, host.not_member_reason()
     found = [
         ReadinessCheck("cluster", not outside, outside),
@@ -24,8 +26,8 @@ def readiness_checks(host: Node, *, draining: bool) -> list[ReadinessCheck]:
     found.append(ReadinessCheck("caught_up", not behind, f"catching up: {behind}" if behind else ""))
     if is_replacing_in_place(engine.metadata, host.node):
         found.append(ReadinessCheck("refilled", False, "its lost replicas are being rebuilt: see `raftcache ops list`"))
-    # Replicas hold the same data, so disks, memories and shards fill up on all nodes at once. A full node stays ready: it serves
-    # reads and the deletes that make room, and forwards writes to leaders that have room.
+    # Replicas hold the same data, so disks, memory and shards fill up on all nodes at once. A full node stays ready: it
+    # serves reads and the deletes that free space, and forwards writes to leaders that have space.
     found.append(ReadinessCheck("disk", True, engine.space_guard.write_refusal))
     found.append(ReadinessCheck("space", True, "; ".join(r.full for r in engine.replicas.values() if r.full)))
     return found

@@ -1,25 +1,25 @@
 """The admin port: a small HTTP/1.1 server for probes, scrapes and the console.
 
-    GET /metrics           Prometheus' text, or OpenMetrics for who asks for it
-    GET /livez             200 while the event loop runs; says nothing of quorum, so that no probe restarts a healthy minority
-    GET /readyz            200 when clients should come here, 503 with the reasons when not; ?verbose lists all checks
+    GET /metrics           Prometheus' text format, or OpenMetrics on request
+    GET /livez             200 while the event loop runs, whatever the quorum: no probe must restart a healthy minority
+    GET /readyz            200 if clients should come here, else 503 with the reasons; ?verbose lists all checks
     GET /version           JSON
     GET / and /api/v1/...  see `console`
 
 Rules of this file:
-- read only: GET and HEAD, no bodies; anything else is refused and the connection closed, so that nothing after it can be
-  taken for a request (RFC 9112 §11.2);
-- everything is bounded: connections, the size of a request's head, the time for it to arrive, the time for the answer to be
-  taken, the time a connection may idle. A request's time runs from its first byte, not from its latest (slow loris);
-- a probe always finds room: beyond `CONNECTIONS_MAX` the connection that was idle for longest is closed, not the new one refused.
-  Otherwise a few forgotten scrapers could make an orchestrator restart a healthy node. That is why this port does not share the
-  limits of the client ports (`gateway/listener.py`);
-- one synchronous `asyncio.Protocol` per connection and no task: a request is answered inside `data_received`, or by a future.
-  While an answer is being made or waits in the socket, further requests of that connection are not read;
-- all connections share one short time budget for each turn of the event loop. Requests beyond it wait, and are not read meanwhile;
-- a handler that raises is a bug: asyncio reports it and closes that connection, the server goes on.
+- The port is read-only: GET and HEAD, without bodies. Anything else is refused and the connection is closed, so that no
+  later bytes can be mistaken for a request (RFC 9112 §11.2).
+- Everything is bounded: connections, the size of a request's head, and the time to receive a request, to send a
+  response and to stay idle. A request's time runs from its first byte, not its latest (slow loris).
+- A probe always gets a connection: beyond `CONNECTIONS_MAX` the longest idle one is closed. Otherwise a few forgotten
+  scrapers could make an orchestrator restart a healthy node. That is why this port does not share the limits of the
+  client ports.
+- Each connection is one synchronous `asyncio.Protocol` without a task. A request is served inside `data_received`, or
+  by a future. While a response is being built or waits in the socket, that connection's next requests are not read.
+- All connections share a short time budget in each event-loop iteration. Requests beyond it wait unread.
+- A handler that raises is a bug: asyncio reports it and closes that connection, and the server goes on.
 
-The syntax is RFC 9112's, read strictly: lines end in CRLF, no folded headers, one Host.
+The syntax is that of RFC 9112, read strictly: lines end in CRLF, headers are not folded, and there is one Host.
 """
 
 import asyncio
@@ -34,17 +34,19 @@ from raftcache.clock import NS_PER_MS, Clock, SystemClock
 from raftcache.time_budget import SharedBudget
 
 HEAD_BYTES_MAX = 8 * 1024
-"""Request line and headers; nginx' default for a large header is 8 KiB. Probes send 200 bytes."""
+"""The maximum size of a request line and its headers, as in nginx. Probes send about 200 bytes."""
 CONNECTIONS_MAX = 64
-"""Probes, two Prometheus servers and some people; each costs a socket and a few KiB."""
+"""The maximum number of open connections: enough for probes, two Prometheus servers and a few people. Each costs a
+socket and a few KiB.
+"""
 HEAD_SECONDS_MAX = 5.0
-"""For a request to arrive, from its first byte (or from the connection's start)."""
+"""Timeout for a request to arrive, from its first byte or from the start of the connection."""
 WRITE_SECONDS_MAX = 10.0
-"""For an answer to be taken: Prometheus' default scrape timeout."""
+"""Timeout for the client to read a response. It equals Prometheus' default scrape timeout."""
 RESPONSE_SECONDS_MAX = 30.0
-"""For an answer to be made. Other nodes are given up after a few seconds."""
+"""Timeout for building a response. Handlers give up on other nodes after a few seconds."""
 IDLE_SECONDS_MAX = 75.0
-"""Between requests of one connection: above the 60 s at which Prometheus scrapes at the latest in practice."""
+"""How long a connection may be idle between requests. It exceeds 60 s, the longest usual scrape interval."""
 BUDGET_NS = NS_PER_MS
 """The time that the admin port may use in one event loop iteration. It allows one scrape or a dozen probes, and leaves
 most of the time to clients."""
@@ -74,7 +76,9 @@ _TEXT = "text/plain; charset=utf-8"
 
 @dataclass(frozen=True, slots=True)
 class ReadinessCheck:
-    """One condition of readiness. `detail` says in words what is missing, or how things stand."""
+    """One condition of a node's readiness, and whether it holds. `detail` says what is missing, or gives the current
+    state.
+    """
 
     name: str
     ok: bool
@@ -83,7 +87,7 @@ class ReadinessCheck:
 
 @dataclass(slots=True)
 class HttpRequest:
-    """What was asked, and by whom."""
+    """A parsed HTTP request to the admin port."""
 
     method: bytes
     path: bytes
@@ -91,14 +95,14 @@ class HttpRequest:
     accept: str
     keep_alive: bool
     host: str = ""
-    """The Host header."""
+    """The value of the Host header."""
     caller: str = ""
     """The caller's IP address. Empty if a header reveals a proxy: the address would be the proxy's."""
 
 
 @dataclass(slots=True)
 class HttpResponse:
-    """An answer. Several requests may share one."""
+    """An HTTP response of the admin port. Several requests may share one."""
 
     status: int
     body: bytes
@@ -107,21 +111,25 @@ class HttpResponse:
 
 
 HandlerResult = HttpResponse | asyncio.Future[HttpResponse]
-"""The server never cancels a future, so requests may share it."""
+"""What an HTTP handler returns: a response, or a future of one. The server never cancels the future, so requests may
+share it.
+"""
 HttpHandler = Callable[[HttpRequest], HandlerResult]
 
 
 def not_found(request: HttpRequest) -> HttpResponse:
-    """The answer for a path that nobody serves."""
+    """Returns the 404 response, which lists the paths that exist."""
     return HttpResponse(404, b"there is /metrics /livez /readyz /readyz?verbose /version, and / with console.enabled\n")
 
 
 @dataclass(frozen=True, slots=True)
 class NodePages:
-    """What the port shows. All are called on the loop and must return at once."""
+    """The HTTP handler of a node's admin port. It serves /metrics, /livez, /readyz and /version, and passes other paths
+    to `fallback`. Its callbacks run on the event loop and must not block.
+    """
 
     metrics: Callable[[str], tuple[str, bytes]]
-    """From an Accept header to content type and body."""
+    """Takes the Accept header, and returns the content type and body of /metrics."""
     ready: Callable[[], list[ReadinessCheck]]
     version: Mapping[str, str]
     fallback: HttpHandler = not_found
@@ -142,7 +150,7 @@ class NodePages:
 
 
 class _BadHttpRequest(Exception):
-    """The request cannot be answered, and the connection cannot be kept."""
+    """A malformed HTTP request. It gets the error `status` with `reason`, and its connection is closed."""
 
     def __init__(self, status: int, reason: str) -> None:
         super().__init__(reason)
@@ -151,7 +159,9 @@ class _BadHttpRequest(Exception):
 
 
 class AdminHttpServer:
-    """Listens from `start` to `stop`."""
+    """The HTTP/1.1 server of the admin port. It accepts connections between `start` and `stop`, and passes each request
+    to its handler.
+    """
 
     def __init__(
         self, pages: HttpHandler, *, connections_max: int = CONNECTIONS_MAX, clock: Clock | None = None
@@ -161,19 +171,19 @@ class AdminHttpServer:
             clock or SystemClock(), lambda resume: asyncio.get_running_loop().call_soon(resume), BUDGET_NS
         )
         self.connections: dict[_HttpConnection, None] = {}
-        """Whose last request (or beginning) is the oldest comes first."""
+        """The open connections, least recently used first."""
         self.connections_max = connections_max
         self._server: asyncio.Server | None = None
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
-        """Listen; returns the address that it got (port 0 takes a free one). Raises: `OSError`."""
+        """Starts listening, and returns the bound address; port 0 picks a free port. Raises: `OSError`."""
         assert self._server is None, "started twice"
         self._server = await asyncio.get_running_loop().create_server(lambda: _HttpConnection(self), host, port)
         bound = self._server.sockets[0].getsockname()
         return bound[0], bound[1]
 
     def on_connection(self, connection: "_HttpConnection") -> None:
-        """A connection is new; the one whose last request is the oldest makes room."""
+        """Registers a new connection. At the connection limit it first closes the least recently used one."""
         if len(self.connections) >= self.connections_max:
             oldest = next(iter(self.connections))
             del self.connections[oldest]
@@ -181,13 +191,13 @@ class AdminHttpServer:
         self.connections[connection] = None
 
     def on_request(self, connection: "_HttpConnection") -> None:
-        """... and this one's is the newest now."""
-        if connection in self.connections:  # else it has just made room
+        """Marks `connection` as the most recently used."""
+        if connection in self.connections:  # else it was just evicted
             del self.connections[connection]
             self.connections[connection] = None
 
     async def stop(self) -> None:
-        """Stop listening and cut what is open. May be called twice."""
+        """Stops listening and aborts all connections. It may be called twice."""
         server, self._server = self._server, None
         if server is None:
             return
@@ -198,9 +208,9 @@ class AdminHttpServer:
 
 
 class _HttpConnection(asyncio.Protocol):
-    """One connection: bytes in, answers out.
+    """One connection to the admin port, which parses HTTP requests and writes their responses in order.
 
-    Invariant: exactly one timer runs while the connection is open; what it stands for is in `_waiting_for`.
+    Invariant: exactly one timer runs while the connection is open, and `_waiting_for` says what it limits.
     """
 
     __slots__ = ("_buffer", "_closing", "_paused", "_server", "_timer", "_transport", "_waiting_for")
@@ -212,14 +222,14 @@ class _HttpConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._waiting_for = "head"
         self._paused = False
-        # An answer with `Connection: close` was written; nothing more is read.
+        # A response with `Connection: close` was written; nothing more is read.
         self._closing = False
 
     # --- Called by asyncio ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        # Low, so that `resume_writing` means that the peer has taken the answer but for one packet.
+        # The limits are low, so that `resume_writing` means that the client has read nearly all of the response.
         self._transport.set_write_buffer_limits(high=64 * 1024, low=0)
         self._server.on_connection(self)
         self._set_timer("head", HEAD_SECONDS_MAX)
@@ -258,8 +268,8 @@ class _HttpConnection(asyncio.Protocol):
     # --- Ours ---
 
     def _resume(self) -> None:
-        """Resumes reading and serving requests, after the client has taken the last response or the time budget has
-        room again.
+        """Resumes reading and serving requests, after the client has read the last response or a new event-loop
+        iteration has renewed the time budget.
         """
         if self._closing or self._transport is None or self._transport.is_closing():
             return
@@ -268,11 +278,14 @@ class _HttpConnection(asyncio.Protocol):
         self._serve_buffered()
 
     def abort(self) -> None:
-        """Cut at once."""
+        """Closes the connection at once, without sending buffered data."""
         if self._transport is not None:
             self._transport.abort()
 
     def _set_timer(self, for_what: str, seconds: float) -> None:
+        """Replaces the connection's timer with one of `seconds`. `for_what` names the phase that it limits, such as
+        "head" or "idle".
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._waiting_for = for_what
@@ -291,8 +304,8 @@ class _HttpConnection(asyncio.Protocol):
             self.abort()
 
     def _serve_buffered(self) -> None:
-        """Answers the complete requests in the buffer. If the port's time budget is spent, it pauses reading and
-        continues in a later event loop iteration.
+        """Serves the complete requests in the buffer. If the port's time budget is spent, it pauses reading and
+        continues in a later event-loop iteration.
         """
         assert self._transport is not None, "serving a closed connection"
         caller = (self._transport.get_extra_info("peername") or ("",))[0]
@@ -367,7 +380,7 @@ class _HttpConnection(asyncio.Protocol):
             self._set_timer("write", WRITE_SECONDS_MAX)
             self._transport.close()
         elif self._paused:
-            # Backpressure: no further request of this connection is read until this answer is taken.
+            # Backpressure: read no further request until the client has read this response.
             self._transport.pause_reading()
 
 
@@ -375,7 +388,9 @@ class _HttpConnection(asyncio.Protocol):
 
 
 def _parse_request(head: bytes, caller: str = "") -> HttpRequest:
-    """The request in `head`, without its final empty line. Raises: `_BadHttpRequest`."""
+    """Parses a request line and its headers, given without the final empty line. `caller` is the client's IP address.
+    Raises: `_BadHttpRequest`.
+    """
     # RFC 9112 §2.2: an empty line before the request line is ignored.
     request_line, *field_lines = head.lstrip(b"\r\n").split(b"\r\n")
     match = _REQUEST_LINE.fullmatch(request_line)
@@ -411,7 +426,9 @@ def _parse_request(head: bytes, caller: str = "") -> HttpRequest:
 
 
 def readiness_response(checks: list[ReadinessCheck], *, verbose: bool) -> HttpResponse:
-    """Ready if every check is. The form of the lines is that of the Kubernetes API server."""
+    """Returns the response of /readyz: 200 if all checks pass, otherwise 503. It lists the failed checks, or with
+    `verbose` all, in the format of the Kubernetes API server.
+    """
     ok = all(check.ok for check in checks)
     lines = [
         f"[{'+' if check.ok else '-'}] {check.name}{': ' if check.detail else ''}{check.detail}"

@@ -1,11 +1,11 @@
 """The admin port of a host with several nodes: one probe and one scrape for all of them.
 
     /livez      the supervisor runs. It restarts nodes itself, so a dead node is no reason to restart the host
-    /readyz     every process answers, and every member is ready
+    /readyz     every process responds, and every member is ready
     /metrics    the series of all nodes, and their `up`, each with its node's address as `instance`
-    the rest    is redirected to a node. Through a proxy every caller would seem to be on loopback, and see the names of keys
+    the rest    is redirected to a node. Through a proxy every caller would seem to be on loopback, and see key names
 
-Requests for a page that is being made share its answer, so no number of callers asks more of the nodes than one.
+Concurrent requests for a page share one response, so many callers put no more load on the nodes than one.
 """
 
 import asyncio
@@ -20,18 +20,22 @@ from raftcache.net.dial import require_open
 from raftcache.server.http.server import HandlerResult, HttpRequest, HttpResponse, ReadinessCheck, readiness_response
 
 RESPONSE_SECONDS_MAX = 4.0
-"""For a node; below the timeouts of probes (5 s in deploy/) and scrapes (10 s)."""
+"""Timeout for fetching a page from one node. It is below the timeouts of probes (5 s in deploy/) and scrapes (10 s)."""
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 
 PagesByNode = Mapping[str, str]
-"""A page of each node; empty where the node does not answer."""
+"""The body of one page from each node; empty if the node did not respond."""
 
 
 class SupervisorPages:
-    """A `Locality`; see the module."""
+    """The HTTP handler of the supervisor's admin port. It combines /readyz and /metrics of all nodes on the host, and
+    redirects other paths to one of them.
+    """
 
     def __init__(self, host: Config, listening: Callable[[], list[str]]) -> None:
-        """`listening` names the nodes that do."""
+        """`host` holds the settings of the whole host. `listening` returns the names of the nodes that are listening
+        now.
+        """
         self._nodes = {config.node.name: config.listen for config in (seat.config() for seat in hosted_nodes(host))}
         self._listening = listening
         self._pending: dict[bytes, asyncio.Task[HttpResponse]] = {}
@@ -48,6 +52,7 @@ class SupervisorPages:
         return self._pending[path]
 
     async def _build_page(self, path: bytes) -> HttpResponse:
+        """Fetches `path` from all listening nodes in parallel, and returns the combined response."""
         async with asyncio.TaskGroup() as tasks:
             asked = {
                 name: tasks.create_task(_http_get(self._nodes[name].admin, path), name=name)
@@ -71,6 +76,9 @@ class SupervisorPages:
 
 
 async def _http_get(address: str, path: bytes) -> str:
+    """Returns the body of an HTTP GET of `path` from `address`, or an empty string if it fails, times out or is cut
+    short.
+    """
     try:
         async with asyncio.timeout(RESPONSE_SECONDS_MAX):
             # Linux takes a wildcard address for loopback.
@@ -85,7 +93,9 @@ async def _http_get(address: str, path: bytes) -> str:
 
 
 def host_checks(texts: PagesByNode) -> list[ReadinessCheck]:
-    """From each node's /readyz. A node outside the cluster gets no clients, so it counts only while no other is ready."""
+    """Returns one readiness check for each node, from the body of its /readyz. A node outside the cluster gets no
+    clients, so it fails only while no other node is ready.
+    """
     any_ready = "ready\n" in texts.values()
     checks = []
     for name, text in texts.items():
@@ -96,7 +106,9 @@ def host_checks(texts: PagesByNode) -> list[ReadinessCheck]:
 
 
 def merge_metrics(texts: PagesByNode) -> str:
-    """From each instance's /metrics. The format wants the series of a family together, below one HELP and one TYPE."""
+    """Merges the /metrics pages of several nodes, keyed by instance, into one. It adds an `instance` label and an `up`
+    series, and groups each family below one HELP and one TYPE, as the format requires.
+    """
     families: dict[str, dict[str, str]] = {}
     """The lines of each, by what makes them unique."""
     for instance, text in texts.items():

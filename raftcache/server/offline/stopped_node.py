@@ -1,4 +1,4 @@
-"""The data directory of a stopped node, opened for `unsafe_recovery`: whatever of it can still be read."""
+"""Opens the data directory of a stopped node for `raftcache recover`, and finds whatever is still readable."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
@@ -24,7 +24,9 @@ DISK = ReadOnlyDisk()
 
 @dataclass(slots=True, frozen=True, order=True)
 class StateFile:
-    """A checkpoint, or the live state of a clean shutdown. It is intact if it has this size and digest."""
+    """An LMDB file with a replica's state at `index`: a checkpoint, or the live state after a clean shutdown. It is
+    intact if it has this size and digest.
+    """
 
     index: int
     path: str
@@ -34,18 +36,18 @@ class StateFile:
 
 @dataclass(slots=True, frozen=True)
 class ReplicaRemains:
-    """What is left of one replica."""
+    """The state files and log entries of one replica that are left in a stopped node's data directory."""
 
     path: str
     replica: ReplicaId
     shard: ShardId
     states: list[StateFile]
     pieces: list[ReplicaLog]
-    """Its log, and the intact entries behind damage."""
+    """The replica's log, followed by the runs of intact entries that lie behind damage."""
     end: tuple[int, int]
-    """Term and index up to which its log went before any damage."""
+    """The term and index that the replica's log had reached before any damage."""
     trusted: bool
-    """Whether `end` covers all that the replica has acknowledged."""
+    """Whether `end` is certain to cover every entry that the replica has acknowledged."""
 
     @property
     def last_index(self) -> int:
@@ -53,10 +55,14 @@ class ReplicaRemains:
 
 
 class StoppedNode:
-    """See the module."""
+    """The data directory of a stopped node, locked and opened read-only for recovery. Unreadable parts are skipped and
+    listed in `notes`.
+    """
 
     def __init__(self, path: str, stack: ExitStack) -> None:
-        """Raises: `DataDirectoryInUse`, `UnsupportedVersion`, OSError; `Corruption`, `InvalidRequest` if it is no member's."""
+        """Opens the directory at `path` until `stack` is closed. Raises: `DataDirectoryInUse`, `UnsupportedVersion`,
+        `OSError`; `Corruption` or `InvalidRequest` if it does not belong to a cluster member.
+        """
         if DISK.exists(f"{path}/{LOCK}") and not stack.enter_context(closing(DISK.open(f"{path}/{LOCK}"))).lock():
             raise DataDirectoryInUse(f"a node is running on {path}: stop all nodes of the old cluster first")
         identity = read_identity(DISK, path)
@@ -65,7 +71,7 @@ class StoppedNode:
         self.path, self.node, self.cluster = path, identity.node, identity.cluster
         self.notes: list[str] = []
         self.metadata = ClusterMetadata(identity.cluster, 0)
-        """Empty if its copy is lost."""
+        """The node's copy of the cluster metadata; empty if that is lost."""
         self._log: WalInspection | None = None
         self._trusted = False
         with suppress(Corruption, FileNotFoundError):
@@ -84,7 +90,9 @@ class StoppedNode:
             self._trusted &= self._log.hard_states is not None
 
     def replicas(self, metadata: ClusterMetadata) -> Iterator[ReplicaRemains]:
-        """The replicas that the log knows, and the states of those that only `metadata` remembers."""
+        """Yields what is left of each replica in this data directory: those in its log, and those that only the cluster
+        metadata places on this node.
+        """
         found = self._log
         if found is not None:
             for replica, log in found.logs.items():

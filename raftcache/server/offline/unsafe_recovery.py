@@ -1,12 +1,14 @@
-"""What the data directories of a stopped cluster still hold, for `raftcache recover`.
+"""Rebuilds the shards of a stopped cluster from its surviving data directories, for `raftcache recover`.
 
-    of each shard:   the newest intact state of any survivor ──► the best path through the entries of all survivors ──► one state
+    for each shard:   the newest intact state of any survivor ──► the best sequence of all survivors' entries ──► one state
 
 Rules of this file:
-- the directories are only read; states are rebuilt in a temporary directory, one at a time;
-- entries that are not known to be committed are applied, too: a lost leader may have acknowledged them;
-- a shard ends before the first entry that nobody has. Later entries may depend on it, so they are left out, and reported;
-- a shard is called complete only if its log would win an election among survivors that have forgotten nothing (Raft §5.4.1).
+- The directories are only read. States are rebuilt in a temporary directory, one at a time.
+- Entries that are not known to be committed are applied too, because a lost leader may have acknowledged them.
+- A shard ends before the first entry that no survivor has. Later entries may depend on it, so they are left out and
+  reported.
+- A shard counts as complete only if its log would win an election among the survivors that have lost nothing (Raft
+  §5.4.1).
 """
 
 import os
@@ -32,34 +34,38 @@ from raftcache.storage.state.checkpoints import checked_blocks
 from raftcache.storage.wal.inspection import entries_after
 
 UNSTORED_BYTES_MAX = 32 << 20
-"""Replayed writes in memory."""
+"""The most bytes of replayed writes that are held in memory before they are flushed."""
 SCRATCH = LmdbConfig(map_bytes=1 << 40)
-"""Room for a shard of any size: it is only address space."""
+"""The LMDB configuration for rebuilding a shard. Its map fits a shard of any size, and costs only address space."""
 
 
 @dataclass(slots=True, frozen=True)
 class RecoveredShard:
-    """What can be recovered of one shard."""
+    """What can be recovered of one shard from the surviving data directories, and what may be missing."""
 
     shard: ShardId
     survivors: dict[str, int]
-    """The last index that each directory holds."""
+    """The last log index of this shard in each data directory, by path."""
     missing: str
-    """What is or may be lost, in words; empty if every acknowledged write is there."""
+    """A description of what is or may be lost; empty if every acknowledged write is there."""
     index: int = 0
-    """The last entry that is recovered; 0: the shard is lost."""
+    """The index of the last recovered entry; 0 if the shard is lost."""
     unconfirmed_entries: int = 0
-    """Recovered, though no survivor knows them to be committed."""
+    """The number of recovered entries that no survivor knows to be committed."""
     keys: int = 0
 
 
 class UnsafeRecovery:
-    """See the module."""
+    """Rebuilds the state of each shard from the data directories of a stopped cluster that has lost its quorum.
+    Acknowledged writes may be missing from the result.
+    """
 
     def __init__(self, paths: Sequence[str], stack: ExitStack) -> None:
-        """The directories stay locked until `stack` is closed. Raises: `RaftCacheError` if they are in use or do not fit; OSError."""
+        """Opens the data directories at `paths`, which stay locked until `stack` is closed. Raises: `RaftCacheError` if
+        they are in use, unusable or of different clusters; `OSError`.
+        """
         self.notes: list[str] = []
-        """What is wrong with the directories, and which others would help."""
+        """Messages for the operator: what is wrong with the directories, and which others would help."""
         self._survivors: list[StoppedNode] = []
         paths = list(dict.fromkeys(map(os.path.realpath, paths)))
         for path in paths:
@@ -90,13 +96,16 @@ class UnsafeRecovery:
         self._shards.pop(CATALOG_SHARD, None)
 
     def assess_shards(self) -> Iterator[RecoveredShard]:
-        """Rebuilds each shard on trial."""
+        """Rebuilds each shard as a trial, and yields what can be recovered of it."""
         for shard, replicas in self._shards.items():
             with _rebuild_shard(shard, replicas) as (finding, _):
                 yield finding
 
     def rebuild_states(self, agreed: Sequence[RecoveredShard]) -> Iterator[Records]:
-        """Rebuilds them again; each is open until the next is asked for. Raises: `Corruption` if less is there than `agreed`."""
+        """Rebuilds each shard again and yields its records, which stay open until the next shard is requested.
+
+        Raises: `Corruption` if a result differs from `agreed`, the trial that the operator has confirmed.
+        """
         for expected in agreed:
             with _rebuild_shard(expected.shard, self._shards[expected.shard]) as (finding, records):
                 if finding != expected:
@@ -109,6 +118,9 @@ class UnsafeRecovery:
 
 @contextmanager
 def _rebuild_shard(shard: ShardId, replicas: list[ReplicaRemains]) -> Iterator[tuple[RecoveredShard, Records | None]]:
+    """Rebuilds one shard in a temporary directory from the newest intact state and the log entries after it. Yields the
+    outcome and the records, which are None if no state is intact.
+    """
     held = {remains.path: remains.last_index for remains in replicas}
     with TemporaryDirectory(prefix="raftcache-recover-") as scratch:
         live = LmdbEngine(scratch, SCRATCH, DISK)
@@ -131,7 +143,9 @@ def _rebuild_shard(shard: ShardId, replicas: list[ReplicaRemains]) -> Iterator[t
 
 
 def _load_newest(live: LmdbEngine, replicas: list[ReplicaRemains]) -> Records | None:
-    """A state holds committed entries only, so the newest one contains all others."""
+    """Loads the newest intact state of any of the replicas into `live` and returns its records, or None. A state holds
+    only committed entries, so the newest contains all others.
+    """
     for state in sorted((state for remains in replicas for state in remains.states), reverse=True):
         with suppress(Corruption):
             live.prepare(checked_blocks(DISK, state.path, size=state.size, digest=state.digest))
@@ -151,6 +165,9 @@ def _apply(machine: StateMachine, entry: LogEntry) -> None:
 
 
 def _describe_missing(machine: StateMachine, replicas: list[ReplicaRemains]) -> str:
+    """Returns a description of the writes that the rebuilt state may lack. It is empty if a majority of the voters
+    survived intact and none of them had a longer log.
+    """
     index, members = machine.applied_index, decode_configuration(machine.configuration)
     reached = (machine.applied_term, index)
     # Of two copies of one replica, the one that was further speaks for it.

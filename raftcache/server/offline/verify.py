@@ -1,13 +1,14 @@
-"""What a stopped node's data directory holds, what of it is damaged, and what a start would do about that.
+"""Checks the data directory of a stopped node: what it holds, what is damaged, and what a start would do about that.
 
 Rules of this file:
-- it only reads (`ReadOnlyDisk`), with the code that a start reads with;
-- a file that cannot be understood is a finding, and the others are still read. A missing permission or a newer release's file
-  is an error: it says nothing about damage;
-- LMDB files are mapped by a child process, which damage may kill;
-- what a crash leaves behind is no damage: a torn tail of the log, drafts, a live state without a clean marker.
+- It only reads (`ReadOnlyDisk`), with the same code as a starting node.
+- A file that cannot be decoded is recorded as damage, and the others are still read. A missing permission or a file of
+  a newer release is an error, because it says nothing about damage.
+- LMDB files are mapped by a child process, because damage may kill it.
+- What a crash leaves behind is not damage: a torn tail of the log, temporary files, a live state without a
+  clean-shutdown marker.
 
-Caveat: an old copy of a whole directory is sound. Only the other nodes can tell (`lives`).
+Caveat: a stale copy of a whole directory passes the check. Only the other nodes can detect it, by its boot id.
 """
 
 from collections.abc import Iterator
@@ -46,7 +47,7 @@ DISK = ReadOnlyDisk()
 
 
 class DamageVerdict(IntEnum):
-    """What it takes to get a working node again; the worst finding decides."""
+    """What it takes to get a working node from a data directory, from best to worst. The worst damage decides."""
 
     SOUND = 0
     REPAIRS_ITSELF = 1
@@ -56,28 +57,34 @@ class DamageVerdict(IntEnum):
 
 @dataclass(slots=True)
 class ReplicaReport:
-    """What is left of one replica. An index is 0 where there is no sound one."""
+    """What a data directory still holds of one replica: the indexes of its newest intact checkpoint, its live state and
+    the end of its log. An index is 0 if there is no intact one.
+    """
 
     replica: ReplicaId
     shard: ShardId | None = None
-    """None: the log cannot be read."""
+    """The replica's shard, or None if the log is unreadable."""
     checkpoint: int = 0
     live: int = 0
     log_end: int = 0
     reaches: int = 0
-    """The last entry that states and log of this directory give without a gap."""
+    """The last index that the replica can reach from its state and log without a gap."""
     lost: str = ""
-    """What only other replicas can give back, in words."""
+    """A description of what only other replicas can restore; empty if nothing is lost."""
 
 
 class DataDirectoryCheck:
-    """See the module. Making one reads everything."""
+    """The result of checking a stopped node's data directory for damage: a verdict, the damaged files and a report for
+    each replica. The constructor reads the whole directory.
+    """
 
     def __init__(self, path: str) -> None:
-        """Raises: `ConfigError`, `PreconditionFailed` (a node runs there), `UnsupportedVersion`, `Unavailable`."""
+        """Checks the data directory at `path`. Raises: `ConfigError`, `UnsupportedVersion`, `Unavailable`;
+        `PreconditionFailed` if a node is running on it.
+        """
         self.verdict = DamageVerdict.SOUND
         self.damage: list[tuple[str, str]] = []
-        """Path, and a sentence that names it."""
+        """The damaged files, each as its path and a sentence that includes the path."""
         self.replicas: list[ReplicaReport] = []
         self._path = path
         require_data_directory(path)
@@ -94,7 +101,9 @@ class DataDirectoryCheck:
                 log.close()
 
     def _check_small_files(self) -> bool:
-        """Returns whether there should be a log."""
+        """Checks the identity, boot id, cluster metadata, init plan and address book files. Returns whether the
+        directory should have a log.
+        """
         path, has_log = self._path, True
         with self._catch_damage(f"{path}/{IDENTITY}", DamageVerdict.NEEDS_REPLACING):
             has_log = read_identity(DISK, path).log_created
@@ -112,12 +121,14 @@ class DataDirectoryCheck:
         return has_log
 
     def _check_mirror(self, path: str) -> None:
+        """Records damage if one of the two copies of a mirrored file is corrupt, or the primary copy is missing."""
         for copy in read_mirrored(DISK, path)[1]:
             self._record_damage(copy, "it fails its checksum; the other copy is sound")
         if DISK.exists(path + MIRROR) and not DISK.exists(path):
             self._record_damage(path, "it is missing; the other copy is sound")
 
     def _check_log(self) -> WalInspection | None:
+        """Scans the write-ahead log and records its damage. Returns the scan, or None if the log is unreadable."""
         log = None
         with self._catch_damage(f"{self._path}/{LOG}", DamageVerdict.NEEDS_REPLACING):
             log = survey_log(self._path)
@@ -135,6 +146,7 @@ class DataDirectoryCheck:
         return [ReplicaId(int(name)) for name in self._list_directory(f"{self._path}/{REPLICAS}") if name.isdecimal()]
 
     def _check_replica(self, replica: ReplicaId, log: WalInspection | None) -> ReplicaReport:
+        """Checks a replica's checkpoints and live state, and reports how far they and the log reach."""
         directory = f"{self._path}/{REPLICAS}/{replica}"
         before = len(self.damage)
         checkpoint, live = self._check_checkpoints(f"{directory}/checkpoints"), self._check_live_state(directory)
@@ -164,7 +176,7 @@ class DataDirectoryCheck:
         return report
 
     def _check_checkpoints(self, directory: str) -> tuple[Index, Term]:
-        """The position of the newest sound one."""
+        """Checks all checkpoints in `directory`, and returns the index and term of the newest intact one, or zeros."""
         newest = Index(0), Term(0)
         for name in filter(parse_directory_name, self._list_directory(directory)):
             with self._catch_damage(path := f"{directory}/{name}/{HEADER_FILE}"):
@@ -179,7 +191,9 @@ class DataDirectoryCheck:
         return newest
 
     def _check_live_state(self, directory: str) -> tuple[Index, Term]:
-        """Its position, if a start would use it."""
+        """Checks a replica's live LMDB state. Returns its index and term if it was closed cleanly and is intact,
+        otherwise zeros.
+        """
         with self._catch_damage(f"{directory}/{MARKER_FILE}"), suppress(FileNotFoundError):
             proof = read_marker(DISK, directory)
             if proof is None:
@@ -191,7 +205,9 @@ class DataDirectoryCheck:
         return Index(0), Term(0)
 
     def _check_state_file(self, path: str, size: int, digest: bytes) -> bool:
-        """Whether an LMDB file is sound. The digest comes first; the records tell of damage from before it was taken."""
+        """Returns whether an LMDB file is intact. It checks the size and digest first, and then the records, which
+        reveal damage from before the digest was taken.
+        """
         before = len(self.damage)
         with self._catch_damage(path):
             with closing(DISK.open(path)) as file:
@@ -208,7 +224,7 @@ class DataDirectoryCheck:
 
     @contextmanager
     def _catch_damage(self, path: str, verdict: DamageVerdict = DamageVerdict.REPAIRS_ITSELF) -> Iterator[None]:
-        """Damage ends the block, and becomes a finding."""
+        """Catches a read or decode error in the block, and records it as damage of `path` with this `verdict`."""
         try:
             yield
         except PermissionError as error:
@@ -224,7 +240,7 @@ class DataDirectoryCheck:
 
 
 def require_data_directory(path: str) -> None:
-    """Raises: `ConfigError`."""
+    """Raises `ConfigError` if `path` does not look like a node's data directory."""
     if not any(DISK.exists(f"{path}/{name}") for name in (IDENTITY, IDENTITY + MIRROR, LOG, REPLICAS)):
         below = sorted([*Path(path).glob(f"*/{IDENTITY}"), *Path(path).glob(f"*/data/{IDENTITY}")])
         guess = f"; did you mean {below[0].parent}?" if below else ""
@@ -232,19 +248,24 @@ def require_data_directory(path: str) -> None:
 
 
 def is_in_use(path: str) -> bool:
-    """Whether a node holds the directory's lock."""
+    """Returns whether a running node holds the lock of the data directory at `path`."""
     with suppress(OSError), closing(DISK.open(f"{path}/{LOCK}")) as file:
         return not file.lock()
     return False
 
 
 def survey_log(path: str) -> WalInspection:
-    """The log of the data directory at `path`, even if its identity is lost. Raises: as `inspect_wal`."""
+    """Scans the write-ahead log of the data directory at `path` without changing it, even if the identity file is lost.
+    Raises: `Corruption`, `OSError`.
+    """
     cluster, node = _log_owner(path)
     return inspect_wal(DISK, f"{path}/{LOG}", cluster=cluster, node=node)
 
 
 def _log_owner(path: str) -> tuple[ClusterId, NodeId]:
+    """Returns the cluster and node that a data directory belongs to, from its identity file or else from a log
+    segment's header. Raises: `Corruption`.
+    """
     with suppress(Corruption, OSError, KeyError, RecursionError):
         identity = read_identity(DISK, path)
         return identity.cluster, identity.node

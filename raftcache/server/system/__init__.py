@@ -1,1 +1,12 @@
-"""The operating system as a node uses it: memory, files, certificates, systemd."""
+"""The operating system as a node uses it.
+
+- `memory`: the memory limit and the free memory, with cgroups.
+- `open_files`: the file descriptor limit, and the clients' share of it.
+- `process_count`: how many node processes a host runs.
+- `bind`: turns a failure to listen into an error that names the setting.
+- `tls_files`: the TLS files that the settings name.
+- `tls_reload`: loads the certificates, and reloads them when they change.
+- `dev_ca`: a simple certificate authority, for `raftcache certs`.
+- `systemd`: readiness and watchdog notifications.
+- `interpreter`: refuses to run with assertions turned off.
+"""

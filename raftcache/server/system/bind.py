@@ -1,4 +1,4 @@
-"""What an operator is told where the node cannot listen."""
+"""Turns a failure to listen into an error that tells the operator which setting to change."""
 
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
@@ -10,7 +10,9 @@ T = TypeVar("T")
 
 
 async def bind_listener(setting: str, address: str, start: Callable[[str, int], Awaitable[T]]) -> T:
-    """What `start` returns for the host and port of `address`. Raises: `ConfigError` with the setting where it raises `OSError`."""
+    """Calls `start` with the host and port of `address`, and returns its result. Raises: `ConfigError` that names
+    `setting` if `start` raises `OSError`.
+    """
     try:
         return await start(*parse_address(address))
     except OSError as error:

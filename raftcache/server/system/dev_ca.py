@@ -1,16 +1,16 @@
-"""A development certificate authority: `raftcache certs`.
+"""A simple certificate authority, for `raftcache certs`.
 
-It makes what the settings ask for, `ca.crt`, `node-NAME.crt/.key` and `client-NAME.crt/.key`, for trying things out, for
-tests, and for a deployment small enough that one person holds the authority's key. Where an organisation has a PKI of its
-own, use that: a node's certificate needs the extended key usages serverAuth *and* clientAuth (nodes dial each other),
-a client's only clientAuth. That difference keeps clients from the peer port.
+It writes `ca.crt`, `node-NAME.crt/.key` and `client-NAME.crt/.key`, for experiments, tests, and deployments so small
+that one person holds the authority's key. An organisation with its own PKI should use that: a node's certificate needs
+the extended key usages serverAuth *and* clientAuth, because nodes connect to each other, and a client's needs only
+clientAuth. That difference keeps clients off the peer port.
 
 Rules of this file:
-- every file is created with mode 0600, and appears whole or not at all;
-- nothing is overwritten unless forced: a new `ca.key` orphans every certificate that the old one signed;
-- EC P-256 and SHA-256 throughout, which every TLS 1.3 stack has (RFC 8446 §9.1).
+- Every file is written atomically, with mode 0600.
+- Nothing is overwritten unless forced, because a new `ca.key` invalidates every certificate that the old one signed.
+- All keys are EC P-256 with SHA-256, which every TLS 1.3 stack supports (RFC 8446 §9.1).
 
-Caveats: there is no revocation. Certificates are short-lived instead; to lock somebody out, begin a new authority.
+Caveat: there is no revocation. Certificates are short-lived instead; to lock somebody out, create a new authority.
 """
 
 import ipaddress
@@ -31,9 +31,11 @@ from raftcache.errors import ConfigError
 
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 397
-"""The longest life that public authorities give (CA/Browser Forum ballot SC-31), for want of revocation."""
+"""The default validity of a certificate: the longest that public authorities give (CA/Browser Forum ballot SC-31), as
+there is no revocation.
+"""
 BACKDATE = timedelta(minutes=5)
-"""Valid a little earlier than now: the clocks of the machines that will check it differ."""
+"""How long before its creation a certificate becomes valid, because the clocks of the machines that check it differ."""
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 AUTHORITY_CERTIFICATE = "ca.crt"
@@ -43,7 +45,9 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 @dataclass(slots=True, frozen=True)
 class IssuedCertificate:
-    """What was written."""
+    """The paths of a newly written certificate, its private key and its authority's certificate, and when it
+    expires.
+    """
 
     certificate: Path
     key: Path
@@ -90,10 +94,13 @@ def issue_node(
     force: bool = False,
     now: datetime | None = None,
 ) -> IssuedCertificate:
-    """A certificate for a node's client port and peer port, good to serve and to dial.
+    """Writes a certificate and key for a node's client and peer ports, signed by the authority in `directory`. It is
+    valid for accepting and for opening connections.
 
-    `hosts` are the names and IP addresses under which clients dial it; the loopback ones are always added.
-    Raises: `ConfigError` (no authority in `directory`, a bad name or host, files that exist and `force` not set).
+    `hosts` are the names and IP addresses under which clients reach the node; the loopback ones are always added.
+
+    Raises: `ConfigError` if there is no authority, a name or host is invalid, or the files exist and `force` is not
+    set.
     """
     names = _host_names([*hosts, *(host for host in LOOPBACK_HOSTS if host not in hosts)])
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -103,7 +110,9 @@ def issue_node(
 def issue_client(
     directory: Path, name: str, *, days: int = CERTIFICATE_DAYS, force: bool = False, now: datetime | None = None
 ) -> IssuedCertificate:
-    """A certificate for a client. It is of no use on the peer port. Raises: `ConfigError`, as `issue_node`."""
+    """Writes a certificate and key for a client, signed by the authority in `directory`. The peer port does not accept
+    it. Raises: `ConfigError`, like `issue_node`.
+    """
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     return _issue(directory, f"client-{name}", name, names=[], usages=usages, days=days, force=force, now=now)
 
@@ -119,13 +128,16 @@ def _issue(
     force: bool,
     now: datetime | None,
 ) -> IssuedCertificate:
+    """Creates a key and a certificate signed by the authority, and writes them as `<file_name>.key` and `.crt`. `name`
+    is the common name, and `names` are the subject alternative names.
+    """
     if not _NAME.fullmatch(name):
         raise ConfigError(
             f"{name!r} is not a valid name for a certificate: use letters, digits, '.', '_' and '-', at most 63 of them"
         )
     now = now or datetime.now(UTC)
     authority, authority_key = _load_authority(directory)
-    # A certificate that outlives its authority promises what it cannot keep.
+    # A certificate is useless once its authority has expired.
     expires = min(now + timedelta(days=days), authority.not_valid_after_utc)
     if expires <= now:
         raise ConfigError(
@@ -223,6 +235,9 @@ def _host_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
 
 
 def _refuse_to_overwrite(paths: list[Path], *, force: bool, loss: str) -> None:
+    """Raises `ConfigError` if one of `paths` exists and `force` is not set. `loss` tells the user what overwriting
+    would do.
+    """
     existing = [str(path) for path in paths if path.exists()]
     if existing and not force:
         raise ConfigError(f"{' and '.join(existing)} exist already; with --force they are replaced, and {loss}")
@@ -241,7 +256,7 @@ def _write_pair(
 
 
 def _write(path: Path, data: bytes) -> None:
-    """Whole or not at all, and never readable by others, not even for an instant."""
+    """Writes a file atomically and durably. Other users cannot read it at any moment."""
     temporary = path.with_name(path.name + ".new")
     temporary.unlink(missing_ok=True)
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

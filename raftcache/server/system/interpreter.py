@@ -1,4 +1,4 @@
-"""What the server demands of the interpreter that runs it."""
+"""Checks that the Python interpreter is fit to run a node."""
 
 import sys
 
@@ -6,10 +6,10 @@ from raftcache.errors import ConfigError
 
 
 def require_assertions() -> None:
-    """Refuse `python -O` and PYTHONOPTIMIZE.
+    """Refuses to run under `python -O` or PYTHONOPTIMIZE.
 
-    The invariants of consensus and storage are `assert`s: when one fails, the replica stops before it harms data. Without
-    them it would go on. Raises: `ConfigError`.
+    The invariants of consensus and storage are `assert`s, which stop a replica before it harms data. Without them it
+    would go on. Raises: `ConfigError`.
     """
     if sys.flags.optimize:
         raise ConfigError(

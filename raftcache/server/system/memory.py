@@ -1,12 +1,14 @@
-"""How much memory this process may take before the kernel kills it, and how much of that is left.
+"""Finds how much memory this process may use before the kernel kills it, and how much of that is left.
 
 Rules of this file:
-- the limit is the least of the setting, the machine, the process's cgroup and every cgroup above it, in version 1 or 2;
-- only memory that the kernel cannot take back counts. The page cache, and with it LMDB's map, fills any limit and does no harm;
-- what other processes of a cgroup take is not free: a verifier, a sidecar, another node;
-- cgroups are read once a second, so a limit that changes is followed. A file that cannot be read counts as it last was.
+- The limit is the smallest of the setting, the machine's memory, and the limits of the process's cgroup and its
+  ancestors, in cgroups v1 or v2.
+- Only memory that the kernel cannot reclaim counts. The page cache, and with it LMDB's map, fills any limit and does no
+  harm.
+- Memory that other processes in the cgroup use is not free, be it a verifier, a sidecar or another node.
+- The cgroups are read once a second, so a changed limit is followed. An unreadable file keeps its last value.
 
-Caveat: without a cgroup, other processes of the machine are not seen.
+Caveat: without a cgroup, other processes on the machine are not seen.
 """
 
 import contextlib
@@ -20,21 +22,25 @@ from typing import NamedTuple
 from raftcache.clock import NS_PER_SECOND, Clock
 
 RESERVE_BYTES_MAX = 512 << 20
-"""Twice the default of `limits.in_flight_bytes_max`: for what was accepted before the node began to refuse."""
+"""The largest memory reserve: twice the default of `limits.in_flight_bytes_max`, for the requests that were accepted
+before the node began to refuse writes.
+"""
 
 
 def memory_reserve(limit_bytes: int) -> int:
-    """With less free memory than this, a node refuses writes."""
+    """Returns the free memory, in bytes, below which a node with this memory limit refuses writes."""
     return min(limit_bytes // 4, RESERVE_BYTES_MAX)
 
 
 class CgroupLayout(NamedTuple):
-    """What a version of cgroups calls things."""
+    """The names under which one version of cgroups reports memory limits and usage."""
 
     limits: tuple[str, ...]
-    """Files. Beyond `memory.high` the kernel all but stops a process."""
+    """The files that hold a memory limit. `memory.high` counts, because beyond it the kernel all but stops a
+    process.
+    """
     taken: tuple[str, ...]
-    """Lines of `memory.stat`."""
+    """The lines of `memory.stat` that count memory which the kernel cannot reclaim."""
 
 
 V1 = CgroupLayout(("memory.limit_in_bytes",), ("total_rss", "total_shmem"))
@@ -42,10 +48,12 @@ V2 = CgroupLayout(("memory.max", "memory.high"), ("anon", "shmem", "sock", "page
 
 
 class MemoryMonitor:
-    """See the module."""
+    """Tracks this process's memory limit (`limit_bytes`) and free memory, from the setting, the machine and its
+    cgroups.
+    """
 
     def __init__(self, bytes_max: int, clock: Clock, process: Path = Path("/proc/self")) -> None:
-        """`bytes_max`: the setting; 0 if there is none."""
+        """`bytes_max` is the setting `limits.memory_bytes_max`; 0 means that it is not set."""
         machine = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
         self._bytes_max = min(bytes_max or machine, machine)
         self._clock = clock
@@ -55,7 +63,7 @@ class MemoryMonitor:
         self._read_cgroups()
 
     def free_bytes(self) -> int:
-        """What the process may still allocate. Cheap enough for every tick."""
+        """Returns how many bytes the process may still allocate. It is cheap enough to call on every tick."""
         if self._clock.monotonic_ns() - self._read_ns >= NS_PER_SECOND:
             if self._own_bytes_max - self._own_bytes() < 2 * memory_reserve(self.limit_bytes):
                 _trim_heap()
@@ -63,11 +71,14 @@ class MemoryMonitor:
         return max(0, self._own_bytes_max - self._own_bytes())
 
     def _read(self, path: Path) -> str:
-        """Descriptors tend to run out together with memory."""
+        """Returns a file's text, or its last known text if it cannot be read now. File descriptors tend to run out
+        together with memory.
+        """
         text = self._texts[path] = _read_text(path) or self._texts.get(path, "")
         return text
 
     def _own_bytes(self) -> int:
+        """Returns the resident memory of this process, without file-backed pages."""
         pages = self._read(self._statm).split()
         return (int(pages[1]) - int(pages[2])) * mmap.PAGESIZE if pages else 0  # resident, but for files
 
@@ -85,7 +96,9 @@ class MemoryMonitor:
 
 
 def cgroups(process: Path, controller: str) -> Iterator[tuple[Path, CgroupLayout]]:
-    """The directories of the process's cgroups and of all above them, as far as they are mounted; see cgroups(7)."""
+    """Yields the mounted directory and the layout of the process's cgroup for `controller`, and of each of its
+    ancestors; see cgroups(7). `process` is its folder in /proc.
+    """
     paths: dict[CgroupLayout, Path] = {}
     for line in _read_text(process / "cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
@@ -114,16 +127,19 @@ def _read_text(path: Path) -> str:
 
 
 def _trim_heap() -> None:
-    """Returns freed memory to the kernel: glibc keeps it, and the node would look full for ever. Other allocators need no call."""
+    """Returns freed memory to the kernel. glibc would keep it, and the node would look full for ever. Other allocators
+    need no call.
+    """
     with contextlib.suppress(AttributeError):
         ctypes.CDLL(None).malloc_trim(0)
 
 
 def map_large_blocks() -> None:
-    """From now on glibc maps blocks of a MiB or more, so that their untouched pages cost nothing.
+    """Makes glibc allocate blocks of 1 MiB or more with mmap from now on, so that their untouched pages cost nothing.
 
-    LMDB allocates 3 MiB for each environment and touches little of it. Once one was closed, glibc would take these blocks from its
-    heap and fill them with zeros. Mapping makes other large blocks slower, so only a node with many states asks for it.
+    LMDB allocates 3 MiB for each environment and touches little of it. Once one was closed, glibc would take these
+    blocks from its heap and fill them with zeros. mmap makes other large blocks slower, so only a node with many
+    replicas asks for it.
     """
     m_trim_threshold, m_mmap_threshold = -1, -3  # mallopt(3)
     with contextlib.suppress(OSError, AttributeError):

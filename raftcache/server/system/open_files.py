@@ -1,7 +1,7 @@
-"""How many files this process may open, and how many of them connections of clients may take.
+"""The process's limit on file descriptors, and the share of it that client connections may use.
 
-The log, the states (three files for each open one), checkpoints, other nodes and probes need files as well, and a node that cannot
-open the next segment of its log has to end. So clients leave a part to them.
+The log, the LMDB states (three files for each open one), checkpoints, peers and probes need descriptors too, and a node
+that cannot open its next log segment must exit. So a part is reserved for them.
 """
 
 import contextlib
@@ -14,14 +14,15 @@ PEER_AND_ADMIN_FILES_MAX = 352
 """The file descriptors that are reserved for other nodes (128) and probes (64) at their limits, and, on both ports, for
 TLS handshakes in progress (64, two files each) and connections that wait for one (32)."""
 STORAGE_SHARE = 8
-"""Of the files that are free when the node has recovered, one in so many is kept for what it opens later: 125 of the usual 1,024,
-enough for 40 new shards."""
+"""One in this many of the descriptors that are free after recovery is reserved for storage. That is 125 of the usual
+1,024, enough for 40 new shards.
+"""
 STORAGE_FILES_MAX = 4096
-"""... and no more than that: a thousand new shards and what their checkpoints need."""
+"""The most descriptors that are reserved for storage: enough for a thousand new shards and their checkpoints."""
 
 
 def raise_limit() -> int:
-    """Raises the limit of this process as far as the system allows, as Go and Java do; returns it."""
+    """Raises the process's soft limit on open files to the hard limit, as Go and Java do, and returns it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         with contextlib.suppress(OSError, ValueError):  # macOS says "unlimited", and means less
@@ -31,13 +32,17 @@ def raise_limit() -> int:
 
 
 def open_states_max(limit: int) -> int:
-    """How many live states may be open at once: they fit into the node's own share, even if clients take all of theirs."""
+    """Returns how many LMDB states may be open at once under the descriptor `limit`, even if clients use their whole
+    share.
+    """
     return max(1, min(limit // STORAGE_SHARE, STORAGE_FILES_MAX) // FILES_PER_STATE)
 
 
 def for_clients(limit: int) -> int:
-    """The file descriptors below this number may be theirs."""
-    # The kernel gives the lowest number that is free: so many are in use now.
+    """Returns the number below which file descriptors may go to client connections. The rest of `limit` is reserved for
+    storage, peers and the admin port.
+    """
+    # The kernel returns the lowest free number, which tells how many are in use.
     used = os.open(os.devnull, os.O_RDONLY)
     os.close(used)
     free = limit - used

@@ -1,6 +1,7 @@
-"""How many nodes a host runs: the setting, held against its cores, its memory and its data directory.
+"""Decides how many nodes a host runs, from `node.processes`, its cores, its memory and its data directory.
 
-A node that has joined a cluster is never left out: its shards would lose a voter because somebody lowered a CPU limit.
+A node that has joined a cluster is never left out. Otherwise its shards would lose a voter because somebody lowered a
+CPU limit.
 """
 
 import os
@@ -18,11 +19,13 @@ from raftcache.storage.data_directory import LOG, NO_CLUSTER, read_identity
 from raftcache.storage.fs.disk import OsDisk
 
 AUTO_MEMORY_BYTES = 2 * MEMORY_BYTES_MIN
-"""`auto` starts no more nodes than get this much each."""
+"""The least memory that each node gets with `node.processes = auto`."""
 
 
 def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
-    """The settings with name, memory and number of processes filled in. Raises: `ConfigError`."""
+    """Returns the host's settings with the name, the memory limit and the number of node processes filled in. Raises:
+    `ConfigError`.
+    """
     node = config.node
     if node.processes == AUTO:
         fitting = memory_bytes // max(AUTO_MEMORY_BYTES, memory_needed(config))
@@ -43,7 +46,9 @@ def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
 
 
 def require_all_members(data_dir: str, count: int) -> None:
-    """Raises: `ConfigError` if so few processes leave a member of a cluster out."""
+    """Checks that `count` processes run every node in `data_dir` that has joined a cluster. Raises: `ConfigError` if
+    not.
+    """
     if left_out := [number for number in joined_nodes(data_dir) if number > count]:
         paths = ", ".join(node_directories(data_dir)[number] for number in left_out)
         raise ConfigError(
@@ -54,7 +59,7 @@ def require_all_members(data_dir: str, count: int) -> None:
 
 
 def node_directories(data_dir: str) -> dict[int, str]:
-    """The directory of each node in a data directory, by the node's number."""
+    """Returns the data directory of each node of a host, by the node's number. Node 1 uses `data_dir` itself."""
     numbers = []
     with suppress(OSError):
         numbers = sorted(int(name) for name in os.listdir(f"{data_dir}/{NODES_DIRECTORY}") if name.isdecimal())
@@ -62,7 +67,7 @@ def node_directories(data_dir: str) -> dict[int, str]:
 
 
 def joined_nodes(data_dir: str) -> list[int]:
-    """The numbers of the nodes that have joined a cluster."""
+    """Returns the numbers of the nodes in a host's data directory that have joined a cluster."""
     return [number for number, path in node_directories(data_dir).items() if _has_joined(path)]
 
 
@@ -74,7 +79,9 @@ def _has_joined(path: str) -> bool:
 
 
 def usable_cores(process: Path = Path("/proc/self")) -> int:
-    """The cores that the process may run on, or the CPU quota of its cgroups. That is rounded down: a throttled node misses heartbeats."""
+    """Returns the number of cores that the process may use, by its CPU affinity and its cgroups' quota. A quota is
+    rounded down, because a throttled node misses heartbeats.
+    """
     cores = len(os.sched_getaffinity(0))
     for directory, _ in cgroups(process, "cpu"):
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):

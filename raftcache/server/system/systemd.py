@@ -1,7 +1,7 @@
-"""What systemd wants to hear from a service of `Type=notify`: that it is ready, that it stops, that it lives.
+"""Notifies systemd, for a service of `Type=notify`, that the node is ready, alive or stopping.
 
-The protocol is one datagram of `KEY=value` lines to the socket that NOTIFY_SOCKET names (sd_notify(3)). Without that variable
-nobody listens, and every call does nothing.
+The protocol is one datagram of `KEY=value` lines to the socket that NOTIFY_SOCKET names (sd_notify(3)). Without that
+variable every call does nothing.
 """
 
 import asyncio
@@ -15,7 +15,9 @@ ALIVE = "WATCHDOG=1"
 
 
 def notify(*lines: str, environ: Mapping[str, str] | None = None) -> bool:
-    """Send `lines`; True if somebody was there to hear it. Never blocks and never raises for an absent listener."""
+    """Sends `lines` to systemd's notification socket, and returns whether that succeeded. It never blocks, and does not
+    raise if systemd is absent.
+    """
     path = (os.environ if environ is None else environ).get("NOTIFY_SOCKET", "")
     if not path.startswith(("/", "@")):
         return False
@@ -25,13 +27,15 @@ def notify(*lines: str, environ: Mapping[str, str] | None = None) -> bool:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK) as channel:
             channel.sendto("\n".join(lines).encode(), address)
     except OSError:
-        # systemd is not there, or its queue is full. The service goes on; the watchdog's next sign comes soon.
+        # systemd is absent, or its queue is full. The service goes on, and the next watchdog message follows soon.
         return False
     return True
 
 
 def notify_ready() -> None:
-    """Sends `READY`, and from then on `ALIVE`. That comes from the event loop, so that systemd finds a stalled one."""
+    """Tells systemd that the service is ready, and starts the periodic watchdog messages. They come from the event
+    loop, so systemd notices if it stalls.
+    """
 
     def tell_alive(seconds: float) -> None:
         notify(ALIVE)
@@ -43,7 +47,9 @@ def notify_ready() -> None:
 
 
 def watchdog_seconds(environ: Mapping[str, str] | None = None) -> float | None:
-    """How often to send `ALIVE`: half of what the unit's WatchdogSec allows (sd_watchdog_enabled(3)); None: never."""
+    """Returns the interval of watchdog messages, which is half of the unit's WatchdogSec (sd_watchdog_enabled(3)), or
+    None if the watchdog is off.
+    """
     environ = os.environ if environ is None else environ
     limit_us, pid = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
     if not limit_us.isascii() or not limit_us.isdigit() or (pid and pid != str(os.getpid())):

@@ -1,9 +1,11 @@
-"""The certificates of a node's ports: read at its start, and again when their files change or SIGHUP asks for it.
+"""Loads the TLS certificates of a node's ports at its start, and again when their files change or on SIGHUP.
 
 Rules of this file:
-- files that cannot be used are reported and change nothing: the node goes on with what it has;
-- changed files are read once they have stayed the same for one interval, because certificate and key are written one after the other;
-- a thread of its own looks at the files, and nothing waits for it: a disk that hangs delays neither the node nor its shutdown.
+- Unusable files are reported and change nothing: the node keeps its current certificates.
+- Changed files are read once they have stayed the same for one poll, because certificate and key are written one after
+  the other.
+- A separate thread polls the files, and nothing waits for it, so a hanging disk delays neither the node nor its
+  shutdown.
 """
 
 import asyncio
@@ -28,22 +30,24 @@ from raftcache.server.system.tls_files import client_files, peer_files
 from raftcache.transport.local_node import ReportEvent, ignore_report
 
 POLL_SECONDS = 2.0
-"""Between looks at the files: six calls of stat(2)."""
+"""The time between two polls of the certificate files. A poll is six calls of stat(2)."""
 POLLS_PER_REMINDER = int(24 * 3600 / POLL_SECONDS)
-"""A certificate that is about to expire is worth one line a day."""
+"""The number of polls in a day. A certificate that is about to expire is logged once a day."""
 
 _Stamp = tuple[tuple[int, int, int], ...]
 
 
 class CertificateReloader:
-    """What the ports show to new connections. Without TLS both are None, and nothing is watched."""
+    """Holds the current TLS configuration of the client and peer ports, and reloads it when the files change. `client`
+    or `peer` is None if that port has no TLS.
+    """
 
     def __init__(self, tls: TlsSection, clock: Clock) -> None:
-        """Raises: `ConfigError`."""
+        """Loads the files that `tls` names. Raises: `ConfigError`."""
         self.client: ClientPortTls | None = None
         self.peer: PeerTls | None = None
         self.expiries: dict[str, CertificateExpiry] = {}
-        """By port, the certificate that ends first."""
+        """The certificate that expires first on each port (`client`, `peer`)."""
         self._files = {"client": client_files(tls), "peer": peer_files(tls)}
         self._clock = clock
         self._report: ReportEvent = ignore_report
@@ -53,8 +57,9 @@ class CertificateReloader:
         self._read()
 
     def notices(self) -> dict[str, list[str]]:
-        """What operators should do, in words: `notices` soon, `problems` now. With a certificate that has ended a node keeps its
-        connections, and gets no new ones."""
+        """Returns messages for operators: under `notices` for certificates that expire soon, and under `problems` for
+        those that have expired. A node with an expired certificate keeps its connections but gets no new ones.
+        """
         now = datetime.fromtimestamp(self._clock.wall_ms() / 1000, tz=UTC)
         found: dict[str, list[str]] = {"notices": [], "problems": []}
         # Both ports may have one certificate.
@@ -64,11 +69,13 @@ class CertificateReloader:
         return found
 
     def first_expiry_ms(self) -> int:
-        """When the first certificate expires, by the wall clock; 0 without TLS."""
+        """Returns when the first certificate expires, in milliseconds since 1970; 0 without TLS."""
         return min((int(expiry.not_after.timestamp() * 1000) for expiry in self.expiries.values()), default=0)
 
     def watch(self, on_renewed: Callable[[], None], report: ReportEvent) -> None:
-        """From now on renewed files are taken up; `on_renewed` is called on the loop each time."""
+        """Starts the thread that polls the files. After each successful reload, `on_renewed` is called on the event
+        loop. Events go to `report`.
+        """
         self._report = report
         if self.expiries:
             self._warn_of_expiry()
@@ -78,11 +85,11 @@ class CertificateReloader:
             ).start()
 
     def reload(self) -> None:
-        """Read the files now, whether or not they have changed."""
+        """Makes the polling thread read the files now, whether or not they have changed."""
         self._reload_requested.set()
 
     def stop(self) -> None:
-        """Ends the watch."""
+        """Tells the polling thread to exit, without waiting for it."""
         self._stopped = True
         self._reload_requested.set()
 
@@ -102,6 +109,7 @@ class CertificateReloader:
                 loop.call_soon_threadsafe(self._on_read, self._try_read(), on_renewed)
 
     def _try_read(self) -> str:
+        """Reloads the files. Returns the error message if they are unusable, otherwise an empty string."""
         try:
             self._read()
         except ConfigError as error:
@@ -109,6 +117,7 @@ class CertificateReloader:
         return ""
 
     def _on_read(self, problem: str, on_renewed: Callable[[], None]) -> None:
+        """Reports the outcome of a reload, on the event loop. `problem` is empty if it succeeded."""
         if self._stopped:
             return
         if problem:
@@ -124,14 +133,16 @@ class CertificateReloader:
             self._report("certificate_expires", reason=notice)
 
     def _read(self) -> None:
-        """All or nothing. Raises: `ConfigError`."""
+        """Loads the certificates of both ports; if either fails, neither is replaced. Raises: `ConfigError`."""
         client, peer = self._files["client"], self._files["peer"]
         shown = None if client is None else load_client_port_tls(client)
         self.peer, self.client = None if peer is None else load_peer_tls(peer), shown
         self.expiries = {port: first_to_expire(files) for port, files in self._files.items() if files is not None}
 
     def _stamp_files(self) -> _Stamp:
-        """Changes when a file does, also where a link to its directory is exchanged (as Kubernetes does it)."""
+        """Returns the modification time, size and inode of every TLS file. The result also changes when a symlink to
+        their directory is swapped, as Kubernetes does.
+        """
         return tuple(_stamp(path) for files in self._files.values() if files is not None for path in files.paths)
 
 
