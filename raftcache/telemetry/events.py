@@ -1,7 +1,7 @@
-"""An event as the cluster keeps it, and as operators ask for it.
+"""The stored form of an event, and the filter with which operators select events.
 
-On disk and between nodes an event is one line of ASCII: time, id, JSON. Lines sort by time, and copies of an event are equal, so
-journals are merged without parsing them. Readers ignore JSON keys that they do not know.
+On disk and between nodes an event is one line of ASCII: time, id and JSON. Lines sort by time, and copies of an event
+are equal, so journals are merged without parsing them. Readers ignore JSON keys that they do not know.
 """
 
 import json
@@ -13,7 +13,7 @@ from raftcache.telemetry.names import EventLevel
 
 LIMIT_DEFAULT = 100
 LIMIT_MAX = 5_000
-"""About what a journal holds."""
+"""The most events that one request may ask for, which is about what a journal holds."""
 LINE_BYTES_MAX = 32 << 10
 
 # A bytes literal, which may be cut off. Inside another literal its quotes are escaped, and its end is uncertain.
@@ -22,17 +22,21 @@ _BYTES = re.compile(r"""(?<!\w-)\bb(?:(['"])(?:\bb\\*['"].*|\\.|(?!\1)[^\\])*\1?
 
 
 def redact_keys(text: str) -> str:
-    """An error message without the keys and values that it quotes. Only the node's own log shows them."""
+    """Returns an error message with every bytes literal, which may be a user's key or value, replaced by `<hidden>`.
+    Only the node's own log shows them.
+    """
     return _BYTES.sub("<hidden>", text)
 
 
 @dataclass(slots=True)
 class JournalEvent:
-    """One event, or several of one name that came within a second."""
+    """An event in a node's journal, such as an election. It may stand for `count` events of the same name that happened
+    within a second.
+    """
 
     id: str
     time_ms: int
-    """By the wall clock of its node."""
+    """When the event happened, in milliseconds since 1970 by its node's clock."""
     level: EventLevel
     name: str
     node: int
@@ -40,10 +44,10 @@ class JournalEvent:
     count: int
     shards: list[int]
     fields: dict[str, str]
-    """Of several events: those that all have in common."""
+    """The event's details as text. An aggregate of several events has only the fields that they all share."""
 
     def encode(self) -> str:
-        """Its line."""
+        """Returns the event as one line of ASCII, which sorts by time."""
         body = {
             "level": self.level,
             "name": self.name,
@@ -56,7 +60,7 @@ class JournalEvent:
 
     @staticmethod
     def decode(line: str) -> "JournalEvent":
-        """The inverse of `encode`. Raises: `ValueError`."""
+        """Parses a line that `encode` has written. Raises: `ValueError`."""
         try:
             if len(line) > LINE_BYTES_MAX or not line.isascii() or "\n" in line:
                 raise ValueError("an event is one short line of ASCII")
@@ -86,13 +90,13 @@ def _check_unsigned(number: int, *, bits: int) -> int:
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class EventFilter:
-    """Asks for the newest `limit` events that meet all conditions."""
+    """A query for journal events: the newest `limit` events that meet all conditions."""
 
     since_ms: int = 0
     level: int = EventLevel.INFO
     names: tuple[str, ...] = ()
     node: str = ""
-    """Name or id of the node that reported them, which may have left the cluster."""
+    """The name or id of the node that reported the events, which may have left the cluster. Empty means any node."""
     shard: int | None = None
     limit: int = LIMIT_DEFAULT
 

@@ -1,4 +1,6 @@
-"""What a node knows of its settings and its machine. `raftcache doctor` judges it, and a support bundle holds it."""
+"""What a node reports about its settings and its machine. `raftcache doctor` checks it, and a support bundle includes
+it.
+"""
 
 import json
 from dataclasses import dataclass, field, fields
@@ -7,7 +9,9 @@ from typing import Any
 
 @dataclass(slots=True, kw_only=True)
 class NodeFacts:
-    """Free of secrets. A field that a later release adds needs a default."""
+    """A node's version, settings, disk, memory, file limits and certificates, as reported to `raftcache doctor`. It
+    holds no secrets. A field that a later release adds needs a default.
+    """
 
     version: str
     build: str
@@ -16,25 +20,25 @@ class NodeFacts:
     cores: int
     wall_ms: int
     settings: dict[str, Any]
-    """By `section.key`, in the unit of their names."""
+    """All settings by `section.key`, each in the unit that its name gives."""
     file_system: str
     disk_bytes: int
     disk_free_bytes: int
     sync_ms: float = 0.0
-    """How long a durable write takes; 0 = not measured."""
+    """How long a write with fsync takes, in milliseconds; 0 if it was not measured."""
     files_max: int
     files_open: int
     memory_limit_bytes: int
     memory_free_bytes: int
     memory_reserve_bytes: int
     certificates_end_ms: int = 0
-    """When the first one expires; 0 without TLS."""
+    """When the node's first certificate expires, in milliseconds since 1970; 0 without TLS."""
     certificate_notices: list[str] = field(default_factory=list)
     unreachable: list[str] = field(default_factory=list)
-    """Ids of the nodes that it has no connection to."""
+    """The ids of the cluster's nodes that this node has no connection to."""
 
     @staticmethod
     def decode(text: str) -> "NodeFacts":
-        """From JSON, without the fields of later releases."""
+        """Parses a node's facts from JSON, ignoring fields that later releases have added."""
         known = {each.name for each in fields(NodeFacts)}
         return NodeFacts(**{name: value for name, value in json.loads(text).items() if name in known})

@@ -1,11 +1,14 @@
-"""The events that a node remembers: its own, and the copies that other nodes gave it.
+"""The recent events that a node remembers: its own, and copies from other nodes.
 
 Rules of this file:
-- a storm is folded: beyond `UNMERGED_MAX` events of one name in a round, those with the same reason become one, with their count;
-- a full journal drops the oldest event of the name that takes most room. So elections never displace the one report of damage;
-- any thread may call. Nothing here waits for a disk or a network: `server.journal_file` and `node.admin.event_replication` fetch what they lack.
+- Bursts are aggregated. Beyond `UNMERGED_MAX` events of one name in a round (one second), those with the same reason
+  become one event with a count.
+- A full journal drops the oldest event of the name that takes the most space. So elections never displace the one
+  report of damage.
+- Any thread may call. Nothing here waits for a disk or a network: the code that saves and replicates events fetches
+  what it lacks.
 
-Caveat: age is by the wall clocks of the nodes.
+Caveat: the age of an event depends on the wall clock of its node.
 """
 
 import heapq
@@ -18,32 +21,37 @@ from raftcache.telemetry.events import LINE_BYTES_MAX, EventFilter, JournalEvent
 from raftcache.telemetry.names import EVENTS, EventLevel
 
 BYTES_MAX = 1 << 20
-"""Of all lines: four to five thousand events."""
+"""The size limit of a journal's lines together, which is four to five thousand events."""
 UNMERGED_MAX = 16
-"""A small cluster's failover is told shard by shard."""
+"""How many events of one name are kept individually in one second. It is enough to report the failover of a small
+cluster shard by shard.
+"""
 AGGREGATES_MAX = 32
-"""In one round. Beyond it, events are folded whatever their reasons."""
+"""The most aggregates in one second. Beyond it, events of one name are aggregated whatever their reasons."""
 SHARDS_MAX = 2_048
-"""That a folded event lists: 12 KiB at most."""
+"""The most shards that an aggregated event lists, which take up to 12 KiB."""
 FIELD_CHARACTERS_MAX = 500
 
 UNJOURNALED_EVENTS = frozenset({"leader_changed", "replica_opened", "peer_disconnected", "library_log"})
-"""Not kept: `leader_elected`, `node_started` and `peer_unreachable` say the same in fewer lines, and a library may log secrets."""
+"""The events that are logged but not journaled. `leader_elected`, `node_started` and `peer_unreachable` say the same in
+fewer lines, and a library may log secrets.
+"""
 JOURNALED_EVENTS = {
     name: level for name, (level, _) in EVENTS.items() if level >= EventLevel.INFO and name not in UNJOURNALED_EVENTS
 }
+"""The level of each event that goes into the journal, by name."""
 
 
 class EventJournal:
-    """See the module."""
+    """A bounded, thread-safe store of recent events from this node and others. `raftcache events` reads it."""
 
     def __init__(
         self, node: int, name: str, wall_ms: Callable[[], int], *, run: str, bytes_max: int = BYTES_MAX
     ) -> None:
-        """`run`: a word that no other process has, of this node or another."""
+        """`run` is a string that is unique to this process across the cluster. It is the prefix of its event ids."""
         self.run = run
         self.version = 0
-        """Grows with each event that is added."""
+        """A counter that grows with each added event, so that readers can tell whether anything is new."""
         self.on_added: Callable[[], None] = lambda: None
         self._node, self._name = node, _field_text(name)
         self._wall_ms = wall_ms
@@ -51,16 +59,18 @@ class EventJournal:
         self._lock = threading.Lock()
         self._numbers = itertools.count()
         self._events: dict[str, JournalEvent] = {}
-        """By their lines."""
+        """All stored events, by their encoded lines."""
         self._heaps: dict[str, list[str]] = {}
-        """The lines by name, the oldest on top."""
+        """A heap of the encoded lines for each event name, with the oldest on top."""
         self._bytes: Counter[str] = Counter()
         self._round: Counter[str] = Counter()
-        """Own events of this round, by name."""
+        """The number of this node's events of each name since the last `end_round`."""
         self._aggregates: dict[tuple[str, str], JournalEvent] = {}
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:
-        """Something happened at this node."""
+        """Adds an event that happened on this node, unless its name is not journaled. In a burst it is aggregated with
+        others.
+        """
         if name not in JOURNALED_EVENTS:
             return
         shard = fields.get("shard")
@@ -83,7 +93,9 @@ class EventJournal:
                 self._aggregate(event)
 
     def end_round(self) -> None:
-        """Adds what was folded. Called once a second."""
+        """Stores the events that were aggregated since the last call, and resets the burst counts. Call it once a
+        second.
+        """
         with self._lock:
             for event in self._aggregates.values():
                 event.shards = sorted(set(event.shards))
@@ -92,23 +104,26 @@ class EventJournal:
             self._round.clear()
 
     def merge(self, lines: Iterable[str]) -> None:
-        """Adds those that are new. Raises: `ValueError` at the first that is no event."""
+        """Adds the encoded events in `lines` that the journal lacks. Raises: `ValueError` at the first line that is not
+        an event.
+        """
         with self._lock:
             for line in lines:
                 if line not in self._events:
                     self._add(line, JournalEvent.decode(line))
 
     def lines(self) -> set[str]:
-        """All that it holds."""
+        """Returns the encoded lines of all stored events."""
         with self._lock:
             return set(self._events)
 
     def select(self, wanted: EventFilter) -> list[str]:
-        """The lines of the wanted events, oldest first."""
+        """Returns the encoded lines of the newest events that match `wanted`, oldest first."""
         with self._lock:
             return sorted(line for line, event in self._events.items() if wanted.matches(event))[-wanted.limit :]
 
     def _aggregate(self, event: JournalEvent) -> None:
+        """Counts `event` into the pending aggregate with the same name and reason, or starts one."""
         key = event.name, event.fields.get("reason", "")
         if key not in self._aggregates and len(self._aggregates) >= AGGREGATES_MAX:
             key = event.name, ""
@@ -119,6 +134,9 @@ class EventJournal:
             fold.fields = {name: value for name, value in fold.fields.items() if event.fields.get(name) == value}
 
     def _add(self, line: str, event: JournalEvent) -> None:
+        """Stores an event under its encoded line, and drops old events while the journal is too large. The caller holds
+        the lock.
+        """
         if len(line) > LINE_BYTES_MAX:
             event.fields = {}
             line = event.encode()
@@ -139,7 +157,7 @@ class EventJournal:
 
 
 def newest_lines(lines: Iterable[str], bytes_max: int) -> list[str]:
-    """As many lines as fit, newest first."""
+    """Returns the newest encoded events that fit into `bytes_max` together, newest first."""
     found = []
     for line in sorted(lines, reverse=True):
         bytes_max -= len(line)
@@ -150,6 +168,7 @@ def newest_lines(lines: Iterable[str], bytes_max: int) -> list[str]:
 
 
 def _field_text(value: object) -> str:
+    """Returns an event field as text of bounded length, with users' keys and values hidden."""
     text = f"{value:.3f}" if isinstance(value, float) else redact_keys(str(value))
     # A file's name may hold surrogates, which protobuf refuses.
     return text[:FIELD_CHARACTERS_MAX].encode(errors="replace").decode()

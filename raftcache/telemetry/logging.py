@@ -1,18 +1,19 @@
-"""Logs: one JSON object a line, or columns on a terminal.
+"""The node's log: one JSON object on each line, or columns on a terminal.
 
 Rules of this file:
-- an event's name is a constant of `names.EVENTS`, what varies is a field; `node_id` and what else is known for good is given
-  once, as `fields`;
-- what repeats is written a few times per window, and then once with `suppressed=n`: a peer that is down must not fill a disk.
-  Caveat: the count of a window is written with the *next* such event, or by `close`;
-- keys and values of users are no fields. Bytes that get here all the same are shown by their length alone;
-- integers beyond 2**53 are written as text, because most readers of JSON would round them (node and cluster ids are that big);
-- writing a log line never raises and never blocks: standard error may lead to a full disk, a closed pipe, or a log collector that
-  stopped reading. A thread does the writing. Beyond `LINES_WAITING_MAX` lines are dropped, and the next line that is written says
-  how many (`lost=n`).
+- An event's name is a constant from `names.EVENTS`, and what varies is a field. Constant fields such as `node_id` are
+  given once, as `fields`.
+- A repeating event is written a few times in each window, and then once with `suppressed=n`, so that a peer that is
+  down does not fill a disk. Caveat: the count of a window is written with the *next* such event, or by `close`.
+- Users' keys and values are never fields. Bytes that get here all the same are shown only by their length.
+- Integers beyond 2**53, such as node and cluster ids, are written as strings, because most JSON readers would round
+  them.
+- Logging never raises and never blocks, although standard error may lead to a full disk, a closed pipe or a stuck log
+  collector. A thread does the writing. Beyond `LINES_WAITING_MAX` lines are dropped, and the next written line says how
+  many (`lost=n`).
 
-There is no global logger and no configuration of structlog as a whole: a `EventLogger` is made by the composition root and
-handed down.
+There is no global logger and no global configuration of structlog. The composition root creates an `EventLogger` and
+passes it down.
 """
 
 import json
@@ -34,33 +35,41 @@ from raftcache.telemetry.names import EVENTS, EventLevel
 Fields = MutableMapping[str, object]
 
 REPEATS_MAX = 5
-"""Lines per event, shard and peer within one window: enough to see that it repeats, and how fast."""
+"""The most lines that one event with the same shard, peer and reason gets in one window. That is enough to see that it
+repeats, and how fast.
+"""
 WINDOW_NS = 10_000_000_000
-"""Ten seconds: a node that logs one repeating error writes 30 lines a minute, some 10 MB a day."""
+"""The window of the log's rate limit. At ten seconds, one repeating error writes 30 lines a minute, or about 10 MB a
+day.
+"""
 REPEATING_KEYS_MAX = 1024
-"""Different repeating events that are counted at once; each is about 200 bytes. Beyond, the oldest is written out."""
+"""The most distinct events that the rate limit tracks at once, at about 200 bytes each. Beyond it, the oldest is
+forgotten.
+"""
 LINES_WAITING_MAX = 4096
-"""Lines that nobody took yet: under 2 MB, and minutes of a busy log."""
+"""The most log lines that wait to be written. They take under 2 MB, and cover minutes of a busy log."""
 FLUSH_SECONDS = 1.0
-"""How long the end of the process waits for its last lines to be taken."""
+"""How long an exiting process waits for its last log lines to be written."""
 SAFE_INTEGER = 2**53
-"""Above this a double does not hold every integer."""
+"""The largest integer that is logged as a JSON number. Above it, a double cannot hold every integer."""
 
 _IDENTIFYING_FIELDS = ("shard", "peer", "from_node", "to", "replica", "logger", "reason")
 
 
 class LogStream(Protocol):
-    """Where lines go."""
+    """A byte stream that log lines are written to, such as standard error."""
 
     def write(self, data: bytes, /) -> int:
-        """Writes a part of `data`, waiting if it must; returns how much. Raises: `OSError`, `ValueError` (closed)."""
+        """Writes some or all of `data`, blocking if necessary, and returns the number of bytes written. Raises:
+        `OSError`; `ValueError` if the stream is closed.
+        """
         ...
 
     def isatty(self) -> bool: ...
 
 
 class EventLogger:
-    """The node's log. `event` is its one verb."""
+    """A node's structured logger. It writes named events with fields, limits repeats, and never blocks or raises."""
 
     def __init__(
         self,
@@ -72,7 +81,9 @@ class EventLogger:
         wall_ms: Callable[[], int],
         fields: Mapping[str, object] | None = None,
     ) -> None:
-        """`level` and `format` as in the settings `log.level` and `log.format`; `auto` looks at the stream."""
+        """`level` and `format` take the values of the settings `log.level` and `log.format`; `auto` chooses columns on
+        a terminal. `fields` are added to every line.
+        """
         self._level = EventLevel[level.upper()]
         self._wall_ms = wall_ms
         self._output = _BackgroundWriter(stream)
@@ -86,7 +97,7 @@ class EventLogger:
 
     @property
     def level(self) -> EventLevel:
-        """The least severe that is written. May be set at any time."""
+        """The lowest level that is written. It may be changed at any time."""
         return self._level
 
     @level.setter
@@ -95,39 +106,42 @@ class EventLogger:
 
     @property
     def lost(self) -> int:
-        """Lines that could not be written, or were dropped because nobody took them."""
+        """The number of log lines that could not be written, or were dropped because the queue was full."""
         return self._output.lost
 
     def event(self, name: str, **fields: object) -> None:
-        """Something happened. Its level is the one in the table; a name that is not there is a bug, and reported as one."""
+        """Logs the event `name` at the level that `names.EVENTS` gives it. An unknown name is a bug, and is logged as
+        `unknown_event`.
+        """
         level, _ = EVENTS.get(name, (EventLevel.WARNING, ""))
         if name not in EVENTS:
             name, fields = "unknown_event", {"name": name, **fields}
         self.write(level, name, fields)
 
     def write(self, level: EventLevel, name: str, fields: Mapping[str, object]) -> None:
-        """As `event`, with another level than the table's: for words of libraries, whose levels are their own."""
+        """Logs an event at an explicit level. It is for the messages of libraries, which have their own levels."""
         if level >= self._level:
             # The key `level` is ours; nothing below may be overwritten by a field of the same name.
             clean = {(f"{key}_" if key in ("ts", "level", "event") else key): value for key, value in fields.items()}
             self._logger.info(name, level=level.name.lower(), **clean)
 
     def close(self) -> None:
-        """Write the counts of what is still being suppressed, and `flush`."""
+        """Logs the counts of the events that the rate limit is still suppressing, and flushes."""
         for name, suppressed in self._repeats.drain():
             level, _ = EVENTS[name]
             self._logger.info(name, level=level.name.lower(), suppressed=suppressed, _always=True)
         self.flush()
 
     def flush(self) -> None:
-        """Returns when all lines are written, or nobody has taken them for `FLUSH_SECONDS`."""
+        """Waits until all queued lines are written, but at most `FLUSH_SECONDS`."""
         self._output.flush()
 
     @contextmanager
     def capture_stdlib_logging(self) -> Iterator[None]:
-        """While inside: what libraries write through `logging`, and Python's warnings, come out here.
+        """Routes the records of the standard `logging` module, and Python's warnings, into this log while the block
+        runs.
 
-        The process' root logger is changed, so there is one of these per process, at the top.
+        It changes the process's root logger, so use it once, at the top of the process.
         """
         root = logging.getLogger()
         before, level_before = root.handlers[:], root.level
@@ -146,7 +160,9 @@ class EventLogger:
             root.setLevel(level_before)
 
     def _drop_or_stamp(self, _logger: object, _method: str, fields: Fields) -> Fields:
-        """The one processor before rendering: rate limit, time, and the order of the first three keys."""
+        """Processes an event for structlog: drops it if the rate limit says so, and otherwise adds the timestamp and
+        the counts of suppressed and lost lines.
+        """
         always = fields.pop("_always", False)
         if not always:
             suppressed = self._repeats.admit(fields)
@@ -162,7 +178,9 @@ class EventLogger:
 
 
 class _BackgroundWriter:
-    """structlog's innermost logger: a line to a stream, without ever raising or waiting."""
+    """Queues rendered log lines and writes them to a stream from a background thread. It is structlog's innermost
+    logger, and never raises or blocks.
+    """
 
     __slots__ = ("_lines", "_lost_reported", "_stream", "_torn", "lost")
 
@@ -170,20 +188,25 @@ class _BackgroundWriter:
         self._stream = stream
         self._lines: queue.SimpleQueue[bytes | threading.Event] = queue.SimpleQueue()
         self._torn = b""
-        """A line break where the last line was cut short, so that it does not swallow the next."""
+        """A newline if the last line was only partly written, so that the next one starts on its own line; otherwise
+        empty.
+        """
         self._lost_reported = 0
         self.lost = 0
         # A daemon: the process may end while nobody takes its lines.
         threading.Thread(target=self._write_all, name="raftcache-log", daemon=True).start()
 
     def info(self, line: str) -> None:
+        """Queues a line for writing, or counts it as lost if the queue is full."""
         if self._lines.qsize() < LINES_WAITING_MAX:
             self._lines.put(line.encode("utf-8", "backslashreplace") + b"\n")
         else:
             self.lost += 1
 
     def take_lost(self) -> int:
-        """How many lines were lost since the last call; 0 while the next one would be lost as well."""
+        """Returns how many lines were lost since the last call. It returns 0 while the queue is full, because the line
+        that reports them would be lost too.
+        """
         if self.lost == self._lost_reported or self._lines.qsize() >= LINES_WAITING_MAX:
             return 0
         lost, self._lost_reported = self.lost - self._lost_reported, self.lost
@@ -216,7 +239,9 @@ class _BackgroundWriter:
 
 
 class _RepeatLimiter:
-    """Counts what repeats, by name and by the fields that tell one source from another."""
+    """The log's rate limiter. It counts events in time windows, by their name and the fields that identify their
+    source.
+    """
 
     __slots__ = ("_monotonic_ns", "_windows")
 
@@ -226,7 +251,9 @@ class _RepeatLimiter:
         self._windows: dict[tuple[object, ...], list[int]] = {}
 
     def admit(self, fields: Mapping[str, object]) -> int | None:
-        """None: not this one. Otherwise how many like it were suppressed since the last that was written."""
+        """Counts an event. Returns None if it must be suppressed, and otherwise how many like it were suppressed since
+        the last one that was written.
+        """
         key = (fields["event"], *(str(fields[name]) for name in _IDENTIFYING_FIELDS if name in fields))
         now_ns = self._monotonic_ns()
         window = self._windows.get(key)
@@ -240,7 +267,7 @@ class _RepeatLimiter:
         return max(0, window[1] - REPEATS_MAX) if window is not None else 0
 
     def drain(self) -> Iterator[tuple[str, int]]:
-        """Name and count of all that is suppressed now; forgets them."""
+        """Yields the name and the suppressed count of each event that is being suppressed, and resets all windows."""
         for key, (_, seen) in self._windows.items():
             if seen > REPEATS_MAX:
                 yield str(key[0]), seen - REPEATS_MAX
@@ -248,7 +275,9 @@ class _RepeatLimiter:
 
 
 class _StdlibHandler(logging.Handler):
-    """Words of libraries: one event for all, with the logger's name and the message as fields."""
+    """A handler for the standard `logging` module that writes each record as a `library_log` event, with the logger's
+    name and the message as fields.
+    """
 
     def __init__(self, log: EventLogger) -> None:
         super().__init__()
@@ -283,7 +312,9 @@ def _render_json(_logger: object, _method: str, fields: Fields) -> str:
 
 
 def _json_safe(value: object) -> object:
-    """`value` as JSON may hold it without lies."""
+    """Returns `value` in a form that JSON holds exactly. Huge integers and non-finite floats become strings, and bytes
+    are replaced by their length.
+    """
     if isinstance(value, bool | str) or value is None:
         return value
     if isinstance(value, int):
@@ -312,13 +343,16 @@ def _render_console(*, colors: bool) -> Callable[[object, str, Fields], str]:
 
 
 class StandardError:
-    """Where a node logs; standard output belongs to the command line's answers.
+    """A log stream that writes directly to file descriptor 2.
 
-    Not `sys.stderr`: a thread that waits with that one's lock held would hold up the end of the interpreter.
+    It avoids `sys.stderr`, because a thread that blocks while holding that object's lock would keep the interpreter
+    from exiting.
     """
 
     def write(self, data: bytes) -> int:
-        """See `LogStream`."""
+        """Writes some or all of `data` and returns the number of bytes written. If the descriptor is non-blocking and
+        full, it waits and returns 0.
+        """
         try:
             return os.write(2, data)
         except BlockingIOError:
@@ -329,5 +363,5 @@ class StandardError:
             return 0
 
     def isatty(self) -> bool:
-        """Whether a person is reading."""
+        """Returns whether standard error is a terminal."""
         return os.isatty(2)

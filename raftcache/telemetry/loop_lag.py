@@ -1,7 +1,7 @@
-"""How late the event loop is: the one number that explains most missed heartbeats of a Python server.
+"""Measures event-loop lag, which explains most missed heartbeats of a Python server.
 
-A timer asks to run every 50 ms and notes by how much it came too late. Caveat: a stall is seen only when it is over; a loop
-that never returns is found by the supervisor's watchdog, not here.
+A timer is set every 50 ms and records how late it runs. Caveat: a stall is seen only when it is over. A loop that never
+returns is found by the supervisor's watchdog.
 """
 
 import asyncio
@@ -11,19 +11,19 @@ from typing import Protocol
 from raftcache.telemetry.metrics import NS_PER_SECOND
 
 INTERVAL_SECONDS = 0.05
-"""Half a tick: no stall that delays one falls between two probes. 20 timers a second cost nothing."""
+"""The time between two lag probes. It is half a tick, so no stall that delays a tick falls between two probes."""
 
 
 class LagObserver(Protocol):
-    """What takes the lags: a `Tally`, say."""
+    """A histogram that receives the measured event-loop lags."""
 
     def observe(self, amount: float, /) -> None:
-        """One more, in seconds."""
+        """Records one lag, in seconds."""
         ...
 
 
 class LoopLagMonitor:
-    """Measures the running loop from `start` to `stop`."""
+    """Measures how late the event loop runs a periodic timer, between `start` and `stop`."""
 
     __slots__ = ("_due_ns", "_handle", "_lags", "_monotonic_ns", "_on_stall", "_stall_ns")
 
@@ -35,7 +35,9 @@ class LoopLagMonitor:
         stall_ns: int = NS_PER_SECOND,
         on_stall: Callable[[int], None] | None = None,
     ) -> None:
-        """`on_stall` is told every lag of `stall_ns` or more, in nanoseconds."""
+        """`lags` receives every measurement. `on_stall` is called with each lag of `stall_ns` or more, in
+        nanoseconds.
+        """
         self._lags = lags
         self._monotonic_ns = monotonic_ns
         self._stall_ns = stall_ns
@@ -44,12 +46,12 @@ class LoopLagMonitor:
         self._handle: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Begin; needs a running loop."""
+        """Starts measuring. It needs a running event loop."""
         assert self._handle is None, "started twice"
         self._arm()
 
     def stop(self) -> None:
-        """End; may be called twice."""
+        """Stops measuring. It may be called twice."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None

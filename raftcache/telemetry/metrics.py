@@ -1,11 +1,11 @@
-"""Metrics: what is pushed, into tallies and bound counters, and what is read only when somebody scrapes.
+"""A node's Prometheus metrics: those that are updated as things happen, and those that are read at each scrape.
 
 Rules of this file:
-- every name, help text and bucket comes from `names`;
-- what is observed per batch or per call goes into a `FastHistogram`, a tenth of what the library's histogram costs, and is made into
-  the library's families at scrape time; rare events go to its counters;
-- the state of shards, peers and queues is not pushed at all but collected from a callback at scrape time;
-- the registry is handed in, so that several nodes can live in one process, as they do in tests.
+- Every name, help text and bucket comes from `names`.
+- What is observed for each batch or call goes into a `FastHistogram`, at a tenth of the cost of the library's
+  histogram, and is converted at scrape time. Rare events go to the library's counters.
+- The state of shards, peers and queues is read through a callback at scrape time.
+- The registry is a parameter, so that several nodes can run in one process, as they do in tests.
 """
 
 import platform
@@ -29,28 +29,32 @@ NS_PER_SECOND = 1_000_000_000
 
 
 class FastHistogram:
-    """Observations of one kind, counted by bucket. Belongs to one thread, the event loop's, which also scrapes."""
+    """A Prometheus-style histogram without locks. Only the event loop's thread may use it, which also serves the
+    scrapes.
+    """
 
     __slots__ = ("_sum", "bounds", "counts")
 
     def __init__(self, bounds: Iterable[float]) -> None:
-        """`bounds`: of the buckets, ascending, each inclusive; beyond the last there is one more."""
+        """`bounds` are the inclusive upper bounds of the buckets, ascending. One more bucket takes everything above the
+        last.
+        """
         self.bounds = tuple(bounds)
         self.counts = [0] * (len(self.bounds) + 1)
         self._sum = 0.0
 
     def observe(self, amount: float, count: int = 1) -> None:
-        """Counts `amount` in, so many times."""
+        """Records the value `amount`, `count` times."""
         self.counts[bisect_left(self.bounds, amount)] += count
         self._sum += amount * count
 
     def merge(self, other: "FastHistogram") -> None:
-        """Counts in all that another one with the same bounds has observed."""
+        """Adds all observations of `other`, which must have the same bounds, to this histogram."""
         self.counts = [own + more for own, more in zip(self.counts, other.counts, strict=True)]
         self._sum += other._sum
 
     def add_to(self, family: HistogramMetricFamily, labels: list[str]) -> None:
-        """What was observed so far, as a series of the family."""
+        """Adds this histogram to a Prometheus metric family, as the series with these label values."""
         bounds = [
             floatToGoString(bound)  # type: ignore[no-untyped-call] # the package leaves it untyped
             for bound in (*self.bounds, float("inf"))
@@ -60,7 +64,9 @@ class FastHistogram:
 
 
 class Metrics:
-    """All that is pushed; an update is one call."""
+    """The counters and histograms that a node updates as things happen. It is also the Prometheus collector that
+    exports them.
+    """
 
     __slots__ = (
         "_events",
@@ -83,7 +89,7 @@ class Metrics:
     )
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
-        """Into `registry`, or into a new one that also measures this process."""
+        """Registers the metrics in `registry`, or in a new registry that also has the process's own metrics."""
         self.registry = registry = new_registry() if registry is None else registry
         self._histograms: list[tuple[Metric, FastHistogram]] = []
         self.wal_fsync_seconds = self._add_histogram(names.WAL_FSYNC_SECONDS)
@@ -104,11 +110,13 @@ class Metrics:
         registry.register(self)
 
     def event(self, name: str) -> None:
-        """Something happened that has a name in `names.EVENTS`."""
+        """Counts one occurrence of the event `name`, which must be in `names.EVENTS`."""
         self._events[name].inc()
 
     def rpc(self, method: str, code: str, took_ns: int, count: int = 1) -> None:
-        """So many calls are over. `method` and `code` come from fixed sets: the service's methods, gRPC's codes."""
+        """Records `count` finished client calls with their duration. `method` and `code` become labels, so they must
+        come from fixed sets: the service's methods and gRPC's status codes.
+        """
         answered = (method, code)
         self._rpc_handled[answered] = self._rpc_handled.get(answered, 0) + count
         seconds = self._rpc_seconds.get(method)
@@ -117,7 +125,7 @@ class Metrics:
         seconds.observe(took_ns / NS_PER_SECOND, count)
 
     def rpc_seconds(self, *methods: str) -> FastHistogram:
-        """The durations of all calls of these methods so far."""
+        """Returns a histogram of the durations of all calls of these methods so far."""
         total = FastHistogram(names.RPC_SECONDS.buckets)
         for method in methods:
             if method in self._rpc_seconds:
@@ -125,11 +133,13 @@ class Metrics:
         return total
 
     def describe(self) -> Iterator[MetricFamily]:
-        """The families, so that the registry knows their names and refuses them to others."""
+        """Returns the metric families, so that the registry can reserve their names."""
         return self.collect()
 
     def collect(self) -> Iterator[MetricFamily]:
-        """All tallies, as families. Called by the registry, once per scrape."""
+        """Yields the histograms and the call counters as metric families. The registry calls it once for each
+        scrape.
+        """
         for metric, tally in self._histograms:
             family = _histogram_family(metric)
             tally.add_to(family, [])
@@ -155,7 +165,9 @@ def _histogram_family(metric: Metric) -> HistogramMetricFamily:
 
 
 def _labeled_counters(metric: Metric, registry: CollectorRegistry, *values: str) -> dict[str, Counter]:
-    """A counter's children by the values of its only label: there from the start, so that a rate has a beginning."""
+    """Registers a counter with one label, and returns its series for each of `values`. They exist from the start, so
+    that `rate()` sees the first increment.
+    """
     counter = _counter(metric, registry)
     return {value: counter.labels(value) for value in values}
 
@@ -239,7 +251,9 @@ ROLES = ("leader", "follower", "candidate", "pre-candidate", "learner", "stopped
 
 
 class NodeCollector:
-    """Asks the node for a `NodeSample` at every scrape, on the thread that scrapes: the event loop's."""
+    """The Prometheus collector for the state of a node and its shards, peers and namespaces. It calls `sample` at each
+    scrape, on the event loop's thread.
+    """
 
     def __init__(self, sample: Callable[[], NodeSample], *, version: str, build: str, shard_metrics_max: int) -> None:
         self._sample = sample
@@ -248,11 +262,13 @@ class NodeCollector:
         self._shard_metrics_max = shard_metrics_max
 
     def describe(self) -> Iterable[MetricFamily]:
-        """The families without values, so that registering asks the node for nothing."""
+        """Returns the metric families without values, so that registering the collector does not sample the node."""
         return [_family(metric) for metric in names.METRICS if metric.kind in _SCRAPED]
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Called by the registry, once per scrape."""
+        """Samples the node and yields its metric families. It omits the per-shard series if the node has more than
+        `shard_metrics_max` replicas.
+        """
         node = self._sample()
         build = _family(names.BUILD_INFO)
         build.add_metric([self._version, platform.python_version(), self._build], 1)
@@ -279,7 +295,7 @@ class NodeCollector:
             for name, namespace in node.namespaces.items():
                 family.add_metric([name], read_namespace(namespace))
             yield family
-        # With very many shards the node's sums above have to do: series are what a Prometheus pays for.
+        # With very many shards only the node's sums are exported, because every series costs Prometheus memory.
         if len(node.shards) <= self._shard_metrics_max:
             for shard_metric, read_shard in _SHARD_METRICS:
                 family = _family(shard_metric)
@@ -299,7 +315,9 @@ def _family(metric: Metric) -> GaugeMetricFamily | CounterMetricFamily:
 
 
 def new_registry(*, process: bool = True) -> CollectorRegistry:
-    """A registry of its own; with `process`, also memory, CPU, open files and garbage collection of this process."""
+    """Returns a new Prometheus registry. With `process`, it includes this process's memory, CPU time, open files and
+    garbage collections.
+    """
     registry = CollectorRegistry(auto_describe=False)
     if process:
         ProcessCollector(registry=registry)
@@ -308,6 +326,8 @@ def new_registry(*, process: bool = True) -> CollectorRegistry:
 
 
 def render(registry: CollectorRegistry, accept: str = "") -> tuple[str, bytes]:
-    """Content type and body of `/metrics`: OpenMetrics for who asks for it, else Prometheus' text."""
+    """Returns the content type and body of `/metrics`: OpenMetrics if the `accept` header asks for it, otherwise
+    Prometheus' text format.
+    """
     encode, content_type = choose_encoder(accept)
     return content_type, encode(registry)

@@ -1,13 +1,12 @@
-"""Every name by which the outside knows what happens inside: events, spans, metrics.
+"""The names of all events, spans and metrics.
 
 Rules of this file:
-- names are part of the interface: dashboards, alerts and scripts hold on to them, so they are added and never renamed;
-- events and spans are constant `snake_case`; what varies is a field;
-- metrics are `raftcache_<subsystem>_<what>_<unit>[_total]`, in seconds and bytes;
-- a `shard` label stands on few metrics only, because every shard of every node is a time series of each.
+- Names are part of the interface. Dashboards, alerts and scripts depend on them, so add names and avoid renaming.
+- Names of events and spans are constant `snake_case`; what varies is a field.
+- Metrics are named `raftcache_<subsystem>_<what>_<unit>[_total]`, in seconds and bytes.
+- Few metrics have a `shard` label, because it makes a time series for every replica.
 
-Tests hold the code to these tables: no code speaks of an event that is not here, a metric that is not here is not exported,
-and none stands here that no code feeds.
+Tests check these tables: all events and exported metrics are listed here, and every listed one is used.
 """
 
 from collections.abc import Mapping
@@ -16,7 +15,7 @@ from enum import IntEnum
 
 
 class EventLevel(IntEnum):
-    """How much a person should care. The values are those of the standard library's `logging`."""
+    """The severity of an event. The values are those of the standard library's `logging`."""
 
     DEBUG = 10
     INFO = 20
@@ -175,22 +174,23 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     ),
     "unknown_event": (EventLevel.WARNING, "A bug: an event that is not in this table; `name` has its name."),
 }
+"""The level and the description of every event, by name."""
 
 
 # --- Spans --------------------------------------------------------------------------------------------------------
 
 SPAN_GATEWAY = "gateway"
-"""One request at the node that the client spoke to."""
+"""The span of a request on the node that the client sent it to."""
 SPAN_FORWARDED = "forwarded"
-"""The same request at the node that it was forwarded to."""
+"""The span of a request on the node that it was forwarded to."""
 SPAN_PROPOSE = "propose"
-"""From the hand-over to the shard's leader until the reply is known."""
+"""The span from passing a request to the shard's leader until its reply is known."""
 SPAN_FSYNC = "fsync"
-"""One write and fdatasync of the log; linked to the requests in it."""
+"""The span of one write and fdatasync of the log. It is linked to the requests in that write."""
 SPAN_REPLICATE = "replicate"
-"""From an entry's append to its commit."""
+"""The span from appending a log entry until it is committed."""
 SPAN_APPLY = "apply"
-"""One entry's application to the state machine."""
+"""The span of applying one log entry to the state machine."""
 
 SPANS = (SPAN_GATEWAY, SPAN_FORWARDED, SPAN_PROPOSE, SPAN_FSYNC, SPAN_REPLICATE, SPAN_APPLY)
 
@@ -205,7 +205,9 @@ COUNT_BUCKETS = tuple(float(4**power) for power in range(9))
 
 
 class MetricKind(IntEnum):
-    """Prometheus' types. What is `SCRAPED` is read from the node when somebody asks, and costs nothing before."""
+    """The Prometheus type of a metric. A `SCRAPED_` metric is read from the node at each scrape, and costs nothing in
+    between.
+    """
 
     COUNTER = 1
     HISTOGRAM = 2
@@ -215,7 +217,7 @@ class MetricKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """One row of the table."""
+    """The definition of one Prometheus metric: its name, type, help text, label names and histogram buckets."""
 
     name: str
     kind: MetricKind

@@ -1,4 +1,4 @@
-"""What the engine's observer does with what it is told: metrics first, then the log."""
+"""Passes the events and timings of a node to its metrics, log and journal."""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -8,7 +8,9 @@ from raftcache.telemetry.names import EVENTS
 
 
 class TelemetryObserver:
-    """Implements the node's `Observer`. Cheap enough for the loop: one call per batch, or per rare event."""
+    """Implements the node's `Observer` with Prometheus metrics, the log and extra event `recorders`. It runs on the
+    event loop, once for each batch or rare event.
+    """
 
     __slots__ = ("_log", "_metrics", "_outcomes", "_recorders")
 
@@ -28,7 +30,7 @@ class TelemetryObserver:
         }
 
     def event(self, name: str, **fields: object) -> None:
-        """Something happened; `name` is one of `names.EVENTS`."""
+        """Counts, logs and records an event. `name` is one of `names.EVENTS`."""
         # Counted whether or not it is written: rate limits and levels are the log's business.
         self._metrics.event(name if name in EVENTS else "unknown_event")
         counted = self._outcomes.get(name)
@@ -41,28 +43,30 @@ class TelemetryObserver:
             record(name, fields)
 
     def synced(self, took_ns: int) -> None:
-        """One fdatasync of the log took this long."""
+        """Records the duration of one fdatasync of the write-ahead log."""
         self._metrics.wal_fsync_seconds.observe(took_ns / NS_PER_SECOND)
 
     def wrote(self, *, entries: int, commands: int, written_bytes: int) -> None:
-        """... and made this durable."""
+        """Records how many entries, commands and bytes one sync of the write-ahead log made durable."""
         self._metrics.wal_fsync_entries.observe(entries)
         self._metrics.wal_fsync_commands.observe(commands)
         self._metrics.wal_write_bytes.inc(written_bytes)
 
     def applied(self, took_ns: int, commands: int) -> None:
-        """The state machine applied so many commands in so long. The collector reads their number from the replicas."""
+        """Records how long the state machine took to apply a batch. `commands` is unused, because the scrape reads that
+        count from the replicas.
+        """
         del commands
         self._metrics.apply_seconds.observe(took_ns / NS_PER_SECOND)
 
     def flushed(self, took_ns: int) -> None:
-        """One flush of a live state took this long."""
+        """Records the duration of one flush of a replica's state to LMDB."""
         self._metrics.lmdb_commit_seconds.observe(took_ns / NS_PER_SECOND)
 
     def replicated(self, took_ns: int) -> None:
-        """An entry that was proposed here was committed so long after."""
+        """Records the time from proposing a log entry on this node until it was committed."""
         self._metrics.raft_commit_seconds.observe(took_ns / NS_PER_SECOND)
 
     def confirmed(self, took_ns: int) -> None:
-        """A round of reads got its index so long after it began."""
+        """Records how long a batch of linearizable reads waited for its read index."""
         self._metrics.read_index_seconds.observe(took_ns / NS_PER_SECOND)

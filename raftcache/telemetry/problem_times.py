@@ -1,24 +1,26 @@
-"""Since when each trouble lasts, as far as this process has seen: one event begins it, another ends it.
+"""Remembers since when each problem has lasted, as far as this process has seen. One event begins a problem, and
+another ends it.
 
-Only `raftcache status` decides whether something is wrong. It looks the time up here, by the code of its finding.
+Whether something is wrong is decided elsewhere, for `raftcache status`. That code looks up the start time here, by the
+code of its finding.
 """
 
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 PROBLEMS_MAX = 8_192
-"""Several for each of a thousand shards. Beyond it the oldest is forgotten."""
+"""The most start times that are kept: several for each of a thousand shards. Beyond it the oldest is forgotten."""
 
 
 class ProblemEvents(NamedTuple):
-    """The events around one kind of finding."""
+    """The events that begin and end one kind of problem, whose finding has this `code`."""
 
     code: str
     subject: str
-    """The field that says whom it concerns; empty: this node."""
+    """The event field that names the affected peer or shard; empty if the problem concerns this node."""
     begins: tuple[str, ...]
     ends: tuple[str, ...]
-    """An event that also begins it starts the time anew."""
+    """The events that end the problem. An event that is also in `begins` resets its start time."""
 
 
 PROBLEM_EVENTS = (
@@ -43,15 +45,15 @@ PROBLEM_EVENTS = (
 
 
 class ProblemTimes:
-    """See the module."""
+    """Derives from a node's events since when each current problem, such as a full disk, has lasted."""
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self.since_ms: dict[str, int] = {}
-        """By `code`, or by `code/subject`."""
+        """The start of each current problem in milliseconds since 1970, keyed by `code` or `code/subject`."""
         self._wall_ms = wall_ms
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:
-        """Something happened at this node."""
+        """Starts or ends the problems that this event begins or ends."""
         if name == "leader_changed" and not fields.get("leader"):
             name = "leader_lost"
         for code, subject, begins, ends in PROBLEM_EVENTS:

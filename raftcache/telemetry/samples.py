@@ -1,7 +1,6 @@
-"""What the node shows of itself when it is scraped: plain numbers, taken from its own attributes at that moment.
+"""The values that a node reports at a Prometheus scrape, as plain numbers.
 
-The node fills these from a callback that the composition root hands to the collector. Counters count from the start of the
-process and never go back.
+A callback from the composition root fills them in. Counters count from the start of the process and never decrease.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,11 +9,13 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class ShardSample:
-    """One replica."""
+    """The metrics of one local replica at a scrape."""
 
     shard: int
     role: str
-    """`leader`, `follower`, `candidate` or `pre-candidate`; `stopped` for one that does not serve; `learner`."""
+    """The replica's role: `leader`, `follower`, `candidate`, `pre-candidate`, `learner`, or `stopped` if it does not
+    serve.
+    """
     has_leader: bool
     term: int
     commit_index: int
@@ -29,18 +30,18 @@ class ShardSample:
     records: int = 0
     state_bytes: int = 0
     full: bool = False
-    """Its state nears the most that it can take."""
+    """Whether the replica's state is near its size limit, `storage.map_bytes`."""
     in_limbo: bool = False
 
 
 @dataclass(slots=True)
 class PeerSample:
-    """One other node. `peer` is its id."""
+    """The metrics of the connection to one other node at a scrape. `peer` is that node's id."""
 
     peer: str
     connected: bool
     round_trip_seconds: float = 0.0
-    """Smoothed; 0 = never measured."""
+    """The smoothed round-trip time; 0 if it was never measured."""
     send_failures: int = 0
     queue_bytes: int = 0
     sent_bytes: int = 0
@@ -49,7 +50,7 @@ class PeerSample:
 
 @dataclass(slots=True)
 class NamespaceSample:
-    """One namespace, summed over the replicas of this node."""
+    """The metrics of one namespace at a scrape, summed over this node's replicas."""
 
     used_bytes: int = 0
     keys: int = 0
@@ -61,7 +62,7 @@ class NamespaceSample:
 
 @dataclass(slots=True)
 class NodeSample:
-    """Everything at one moment."""
+    """All metrics that are read from a node at one scrape, including those of its replicas, peers and namespaces."""
 
     shards: Sequence[ShardSample] = field(default_factory=tuple)
     peers: Sequence[PeerSample] = field(default_factory=tuple)
@@ -92,4 +93,4 @@ class NodeSample:
     backup_sent_bytes: int = 0
     log_lines_lost: int = 0
     certificate_expiries: Mapping[str, float] = field(default_factory=dict)
-    """By port, seconds since 1970."""
+    """When the first certificate of each port expires, in seconds since 1970."""

@@ -1,12 +1,12 @@
-"""Traces: spans of single requests and of the batches that carry them, through OpenTelemetry, and nothing at all when off.
+"""Traces requests and the batches that carry them with OpenTelemetry. With tracing off it costs nothing.
 
 Rules of this file:
-- the code that is traced knows two small protocols, `Tracer` and `Span`, and never OpenTelemetry. With tracing off both are
-  objects without state whose methods return at once, and no module of OpenTelemetry is imported;
-- a span of a request is started where the request arrives and handed on; a span of a batch (`fsync`, `apply`) has no parent,
-  for it has many: it is linked to the recorded requests in it. Code asks `span.recording` before it gathers attributes;
-- spans carry shards, terms, indexes and counts, never keys or values;
-- whether a request is recorded is decided once, at its root, by a ratio, unless its caller decided already (W3C
+- Traced code knows only two small protocols, `Tracer` and `Span`. With tracing off both are stateless objects whose
+  methods return at once, and OpenTelemetry is not imported.
+- A request's span starts where the request arrives, and is passed along. A batch's span (`fsync`, `apply`) serves many
+  requests, so it has links to them instead of a parent. Code checks `span.recording` before it gathers attributes.
+- Spans carry shards, terms, indexes and counts, never keys or values.
+- Sampling is decided once, at a request's root span, by a ratio, unless the caller has already decided (W3C
   `traceparent`).
 """
 
@@ -26,27 +26,30 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span as OtelSpan
 
 CLOSE_SECONDS = 5.0
-"""How long the end of the node waits for its last spans to be taken."""
+"""How long a stopping node waits for its last spans to be exported."""
 
 Attribute = str | int | float | bool
 
 
 class Span(Protocol):
-    """Something that takes time. Also a context manager, which ends it and marks it failed if an exception passes."""
+    """A timed step of a trace. As a context manager it ends on exit, and is marked as failed if an exception passes."""
 
     @property
     def recording(self) -> bool:
-        """Whether anybody will see it; if not, attributes need not be gathered."""
+        """Whether the span is sampled. If not, attributes need not be gathered."""
         ...
 
-    def set(self, name: str, value: Attribute) -> None: ...
+    def set(self, name: str, value: Attribute) -> None:
+        """Sets an attribute of the span."""
 
     def end(self, error: str = "") -> None:
-        """It is over; `error` is the reason if it failed. Ending twice does nothing."""
+        """Ends the span, as failed if `error` gives a reason. A second call does nothing."""
         ...
 
     def traceparent(self) -> str:
-        """What the next node needs to go on with this trace; empty if there is nothing to go on with."""
+        """Returns the W3C `traceparent` with which another node continues this trace, or an empty string if there is no
+        trace.
+        """
         ...
 
     def __enter__(self) -> Self: ...
@@ -57,21 +60,23 @@ class Span(Protocol):
 
 
 class Tracer(Protocol):
-    """Makes spans."""
+    """Creates the spans of a node's traces."""
 
     @property
     def active(self) -> bool:
-        """False: every span is `NO_SPAN`."""
+        """Whether tracing is on. If not, every span is `NO_SPAN`."""
         ...
 
     def start(
         self, name: str, *, parent: Span | None = None, traceparent: str = "", links: Sequence[Span] = ()
     ) -> Span:
-        """Begin a span, one of `names.SPANS`. Its parent is `parent`, or a span of another process (`traceparent`)."""
+        """Starts a span whose name is one of `names.SPANS`. Its parent is `parent`, or the span of another process that
+        `traceparent` names. `links` are related spans, such as the requests in a batch.
+        """
         ...
 
     def close(self) -> None:
-        """Send what is not yet sent; may take some seconds."""
+        """Exports the remaining spans, which may take a few seconds."""
         ...
 
 
@@ -79,7 +84,7 @@ class Tracer(Protocol):
 
 
 class _NoSpan:
-    """Records nothing."""
+    """The span that is used when tracing is off. It records nothing."""
 
     __slots__ = ()
     recording = False
@@ -103,7 +108,7 @@ class _NoSpan:
 
 
 class _NoTracer:
-    """Starts nothing."""
+    """The tracer that is used when tracing is off. It always returns `NO_SPAN`."""
 
     __slots__ = ()
     active = False
@@ -128,9 +133,9 @@ NO_TRACER: Tracer = _NoTracer()
 def make_tracer(
     kind: str, *, sample_ratio: float, otlp_endpoint: str = "", attributes: Mapping[str, str] | None = None
 ) -> Tracer:
-    """The tracer that the settings ask for: `off`, `otlp` or `console` (standard error).
+    """Returns the tracer for the setting `telemetry.tracing`: `off`, `otlp`, or `console` for standard error.
 
-    Raises: `ConfigError` if the packages for it are not installed, with the command that installs them.
+    Raises: `ConfigError` with the install command, if the packages for it are missing.
     """
     if kind == "off":
         return NO_TRACER
@@ -138,8 +143,8 @@ def make_tracer(
     exporter = _console_exporter() if kind == "console" else _otlp_exporter(otlp_endpoint)
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
-    # A thread of the library does the writing: the node waits neither for a collector nor for a console that nobody reads.
-    # (At a console a person looks now.)
+    # A thread of the library exports the spans, so the node waits neither for a collector nor for a blocked console.
+    # The console's delay is short because a person is watching.
     processor = BatchSpanProcessor(exporter, schedule_delay_millis=100 if kind == "console" else None)
     return _OtelTracer(_provider(processor, sample_ratio, attributes or {}))
 
@@ -158,6 +163,7 @@ def _otlp_exporter(endpoint: str) -> "SpanExporter":
 
 
 def _require(module: str, *, kind: str, extra: str) -> ModuleType:
+    """Imports and returns an optional tracing module. Raises: `ConfigError` that names the `extra` to install."""
     try:
         return importlib.import_module(module)
     except ImportError as error:
@@ -183,7 +189,7 @@ def _provider(processor: "SpanProcessor", sample_ratio: float, attributes: Mappi
 
 
 class _OtelTracer:
-    """Spans of OpenTelemetry. Made from a provider of its own: OpenTelemetry's global one stays untouched."""
+    """Implements `Tracer` with OpenTelemetry. It uses its own provider, and leaves the global one untouched."""
 
     __slots__ = ("_api", "_propagator", "_provider", "_tracer")
     active = True
@@ -215,14 +221,14 @@ class _OtelTracer:
         return _OtelSpan(span)
 
     def close(self) -> None:
-        # A collector that is gone is asked again and again; the node's end does not depend on it.
+        # The exporter keeps retrying an unreachable collector, and the node's shutdown must not wait for that.
         last = threading.Thread(target=self._provider.shutdown, name="raftcache-last-spans", daemon=True)
         last.start()
         last.join(CLOSE_SECONDS)
 
 
 class _OtelSpan:
-    """One span of OpenTelemetry."""
+    """Implements `Span` by wrapping an OpenTelemetry span."""
 
     __slots__ = ("inner",)
 
@@ -259,5 +265,5 @@ class _OtelSpan:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         del error, traceback
-        # The class alone: a message may quote what a user sent.
+        # Record only the class, because the message may quote a user's data.
         self.end("" if kind is None else kind.__name__)
