@@ -1,6 +1,6 @@
-"""Raft messages as bytes: what stands inside one RAFT frame.
+"""The wire format of Raft messages: the payload of a RAFT frame.
 
-A frame carries one *section*: the messages of all shards from one node to one other.
+A frame carries one *section*, which holds messages of any number of shards from one node to another.
 
     version u8 | heartbeats u32 | heartbeat replies u32 | messages u32      (the head: how many of each)
     heartbeat records        fixed size, one per shard
@@ -8,11 +8,12 @@ A frame carries one *section*: the messages of all shards from one node to one o
     messages                 kind u8 | shard u32 | to u64 | from u64 | term u64 | fields of the kind
 
 Rules of this file:
-- little-endian, fixed-width integers: a record is one `struct` call each way;
-- an entry's `data` is never copied here: it goes into the list of buffers by reference and is copied once, when the
-  frame is joined. Indexes of an Append's entries are not on the wire: they follow `previous_index` without a gap;
-- decoding is strict. Whatever is not exactly a section raises `ProtocolError`, a newer version `UnsupportedVersion`;
-  nothing is allocated by a count that the bytes themselves do not back up.
+- integers are little-endian and of fixed width, so a record takes one `struct` call in each direction;
+- encoding never copies an entry's `data`. It goes into the list of buffers by reference, and is copied once, when the
+  frame is joined;
+- the indexes of an Append's entries are not on the wire: they follow `previous_index` without a gap;
+- decoding is strict. Anything but an exact section raises `ProtocolError`, and a newer version `UnsupportedVersion`. A
+  count in the input never makes the decoder allocate more than the input's size justifies.
 """
 
 import struct
@@ -42,15 +43,17 @@ from raftcache.raft.messages import (
 SECTION_VERSION = 1
 
 Payload = bytes | memoryview
-"""What is decoded. Of a view, only what outlives the call is copied: the data of entries."""
+"""The bytes of a frame to decode. From a `memoryview`, the decoder copies only the data of entries, which outlives the
+call.
+"""
 
 _HEAD: Final = struct.Struct("<BIII")
 SECTION_HEAD_BYTES: Final = _HEAD.size
 
 _HEARTBEAT: Final = struct.Struct("<IQQQQQB")
-"""shard, to, from, term, commit, read position, level."""
+"""A heartbeat record: shard, to, from, term, commit, read position, caught-up flag."""
 _HEARTBEAT_REPLY: Final = struct.Struct("<IQQQQ")
-"""shard, to, from, term, read position."""
+"""A heartbeat reply record: shard, to, from, term, read position."""
 HEARTBEAT_BYTES: Final = _HEARTBEAT.size
 HEARTBEAT_REPLY_BYTES: Final = _HEARTBEAT_REPLY.size
 
@@ -66,24 +69,26 @@ _KIND_READ_INDEX_REPLY: Final = 8
 _KIND_SNAPSHOT_REQUEST: Final = 9
 
 _APPEND: Final = struct.Struct("<BIQQQQQQI")
-"""kind, shard, to, from, term, previous index, previous term, commit, number of entries."""
+"""The start of an Append: kind, shard, to, from, term, previous index, previous term, commit, number of entries."""
 _ENTRY: Final = struct.Struct("<QBI")
-"""term, kind, length of the data."""
+"""The start of a log entry within an Append: term, entry kind, length of the data."""
 _APPEND_REPLY: Final = struct.Struct("<BIQQQQBQQ")
-"""..., index, rejected, hint index, hint term."""
+"""An AppendReply: kind, shard, to, from, term, index, rejected, hint index, hint term."""
 _REQUEST_VOTE: Final = struct.Struct("<BIQQQQQB")
-"""..., last index, last term, flags (1 = pre, 2 = transfer)."""
+"""A RequestVote: kind, shard, to, from, term, last index, last term, flags (1 = pre-vote, 2 = leader transfer)."""
 _VOTE_REPLY: Final = struct.Struct("<BIQQQB")
-"""..., flags (1 = granted, 2 = pre)."""
+"""A VoteReply: kind, shard, to, from, term, flags (1 = granted, 2 = pre-vote)."""
 _INSTALL_SNAPSHOT: Final = struct.Struct("<BIQQQQQI")
-"""..., index, term of the snapshot, length of the configuration."""
+"""The start of an InstallSnapshot: kind, shard, to, from, term, snapshot index, snapshot term, length of the
+configuration.
+"""
 _TIMEOUT_NOW: Final = struct.Struct("<BIQQQ")
 _READ_INDEX_REQUEST: Final = struct.Struct("<BIQQQQ")
-"""..., context."""
+"""A ReadIndexRequest: kind, shard, to, from, term, context."""
 _READ_INDEX_REPLY: Final = struct.Struct("<BIQQQQQ")
-"""..., context, index."""
+"""A ReadIndexReply: kind, shard, to, from, term, context, read index."""
 _SNAPSHOT_REQUEST: Final = struct.Struct("<BIQQQQ")
-"""..., least index."""
+"""A SnapshotRequest: kind, shard, to, from, term, lowest acceptable snapshot index."""
 
 _ENTRY_KINDS: Final = (EntryKind.COMMANDS, EntryKind.CONFIGURATION, EntryKind.EMPTY)
 assert all(kind == number for number, kind in enumerate(_ENTRY_KINDS))
@@ -99,7 +104,9 @@ def encode_heartbeat_reply(shard: ShardId, m: HeartbeatReply) -> bytes:
 
 
 def encode_message(shard: ShardId, message: Message, out: list[bytes]) -> int:
-    """Appends the buffers of any message but a heartbeat or its reply to `out`; returns their size in bytes."""
+    """Appends the encoding of a Raft message to `out`, as one or more buffers, and returns its size in bytes.
+    Heartbeats and their replies have encoders of their own, and must not be passed.
+    """
     # Attributes, not positional patterns: a pattern with nine fields takes longer than the packing.
     m = message
     match m:
@@ -158,14 +165,17 @@ def _encode_append(shard: ShardId, m: Append, out: list[bytes]) -> int:
 
 
 def encode_head(*, heartbeats: int, heartbeat_replies: int, messages: int) -> bytes:
-    """The head of a section; the records follow in this order."""
+    """Encodes the head of a section (the payload of a RAFT frame): how many heartbeats, heartbeat replies and other
+    messages follow, in this order.
+    """
     return _HEAD.pack(SECTION_VERSION, heartbeats, heartbeat_replies, messages)
 
 
 def decode_section(payload: Payload) -> list[tuple[ShardId, Message]]:
-    """All messages of a section: heartbeats first, then heartbeat replies, then the others in the order of sending.
+    """Returns the Raft messages in the payload of a RAFT frame, each with its shard: first heartbeats, then heartbeat
+    replies, then the others in the order of sending.
 
-    Raises: `ProtocolError` (malformed; nothing of it may be used), `UnsupportedVersion` (a newer release wrote it).
+    Raises: `ProtocolError` if the payload is malformed; `UnsupportedVersion` if a newer release wrote it.
     """
     if payload and payload[0] > SECTION_VERSION:
         raise UnsupportedVersion(
@@ -208,15 +218,17 @@ def _check_end(end: int, payload: Payload) -> None:
 
 
 def _flags(value: int, flags_max: int) -> int:
+    """Returns `value`. Raises: `ProtocolError` if it exceeds `flags_max`, which means that an unknown flag is set."""
     if value > flags_max:
         raise ProtocolError(f"a message has the flags {value:#x}, of which only {flags_max:#x} are known")
     return value
 
 
 def decode_message(payload: Payload, position: int) -> tuple[ShardId, Message, int]:
-    """One message (no heartbeat) from `position`; returns it with the position after it.
+    """Decodes the Raft message that starts at byte `position`, and returns its shard, the message and the position
+    after it. Heartbeats and their replies have another format.
 
-    Raises: `ProtocolError`.
+    Raises: `ProtocolError` if it is malformed.
     """
     try:
         return _decode_message(payload, position)

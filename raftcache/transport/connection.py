@@ -1,15 +1,17 @@
-"""One TCP connection between two nodes: bytes in, frames out to its owner; the owner's outbox in, bytes out.
+"""One TCP connection between two nodes. It parses received bytes into frames for its owner, and writes the owner's
+outbox.
 
-This is the thin asyncio part: what a frame means is decided by its owner (`links.py` for connections that we dialed,
-`inbound.py` for those that we accepted).
+This is the thin asyncio layer. The owner decides what frames mean: `outbound` for connections that this node dialed,
+`inbound` for those that it accepted.
 
 Rules of this file:
-- at most `WRITE_BYTES` are handed to the transport at a time, and none while it is paused: what is urgent at the next tick
-  must find a short queue before it, in this process and in the kernel (`TCP_NOTSENT_LOWAT`);
-- a peer is dead after a number of silent housekeeping rounds. Rounds are counted, not seconds: a stall of this node's event
-  loop is one round, so it declares nobody else dead;
-- frames are handled within a time budget that all connections share. While frames wait for a later turn, nothing more is read;
-- `closed` reaches the owner exactly once, whatever ends the connection.
+- at most `WRITE_BYTES` are written at a time, and nothing while asyncio has paused writing. So an urgent message finds
+  only a short queue ahead of it, in this process and in the kernel (`TCP_NOTSENT_LOWAT`);
+- a peer counts as dead after a number of silent housekeeping rounds, not of seconds. A stall of this node's event loop
+  counts as one round, so it does not make healthy peers look dead;
+- frames are handled within a time budget that all connections share. While frames wait for a later event-loop
+  iteration, nothing more is read;
+- the owner's `on_closed` is called exactly once, however the connection ends.
 """
 
 import asyncio
@@ -24,18 +26,20 @@ from raftcache.transport.frames import HELLO_FRAME_BYTES_MAX, FrameParser, Frame
 from raftcache.transport.outbox import Outbox
 
 WRITE_BYTES = 1 << 20
-"""Handed to the transport at once: 8 ms at 1 Gbit/s, a twelfth of a tick."""
+"""The most bytes that one write takes from the outbox: 8 ms at 1 Gbit/s, a twelfth of a tick."""
 WRITE_BUFFER_HIGH_BYTES = 256 << 10
-"""Above it the transport says pause: 2 ms at 1 Gbit/s."""
+"""asyncio pauses writing when its buffer holds more than this: 2 ms at 1 Gbit/s."""
 WRITE_BUFFER_LOW_BYTES = 64 << 10
 KERNEL_UNSENT_BYTES = 256 << 10
-"""What the kernel may hold that is not even sent yet; without it the send buffer grows to 4 MiB and more (tcp_wmem)."""
+"""The most unsent bytes that the kernel may buffer (`TCP_NOTSENT_LOWAT`). Without a limit, the send buffer grows to 4
+MiB and more.
+"""
 KEEPALIVE_PROBES = 3
 
 
 @dataclass(slots=True)
 class PeerTraffic:
-    """Counters of one peer, over all its connections; they only grow."""
+    """Counters of the traffic with one peer, summed over all its connections. They only grow."""
 
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -45,20 +49,25 @@ class PeerTraffic:
 
 
 class ConnectionOwner(Protocol):
-    """Who decides what happens on a connection."""
+    """The object that receives the events and frames of a `PeerConnection`, and decides what they mean."""
 
     def on_connected(self, connection: "PeerConnection") -> None: ...
     def on_frame(self, connection: "PeerConnection", kind: FrameType, payload: memoryview) -> None:
-        """`payload` is valid during the call. Raises: `ProtocolError`, `UnsupportedVersion`; the connection is then closed."""
+        """Handles one received frame. `payload` is valid only during the call.
+
+        Raises: `ProtocolError` or `UnsupportedVersion`, which close the connection.
+        """
         ...
 
     def on_closed(self, connection: "PeerConnection", error: RaftCacheError | OSError | None) -> None:
-        """The end. `error`: None where this side closed it on purpose."""
+        """Handles the end of the connection. `error` is None if it was closed in an orderly way."""
         ...
 
 
 class PeerConnection(asyncio.Protocol):
-    """See the module. One instance per socket."""
+    """One TCP connection to another node, as an asyncio protocol. It passes received frames to its owner, and writes
+    the frames queued in `outbox` as fast as the socket takes them.
+    """
 
     def __init__(
         self,
@@ -73,13 +82,15 @@ class PeerConnection(asyncio.Protocol):
         self.traffic = traffic
         self.parser = FrameParser(HELLO_FRAME_BYTES_MAX)
         self.established = False
-        """The handshake is done. Before it only the owner writes, and the outbox waits."""
+        """Whether the handshake is done. Until then the outbox is not written; only `write_frame` sends anything."""
         self.ended = False
-        """Closed or closing: nothing more is read or written."""
+        """Whether the connection is closed or closing. Nothing more is then read or written."""
         self.closed = asyncio.Event()
-        """Set after `on_closed`."""
+        """An event that is set once the socket is closed and the owner's `on_closed` has run."""
         self.silent_rounds = 0
-        """Housekeeping rounds since the peer last sent a byte. Reset here, counted by the owner."""
+        """The number of housekeeping rounds since the peer last sent a byte. The owner increments it, and this class
+        resets it.
+        """
         self._owner = owner
         self._budget = budget
         self._deferred = False
@@ -87,10 +98,10 @@ class PeerConnection(asyncio.Protocol):
         self._idle_timeout_ms = idle_timeout_ms
         self._transport: asyncio.Transport | None = None
         self.paused = False
-        """The transport holds enough; it will say when to go on."""
+        """Whether asyncio has paused writing, because its buffer is full."""
         self._reading_paused = False
         self._continuing = False
-        """A `_continue` is scheduled."""
+        """Whether a call of `_continue`, which writes more of the outbox, is scheduled."""
         self._error: RaftCacheError | OSError | None = None
 
     # --- Called by asyncio ----------------------------------------------------------------------------------------------
@@ -118,6 +129,9 @@ class PeerConnection(asyncio.Protocol):
             self._handle_frames()
 
     def _handle_frames(self) -> None:
+        """Passes the complete frames to the owner. If the shared time budget runs out, it pauses reading and continues
+        in a later event-loop iteration.
+        """
         parser = self.parser
         try:
             while not (self.ended or parser.needs_data):
@@ -156,24 +170,31 @@ class PeerConnection(asyncio.Protocol):
     # --- Called by the owner ----------------------------------------------------------------------------------------------
 
     def establish(self, payload_bytes_max: int) -> None:
-        """The handshake is done: larger frames are welcome, and the outbox may leave."""
+        """Marks the handshake as done: frames of up to `payload_bytes_max` are now accepted, and the outbox may be
+        written.
+        """
         self.established = True
         self.parser.payload_bytes_max = payload_bytes_max
 
     def write_frame(self, kind: FrameType, payload: bytes) -> None:
-        """Past the outbox: for the handshake and the last word only."""
+        """Writes one frame at once, bypassing the outbox. It is meant only for the handshake and for the last frame
+        before closing.
+        """
         if self._transport is not None and not self.ended:
             self._write(encode_frame(kind, payload))
 
     def write_pending(self) -> None:
-        """Hands the next part of the outbox to the transport, if that takes any."""
+        """Writes the next `WRITE_BYTES` of the outbox to the socket, unless writing is paused or the handshake is not
+        done. The rest follows by itself.
+        """
         outbox = self.outbox
         if not self._writable() or outbox.is_empty():
             return
         data = outbox.take(WRITE_BYTES)
         if data:
             self._write(data)
-        # The kernel took it all: nobody will call `resume_writing`. Others on the loop go first, though.
+        # The kernel took everything, so asyncio will not call `resume_writing`. Continue after other work on the event
+        # loop.
         if self._writable() and not outbox.is_empty() and not self._continuing:
             self._continuing = True
             asyncio.get_running_loop().call_soon(self._continue)
@@ -192,7 +213,9 @@ class PeerConnection(asyncio.Protocol):
         self._transport.write(data)
 
     def pause_reading(self) -> None:
-        """Stops taking bytes from the peer, whose own queue then fills: for one that does not read our answers."""
+        """Stops reading from the socket, so that TCP slows the peer down. It is used when the peer does not read our
+        responses, or sends a snapshot faster than the disk takes it.
+        """
         if not self._reading_paused and self._transport is not None and not self.ended:
             self._reading_paused = True
             self._transport.pause_reading()
@@ -208,13 +231,15 @@ class PeerConnection(asyncio.Protocol):
         return self._reading_paused
 
     def close(self) -> None:
-        """Ends on purpose, after what was written has left. The owner bounds the wait (`abort`)."""
+        """Closes the connection after the bytes already written have been sent. The owner bounds that wait by calling
+        `abort`.
+        """
         if not self.ended and self._transport is not None:
             self.ended = True
             self._transport.close()
 
     def abort(self, error: RaftCacheError | OSError | None) -> None:
-        """Ends at once; what was written may be lost."""
+        """Closes the connection at once, so written bytes may be lost. The owner's `on_closed` gets `error`."""
         self.ended = True
         if self._error is None:
             self._error = error
@@ -223,7 +248,9 @@ class PeerConnection(asyncio.Protocol):
 
 
 def set_socket_options(sock: socket.socket | None, idle_timeout_ms: int) -> None:
-    """No Nagle; little unsent data in the kernel; a peer that is gone without a word is noticed by the kernel too."""
+    """Configures a TCP socket for peer traffic: disables Nagle's algorithm, limits the unsent data in the kernel, and
+    makes the kernel notice a dead peer after about `idle_timeout_ms`.
+    """
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -1,16 +1,15 @@
-"""Frames: how bytes on a connection between two nodes fall into pieces. Sans-IO.
+"""Splits the byte stream between two nodes into checksummed frames. Sans-IO.
 
     crc32c u32 | magic u8 | version u8 | type u8 | flags u8 | length u32 | payload (length bytes)
 
-The checksum covers everything after itself, so a flipped type or length is caught as a flipped payload is.
+The checksum covers everything after itself, so it also catches a damaged type or length.
 
 Rules of this file:
-- no sockets, no clock: bytes in, frames out, and the reverse;
-- nothing is believed before it is checked: the magic, version, type and length as soon as the header is there (a
-  wrong length must not make us wait, or allocate, for what never comes), the checksum before a payload is handed out;
-- after an error the parser is finished, as is the connection: there is no resynchronising with a damaged stream;
-- every byte is copied a bounded number of times, however the stream is cut. A payload is a view of what was received:
-  whoever keeps a part of it copies that part (a second copy of a 1 MiB Append was measured at 1 ms: page faults).
+- magic, version, type and length are checked as soon as the header has arrived, so that a wrong length cannot make the
+  parser wait or allocate for bytes that never come. The checksum is checked before a payload is returned;
+- after an error, parser and connection are unusable. There is no resynchronising with a damaged stream;
+- every byte is copied a bounded number of times, however the stream is split. A payload is a view of the received
+  bytes, and the caller copies the parts that it keeps (a second copy of a 1 MiB Append costs 1 ms in page faults).
 """
 
 import struct
@@ -30,15 +29,21 @@ HEADER_BYTES: Final = _HEADER.size
 _BLANK_HEADER: Final = bytes(HEADER_BYTES)
 
 FRAME_BYTES_MAX = 128 << 20
-"""The hard cap of a payload: the most that `limits.frame_bytes_max` may be set to. A connection allows what is configured
-(8 MiB by default: a full Append of 1 MiB, a request of `limits.batch_bytes_max`, and headers)."""
+"""The hard limit of a frame's payload, and the highest allowed value of `limits.frame_bytes_max`. A connection uses the
+configured value: by default 8 MiB, enough for a full Append of 1 MiB or a request of `limits.batch_bytes_max`, with
+headers.
+"""
 
 HELLO_FRAME_BYTES_MAX = 4096
-"""Before the handshake nobody makes us buffer more: a HELLO is two numbers of identity and a host name (255 bytes)."""
+"""The limit of a frame's payload before the handshake. A HELLO holds only some numbers and a host name of up to 255
+bytes.
+"""
 
 
 class FrameType(IntEnum):
-    """What a payload means. The values are part of the wire format."""
+    """The type of a frame between two nodes, which says what its payload means. The values are part of the wire
+    format.
+    """
 
     HELLO = 1
     HELLO_REPLY = 2
@@ -54,7 +59,7 @@ class FrameType(IntEnum):
     PONG = 12
     GOODBYE = 13
     DURABLE = 14
-    """Only in version 2 of the protocol."""
+    """The payload says how far the sender's log and votes are on its disk."""
 
 
 _TYPES: tuple[FrameType | None, ...] = (None, *FrameType)
@@ -62,9 +67,8 @@ assert all(kind is None or kind == number for number, kind in enumerate(_TYPES))
 
 
 class FrameWriter:
-    """Collects frames and joins them once: one copy of every byte, one buffer, one write.
-
-    Usage: `add` as often as needed, `finish` once.
+    """Collects frames and joins them into one buffer for one write, copying every byte once. Call `add` for each frame,
+    then `finish` once.
     """
 
     __slots__ = ("_buffers", "_frames", "size")
@@ -72,9 +76,9 @@ class FrameWriter:
     def __init__(self) -> None:
         self._buffers: list[bytes] = []
         self._frames: list[tuple[int, FrameType, int]] = []
-        """(offset of the header, type, payload bytes) of each frame."""
+        """The offset of the header, the type and the payload size of each frame added so far."""
         self.size = 0
-        """Bytes of everything added, headers included."""
+        """The size in bytes of all frames added so far, headers included."""
 
     def add(self, kind: FrameType, buffers: list[bytes], payload_bytes: int) -> None:
         """Adds a frame whose payload is `buffers`, together `payload_bytes` long."""
@@ -87,7 +91,9 @@ class FrameWriter:
         self.size += HEADER_BYTES + payload_bytes
 
     def finish(self) -> bytearray:
-        """The bytes to write. The caller must not change them afterwards: a transport may hold on to them."""
+        """Returns all added frames as one buffer, with headers and checksums filled in. The caller must not change it,
+        because asyncio may keep a reference.
+        """
         data = bytearray().join(self._buffers)
         assert len(data) == self.size, f"frames announced {self.size} bytes and have {len(data)}"
         view = memoryview(data)
@@ -98,32 +104,35 @@ class FrameWriter:
 
 
 def encode_frame(kind: FrameType, payload: bytes) -> bytearray:
-    """One frame of one buffer."""
+    """Returns one complete frame, with header and checksum, that carries `payload`."""
     writer = FrameWriter()
     writer.add(kind, [payload], len(payload))
     return writer.finish()
 
 
 class FrameParser:
-    """Cuts a stream into frames: `receive(data)`, then `next_frame()` until it returns None.
+    """Splits a byte stream into frames. Call `receive(data)`, then `next_frame()` until it returns None.
 
-    Invariant: what waits is less than one frame (`payload_bytes_max` plus header) plus one chunk of the socket.
+    Invariant: once drained, it buffers less than one frame (`payload_bytes_max` plus a header) plus one chunk from the
+    socket.
     """
 
     __slots__ = ("_available", "_chunks", "_data", "_need", "_position", "payload_bytes_max")
 
     def __init__(self, payload_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self.payload_bytes_max = payload_bytes_max
-        """The connection raises it from `HELLO_FRAME_BYTES_MAX` once the peer has proved itself."""
+        """The largest payload that is accepted. A connection starts with `HELLO_FRAME_BYTES_MAX`, and raises it after
+        the handshake.
+        """
         self._data = b""
-        """What is being parsed, from `_position`."""
+        """The buffer that is being parsed; the next frame starts at `_position`."""
         self._position = 0
         self._chunks: list[bytes] = []
-        """Received after `_data`; joined to it when a frame, or a header, is complete."""
+        """The chunks received after `_data`. They are joined to it once they complete a header or a frame."""
         self._available = 0
-        """Unparsed bytes in `_data` and `_chunks` together."""
+        """The number of unparsed bytes in `_data` and `_chunks` together."""
         self._need = HEADER_BYTES
-        """Bytes that must be available before there is anything to do."""
+        """The number of unparsed bytes that the parser needs for its next step: a header, or the whole frame."""
 
     def receive(self, data: bytes) -> None:
         self._chunks.append(data)
@@ -135,10 +144,10 @@ class FrameParser:
         return self._available < self._need
 
     def next_frame(self) -> tuple[FrameType, memoryview] | None:
-        """The next complete frame, or None if more bytes are needed.
+        """Returns the type and payload of the next complete frame, or None if more bytes are needed.
 
-        Raises: `ProtocolError` (not our protocol, or damaged), `UnsupportedVersion`. The connection is then to be
-        closed, and whatever it still holds is worth nothing.
+        Raises: `ProtocolError` if the bytes are damaged or of another protocol; `UnsupportedVersion` if they are of a
+        newer release. The caller must then close the connection, and discard what is buffered.
         """
         if self._available < self._need:
             return None

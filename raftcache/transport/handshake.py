@@ -1,23 +1,25 @@
-"""The first exchange on every connection: who are you, and are you who I think? Sans-IO.
+"""The first exchange on every connection between nodes, in which each side checks who the other is. Sans-IO.
 
-    dialer   -> HELLO        versions, purpose, cluster, node, incarnation, node that is expected, own address
+    dialer   -> HELLO        versions, purpose, cluster, node, incarnation, expected node, own address
     acceptor -> HELLO_REPLY  version, cluster, node, incarnation, own address       or
-             -> REFUSE       why, in a code and in words
-    dialer   -> DURABLE      it found nothing wrong with the answer, and its disk is so far
+             -> REFUSE       the reason, as a code and in words
+    dialer   -> DURABLE      it accepts the reply, and says how far its log and votes are on disk
 
-An address is only a hint: after a restart of a whole rack another node may have it. So before any Raft message passes, both sides
-compare what they know: the cluster, the node that was expected, and whether one of them runs on an old copy of its data directory,
-which lacks votes and acknowledgements that the original gave. For that, each names the last *life* (start) of the other that it has
-met, and how far the other's disk was then. A node that has no such life in its directory is a copy, or the other one is
-(`storage.lives`).
+An address is only a hint: after a whole rack restarts, another node may have it. So before any Raft message passes,
+both sides check the cluster id and the expected node id.
+
+They also check that neither runs on a *stale copy* of its data directory (a backup, a disk image, a clone), which lacks
+votes and acknowledgements that the original gave. Every start of a node draws a random *boot id*, and the data
+directory keeps the list (`storage.boot_ids`). Each side names the boot id with which it last saw the other, and how far
+the other's disk was then. If a node's data directory never reached that point, one of the two is a stale copy.
 
 Rules of this file:
-- pure functions of two identities; the connection only carries out what is decided here;
-- the layout of HELLO begins with the range of versions, so that two releases that share none still understand *that*;
-- a JSON object follows the identity. New facts are new keys there, and readers ignore keys they do not know;
-- a node without a cluster id is not initialised. It may speak, and be spoken to, in bootstrap requests only.
+- the checks are pure functions of two identities, and the connection only carries out their result;
+- HELLO begins with the range of versions, so that two releases without a common version can still say so;
+- a JSON object follows the fixed part of an identity. New facts become new keys, and readers ignore unknown keys;
+- a node without a cluster id is not initialised. It may send and receive only bootstrap RPCs.
 
-Caveats: nobody's identity is secret. Against an attacker only mutual TLS helps (`tls.py`).
+Caveat: identities are not secret. Only mutual TLS (`net.tls`) protects against an attacker.
 """
 
 import json
@@ -37,7 +39,7 @@ PROTOCOL_VERSION_MAX = 3
 
 NO_CLUSTER = ClusterId(0)
 ANY_NODE = NodeId(0)
-"""In `Hello.target`: whoever answers. Only for asking a bare address who it is."""
+"""The value of `Hello.target` when the dialer knows only an address, and accepts any node there."""
 
 HOST_BYTES_MAX = 255
 """RFC 1035 §2.3.4: a domain name is at most 255 octets."""
@@ -47,87 +49,105 @@ Address = tuple[str, int]
 
 
 BootPosition = tuple[int, int, int]
-"""A life of a data directory: its number, how far its log was durable, how many saves of its votes were."""
+"""A point in the history of a node's data directory: a boot id (the random number of one process start), how far the
+log was durable, and how many saves of the votes were durable.
+"""
 NEVER_SEEN: BootPosition = (0, 0, 0)
-"""The value for a peer that this node has never met."""
+"""The `BootPosition` of a peer that this node has never seen."""
 
 
 class ConnectionPurpose(IntEnum):
-    """What a connection is for. The values are part of the wire format."""
+    """What the dialer will use a connection for. The values are part of the wire format."""
 
     LINK = 0
-    """The one connection of this direction: Raft messages and requests. A newer one replaces it."""
+    """The long-lived connection from the dialer to the acceptor, for Raft messages and requests. A newer link replaces
+    it.
+    """
     SNAPSHOT = 1
-    """One snapshot, then the end."""
+    """A connection that carries one snapshot, and is then closed."""
     ONE_SHOT = 2
-    """One request to an address, whoever lives there, then the end."""
+    """A connection that carries one request to whichever node has the address, and is then closed."""
 
 
 class HelloRefusalReason(IntEnum):
-    """Why an acceptor refuses. The values are part of the wire format."""
+    """The reason why the accepting node refuses a handshake. The values are part of the wire format."""
 
     VERSION = 1
     CLUSTER = 2
     TARGET = 3
     """The address belongs to another node than the one that was expected."""
     INCARNATION = 4
+    """The dialer was seen before with a higher incarnation, so its data directory was restored from a copy."""
     SELF = 5
+    """The dialer has the acceptor's own node id."""
     BUSY = 6
     STALE_COPY = 7
-    """One of the two runs on a copy of a data directory."""
+    """One of the two nodes runs on a stale copy of its data directory."""
     DUPLICATE_NODE = 8
-    """The same node is heard in another life at this moment."""
+    """Another process with the dialer's node id, but another boot id, is connected at this moment."""
 
 
 @dataclass(slots=True, frozen=True)
 class PeerIdentity:
-    """Who a node is, and where it wants to be dialed."""
+    """What a node says about itself in the handshake: its ids, the address at which it wants to be dialed, and its
+    limits.
+    """
 
     cluster: ClusterId
-    """`NO_CLUSTER` until the cluster is initialised."""
+    """The node's cluster id, or `NO_CLUSTER` until it belongs to a cluster."""
     node: NodeId
     incarnation: int
-    """Grows each time the data directory begins another life."""
+    """A counter in the node's data directory that only grows. A value lower than one seen before reveals a restored
+    copy.
+    """
     address: Address
     frame_bytes_max: int
-    """The largest payload that it accepts."""
+    """The largest frame payload that the node accepts."""
     feature_level: int = BASE
-    """The newest that its release knows."""
+    """The newest feature level that the node's release supports."""
     boot_position: BootPosition = NEVER_SEEN
-    """Its present life, and how far its disk is."""
+    """The node's current boot id, and how far its log and votes are on disk."""
 
 
 @dataclass(slots=True, frozen=True)
 class Hello:
-    """The dialer's introduction."""
+    """The first message of a handshake, in which the dialer says who it is, which node it expects, and what the
+    connection is for.
+    """
 
     identity: PeerIdentity
     target: NodeId
     purpose: ConnectionPurpose
     last_seen: BootPosition = NEVER_SEEN
-    """When the dialer met the target last."""
+    """The boot id and disk position at which the dialer last saw the target node."""
     version_min: int = PROTOCOL_VERSION_MIN
     version_max: int = PROTOCOL_VERSION_MAX
 
 
 @dataclass(slots=True, frozen=True)
 class HelloReply:
-    """The acceptor's consent."""
+    """The message with which the accepting node accepts a handshake: its own identity and the chosen protocol
+    version.
+    """
 
     identity: PeerIdentity
     version: int
     last_seen: BootPosition = NEVER_SEEN
-    """When the acceptor met the dialer last."""
+    """The boot id and disk position at which the acceptor last saw the dialer."""
 
 
 @dataclass(slots=True, frozen=True)
 class HelloRefusal:
-    """The acceptor's refusal, in words for the dialer's log."""
+    """The message with which the accepting node refuses a handshake: a reason, and an explanation for the dialer's
+    log.
+    """
 
     reason: HelloRefusalReason
     explanation: str
     last_seen: BootPosition = NEVER_SEEN
-    """When the acceptor met the dialer last, where that matters: the dialer knows then what it is."""
+    """The boot id and disk position at which the acceptor last saw the dialer, if the reason concerns copies. From it
+    the dialer can tell whether it is a stale copy itself.
+    """
 
     def as_error(self) -> RaftCacheError:
         match self.reason:
@@ -139,7 +159,7 @@ class HelloRefusal:
                 return IdentityMismatch(self.explanation, metadata={"refused": self.reason.name})
 
 
-# --- The decisions ------------------------------------------------------------------------------------------------
+# --- Checks -----------------------------------------------------------------------------------------------------------
 
 
 def check_hello(
@@ -151,8 +171,11 @@ def check_hello(
     lived: Callable[[BootPosition], bool] = lambda met: True,
     level: int = BASE,
 ) -> HelloReply | HelloRefusal:
-    """The acceptor's answer. `newest_incarnation` and `last_seen`: how that node was seen last; `lived`: whether this node was there;
-    `level`: the cluster's feature level."""
+    """Decides whether this node (`mine`) accepts a dialer's HELLO, and returns the reply or the refusal to send.
+
+    `newest_incarnation` and `last_seen` are what this node last saw of the dialer. `has_reached(position)` says whether
+    this node's own data directory has been at that position. `level` is the cluster's feature level.
+    """
     theirs = hello.identity
     version = min(hello.version_max, PROTOCOL_VERSION_MAX)
     if version < max(hello.version_min, PROTOCOL_VERSION_MIN):
@@ -167,7 +190,7 @@ def check_hello(
             HelloRefusalReason.TARGET, f"this address belongs to node {mine.node}, not to node {hello.target}"
         )
     if theirs.node == mine.node and hello.purpose is not ConnectionPurpose.ONE_SHOT:
-        # An errand goes to whoever lives at an address, and that may be oneself: `init` asks every first member.
+        # A one-shot request may go to this node's own address: `init` calls every first member.
         return HelloRefusal(
             HelloRefusalReason.SELF,
             f"node {mine.node} was dialed by its own id: either the address is its own, or a data directory was copied",
@@ -187,7 +210,7 @@ def check_hello(
     if theirs.feature_level < level and same_cluster(mine, theirs):
         return HelloRefusal(HelloRefusalReason.VERSION, _release_too_old_message(theirs, level))
     if hello.last_seen != NEVER_SEEN and not lived(hello.last_seen):
-        # Which of the two, only somebody else could tell: this node learns it when it dials.
+        # It is unknown here which of the two is the copy. This node finds out when it dials.
         return HelloRefusal(
             HelloRefusalReason.STALE_COPY,
             f"node {theirs.node} has met node {mine.node} in a life that is not in its data directory here: one of the two "
@@ -200,7 +223,12 @@ def check_hello(
 def check_hello_reply(
     reply: HelloReply, mine: PeerIdentity, expected: NodeId, newest_incarnation: int, *, level: int = BASE
 ) -> RaftCacheError | None:
-    """The dialer's check of the answer: it does not trust the acceptor to have checked. None: all is well."""
+    """Checks the acceptor's reply to this node's HELLO, and returns the error, or None if the reply is acceptable. The
+    dialer does not rely on the acceptor's checks.
+
+    `expected` is the node that was dialed, `newest_incarnation` the highest one seen of it, and `level` the cluster's
+    feature level.
+    """
     theirs = reply.identity
     if not PROTOCOL_VERSION_MIN <= reply.version <= PROTOCOL_VERSION_MAX:
         return UnsupportedVersion(f"node {theirs.node} chose the peer protocol {reply.version}, which was not offered")
@@ -228,7 +256,9 @@ def _release_too_old_message(theirs: PeerIdentity, level: int) -> str:
 
 
 def stale_copy_message(node: NodeId, by: NodeId) -> str:
-    """What an operator reads on a node that runs on a copy of its directory."""
+    """Returns the message for the operator of `node`, whose data directory the peer `by` has exposed as a stale
+    copy.
+    """
     return (
         f"this data directory is an old copy of node {node}'s: node {by} has met the node later than the copy was made, and what "
         "it promised since is not here. It must not vote or store under that name. Start it again: it "
@@ -239,17 +269,19 @@ def stale_copy_message(node: NodeId, by: NodeId) -> str:
 
 
 def same_cluster(mine: PeerIdentity, theirs: PeerIdentity) -> bool:
-    """Whether both are initialised, in one cluster; otherwise only bootstrap requests pass."""
+    """Returns whether both nodes belong to a cluster, and to the same one. If not, only bootstrap RPCs pass between
+    them.
+    """
     return mine.cluster == theirs.cluster != NO_CLUSTER
 
 
-# --- Bytes --------------------------------------------------------------------------------------------------------
+# --- Encoding ---------------------------------------------------------------------------------------------------------
 
 _VERSIONS = struct.Struct("<HH")
 _IDENTITY = struct.Struct("<QQQIHB")
-"""cluster, node, incarnation, largest payload, port, length of the host."""
+"""The fixed part of an identity: cluster, node, incarnation, largest frame payload, port, length of the host name."""
 _TARGET = struct.Struct("<QB")
-"""expected node, purpose."""
+"""The part of a HELLO after the versions: the expected node, and the connection's purpose."""
 
 
 def encode_hello(hello: Hello) -> bytes:
@@ -258,7 +290,9 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(payload: bytes) -> Hello:
-    """Raises: `ProtocolError`, or `UnsupportedVersion` where the dialer speaks no version of ours."""
+    """Decodes the payload of a HELLO frame. Raises: `ProtocolError` if it is malformed; `UnsupportedVersion` if the
+    dialer shares no protocol version with this release.
+    """
     try:
         version_min, version_max = _VERSIONS.unpack_from(payload)
         if version_min > PROTOCOL_VERSION_MAX or version_max < PROTOCOL_VERSION_MIN:
@@ -279,7 +313,7 @@ def encode_hello_reply(reply: HelloReply) -> bytes:
 
 
 def decode_hello_reply(payload: bytes) -> HelloReply:
-    """Raises: `ProtocolError`."""
+    """Decodes the payload of a HELLO_REPLY frame. Raises: `ProtocolError` if it is malformed."""
     try:
         version, _ = _VERSIONS.unpack_from(payload)
         identity, met = _decode_identity(payload, _VERSIONS.size)
@@ -294,7 +328,7 @@ def encode_refusal(refusal: HelloRefusal) -> bytes:
 
 
 def decode_refusal(payload: bytes) -> HelloRefusal:
-    """Raises: `ProtocolError`."""
+    """Decodes the payload of a REFUSE frame. Raises: `ProtocolError` if it is malformed, or its reason is unknown."""
     try:
         why = HelloRefusalReason(payload[0])
         explanation, _, met = payload[1:].partition(b"\0")
@@ -317,6 +351,9 @@ def _encode_identity(identity: PeerIdentity, met: BootPosition) -> bytes:
 
 
 def _decode_identity(payload: bytes, start: int) -> tuple[PeerIdentity, BootPosition]:
+    """Decodes the rest of a handshake message from byte `start`. Returns the sender's identity, and the position at
+    which the sender last saw this node.
+    """
     cluster, node, incarnation, frame_bytes_max, port, size = _IDENTITY.unpack_from(payload, start)
     start += _IDENTITY.size
     end = start + size
@@ -339,4 +376,4 @@ def _boot_position(facts: dict[str, Any], key: str) -> BootPosition:
 
 
 DURABLE = struct.Struct("<QQ")
-"""How far log and votes are durable: the payload of a DURABLE frame."""
+"""The payload of a DURABLE frame: how far the sender's log is durable, and how many saves of its votes are."""

@@ -1,11 +1,12 @@
-"""The listening side: connections that other nodes dialed. They bring Raft messages, requests and snapshots.
+"""The listening side of the peer network: connections that other nodes have dialed. They bring Raft messages, requests
+and snapshots.
 
 Rules of this file:
-- nothing is believed, and nothing larger than a HELLO is buffered, before the handshake;
-- one link per node: a newer one replaces the older, whose end of the wire is likely dead;
-- until both ends are in one cluster only bootstrap requests pass;
-- answers that a peer does not read are bounded: beyond the limit large ones are dropped, and their requests get an error. If even
-  small answers pile up, this node stops reading from the peer.
+- before the handshake, nothing from the peer is trusted, and no frame larger than a HELLO is buffered;
+- each peer has one inbound link. A newer one replaces the older one, whose other end is probably dead;
+- until both ends belong to the same cluster, only bootstrap RPCs (such as init and join) are accepted;
+- unsent responses are bounded. Beyond the limit a large response is dropped and its request gets an error. If small
+  responses pile up too, this node stops reading from the peer.
 """
 
 import asyncio
@@ -48,32 +49,40 @@ from raftcache.transport.requests import (
 from raftcache.transport.snapshots import IncomingSnapshots, SnapshotReceiver
 
 RESPONSE_BYTES_WAITING_FACTOR = 4
-"""Past so many times `rpc_bytes_max` a large answer is dropped, so that the link, which is Raft's too, goes on."""
+"""The limit for unsent responses to one peer, as a multiple of `PeerSettings.rpc_bytes_max`. Beyond it large responses
+are dropped, so that the connection, which also carries Raft messages, keeps working.
+"""
 SMALL_RESPONSE_BYTES = 16 << 10
-"""An answer that passes all the same: the outcome of a write is worth it, and the requests in flight bound how many there are."""
+"""A response up to this size is queued even beyond the limit for unsent responses. It may be the outcome of a write,
+and the limit on requests in flight bounds how many there are.
+"""
 LISTEN_BACKLOG = 128
 TLS_HANDSHAKES_MAX = 16
-"""In progress at once: nodes are few, and connect seldom."""
+"""The most TLS handshakes in progress at once on the peer port. Nodes are few, and seldom connect."""
 
 
 class PeerListener:
-    """The listening socket and everything accepted on it."""
+    """The listening socket of the peer port, and all connections that it has accepted."""
 
     def __init__(
         self, local: LocalNode, snapshots: IncomingSnapshots, *, on_inbound_link: Callable[[NodeId], None]
     ) -> None:
         self.refusals = 0
-        """Connections that ended in, or before, the handshake."""
+        """The number of connections that ended before their handshake had succeeded."""
         self._local = local
         self._snapshots = snapshots
         self._on_inbound_link = on_inbound_link
         self._accepted: dict[InboundConnection, None] = {}
-        """In the order in which they came."""
+        """The open connections, oldest first. The dict serves as an ordered set."""
         self._server: asyncio.Server | TlsServer | None = None
         self._stopped = False
 
     async def start(self) -> Address:
-        """Listens. Returns the address, with the port that was given. Raises: `ConfigError`, `OSError`."""
+        """Starts listening, and returns the bound address. If port 0 was configured, the address has the port that the
+        system chose.
+
+        Raises: `ConfigError` if the address cannot be resolved; `OSError` if it cannot be bound.
+        """
         host, port = self._local.settings.listen
         loop = asyncio.get_running_loop()
         try:
@@ -108,24 +117,27 @@ class PeerListener:
         self._local.report("peer_refused", peer=0, address=address, certificate=certificate, error=reason)
 
     def reload_tls(self, tls: PeerTls) -> None:
-        """New connections get the new certificates; connections that are up stay."""
+        """Uses these certificates for new connections. Open connections are not affected."""
         assert isinstance(self._server, TlsServer), "a port without TLS has no certificates"
         self._local.tls = tls
         self._server.context = tls.accept
 
     def housekeep(self) -> None:
+        """Checks the timeouts of all accepted connections. It is called every `housekeeping_ms`."""
         for accepted in list(self._accepted):
             accepted.housekeep()
 
     def drop_bootstrap_links(self) -> None:
-        """This node has become a member: whoever called before must introduce itself anew."""
+        """Ends the links that peers opened while this node had no cluster. It is called when the node joins one, so
+        that those peers dial again and handshake as members.
+        """
         for accepted in list(self._accepted):
-            # Whoever told this node to become a member is still owed the answer; an errand ends with it by itself.
+            # The one-shot connection that told this node to join still waits for its response. It closes by itself.
             if accepted.bootstrap_only and accepted.purpose is not ConnectionPurpose.ONE_SHOT:
                 accepted.say_goodbye()
 
     def stop(self) -> None:
-        """Takes no more connections, says goodbye on those that are."""
+        """Stops accepting connections, and begins a graceful shutdown of the open ones."""
         if self._server is not None:
             self._server.close()
         self._stopped = True
@@ -137,18 +149,22 @@ class PeerListener:
         return [accepted.connection for accepted in self._accepted]
 
     def response_bytes_waiting(self, node: NodeId) -> int:
-        """Answers on the node's link that it has not taken."""
+        """Returns the bytes of responses that are queued for `node` and not yet written to its socket."""
         accepted = self._local.inbound_links.get(node)
         return accepted.response_bytes_waiting if isinstance(accepted, InboundConnection) else 0
 
-    # --- Called by what was accepted --------------------------------------------------------------------------------------
+    # --- Called by the accepted connections ---------------------------------------------------------------------------
 
     def admit(self, accepted: "InboundConnection") -> bool:
-        """False: there are too many, or the end has begun while it shook hands with TLS."""
+        """Registers a new connection, and returns whether it may stay.
+
+        At the connection limit, the oldest connection without a handshake is closed in its favor. Returns False if
+        there is no such connection, or if the listener has stopped meanwhile.
+        """
         if self._stopped:
             return False
         if len(self._accepted) >= self._local.settings.accepted_max:
-            # Who says nothing makes room for who may be a peer.
+            # Prefer the new connection, which may be a peer, to one that has not identified itself.
             silent = next((other for other in self._accepted if other.node is None), None)
             if silent is None:
                 return False
@@ -160,7 +176,9 @@ class PeerListener:
         return True
 
     def on_handshake_done(self, accepted: "InboundConnection", hello: Hello) -> None:
-        """The handshake went well, in one cluster."""
+        """Handles a successful handshake with a node of this cluster. If the connection is a link, it replaces that
+        node's older link, and the handler learns that the node is connected.
+        """
         node = hello.identity.node
         if hello.purpose is ConnectionPurpose.LINK:
             self._local.record_peer(hello.identity)
@@ -172,6 +190,7 @@ class PeerListener:
             self._local.handler.on_connected(node, hello.identity.address)
 
     def on_closed(self, accepted: "InboundConnection") -> None:
+        """Forgets a connection that has closed."""
         self._accepted.pop(accepted, None)
         node = accepted.node
         if node is None:
@@ -181,17 +200,22 @@ class PeerListener:
 
 
 class InboundConnection:
-    """One accepted connection: its handshake, and what its frames mean."""
+    """One connection that a peer has dialed. It runs the accepting side of the handshake, then passes Raft messages,
+    requests and snapshot frames to their handlers and sends the responses.
+    """
 
     def __init__(self, listener: PeerListener, local: LocalNode, snapshots: IncomingSnapshots) -> None:
         settings = local.settings
         self.node: NodeId | None = None
-        """Who is at the other end; None before the handshake."""
+        """The node at the other end, or None before the handshake."""
         self.bootstrap_only = False
+        """Whether the two nodes do not share a cluster yet, so that only bootstrap RPCs are accepted."""
         self.boot_id = 0
         self.received_bytes_at_conflict = -1
         self._unconfirmed_hello: Hello | None = None
-        """What a node said that has not looked at our answer yet. Only links, from version 2 on."""
+        """The peer's HELLO, from our reply until the peer confirms that reply with a DURABLE frame; otherwise None.
+        Only links have this step.
+        """
         self._listener = listener
         self._local = local
         self._snapshots = snapshots
@@ -202,12 +226,18 @@ class InboundConnection:
         self._snapshot: SnapshotReceiver | None = None
         self._last_request_id = 0
         self._unanswered = 0
+        """The number of requests that were received and have no response yet."""
         self._dirty = False
         self._leaving = False
+        """Whether this node has sent GOODBYE, and so ignores further requests."""
         self._handshake_rounds = 0
-        """Housekeeping rounds without a handshake; bytes that trickle in do not prolong it."""
+        """The number of housekeeping rounds that have passed without a handshake. Bytes that trickle in do not reset
+        it.
+        """
         self._bytes_sent = 0
-        """At the last round, to tell a slow reader from one that does not read at all."""
+        """The bytes sent to the peer as of the last housekeeping round. It tells a slow reader from one that does not
+        read at all.
+        """
         self.connection = PeerConnection(
             self, self._outbox, PeerTraffic(), local.budget, idle_timeout_ms=settings.idle_timeout_ms
         )
@@ -272,6 +302,10 @@ class InboundConnection:
     # --- The handshake ------------------------------------------------------------------------------------------------
 
     def _on_hello(self, connection: PeerConnection, kind: FrameType, payload: bytes) -> None:
+        """Handles the first frame of the connection: checks the peer's HELLO, and replies with HELLO_REPLY or REFUSE.
+
+        Raises: `ProtocolError` if the frame is not a well-formed HELLO.
+        """
         if kind is not FrameType.HELLO:
             raise ProtocolError(f"a connection began with a {kind.name} frame")
         local = self._local
@@ -315,7 +349,9 @@ class InboundConnection:
             self._listener.on_handshake_done(self, hello)
 
     def _on_confirmation(self, node: NodeId, hello: Hello, kind: FrameType, payload: bytes) -> None:
-        """The dialer has compared our answer with its own past, and is the node that we met before."""
+        """Completes the handshake of a link. With this DURABLE frame the dialer confirms that it has checked our reply
+        and is not a stale copy of the node that we saw before.
+        """
         if kind is not FrameType.DURABLE:
             raise ProtocolError(f"node {node} sent a {kind.name} frame before it had agreed")
         self._unconfirmed_hello = None
@@ -323,6 +359,7 @@ class InboundConnection:
         self._on_durable(node, payload)
 
     def _on_durable(self, node: NodeId, payload: bytes | memoryview) -> None:
+        """Records how far the peer's log and votes are on its disk, as its DURABLE frame reports."""
         if len(payload) != DURABLE.size:
             raise ProtocolError(f"node {node} said in {len(payload)} bytes how far its disk is")
         log, votes = DURABLE.unpack(payload)
@@ -333,11 +370,14 @@ class InboundConnection:
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def _on_request(self, node: NodeId, payload: memoryview) -> None:
+        """Passes a REQUEST frame to the handler, or refuses it if the peer is not in this cluster or has too many
+        requests in flight.
+        """
         request_id, kind, body = decode_request(payload)
         if request_id <= self._last_request_id:
             raise ProtocolError(f"node {node} sent request {request_id} after {self._last_request_id}")
         if self._leaving:
-            return  # past our goodbye, which told the last request that counts
+            return  # Our GOODBYE has told the peer that this request will not be served.
         self._last_request_id = request_id
         self._unanswered += 1
         if self.bootstrap_only and kind not in self._local.bootstrap_rpcs:
@@ -348,6 +388,9 @@ class InboundConnection:
             self._local.handler.on_request(node, kind, body, partial(self._respond, request_id, ResponseStatus.OK))
 
     def _respond(self, request_id: int, status: ResponseStatus, payload: bytes) -> None:
+        """Queues the response to a request, in several frames if it is larger than one. A response that exceeds the
+        limits is replaced by the status `TOO_LARGE`.
+        """
         if self.connection.ended:
             return
         self._unanswered -= 1
@@ -389,7 +432,9 @@ class InboundConnection:
     # --- Housekeeping -------------------------------------------------------------------------------------------------
 
     def say_goodbye(self) -> None:
-        """Requests that came so far are still answered, later ones are not taken."""
+        """Begins a graceful shutdown: requests received so far still get their responses, and later ones are ignored. A
+        connection without a handshake, or with a snapshot, is closed at once.
+        """
         if self.node is None or self._snapshot is not None:
             self.connection.close()
             return
@@ -398,6 +443,9 @@ class InboundConnection:
         self.connection.write_pending()
 
     def housekeep(self) -> None:
+        """Closes the connection if its handshake takes too long or the peer has been silent for too long. Resumes
+        reading once the unsent responses have drained to half of their limit.
+        """
         settings, connection = self._local.settings, self.connection
         if self.node is None:
             self._handshake_rounds += 1
@@ -406,7 +454,7 @@ class InboundConnection:
             return
         connection.silent_rounds += 1
         if connection.reading_paused and self._snapshot is None:
-            # We do not read, so its silence says nothing; whether it takes our answers does.
+            # While reading is paused, silence means nothing. The peer counts as alive if it reads our responses.
             if self._outbox.rpc_bytes_waiting <= self._response_bytes_max // 2:
                 connection.resume_reading()
             if connection.traffic.bytes_sent != self._bytes_sent:

@@ -1,9 +1,10 @@
-"""What all connections of this node share: who it is, its limits, and whom it tells.
+"""What all peer connections of this node share: its identity, its settings, what it knows of each peer, and the handler
+for incoming traffic.
 
 Rules of this file:
-- plain data and small decisions; no sockets;
-- a handler is called on the loop, and never from inside `send`, `request` or `request_address`: what they have to report
-  comes at the next `flush` or loop turn, so that a caller is not re-entered.
+- it holds plain data and small decisions, and no sockets;
+- the handler is called on the event loop, and never from inside `send`, `request` or `request_address`. What these have
+  to report comes with the next `flush` or event-loop iteration, so their caller is not re-entered.
 """
 
 import asyncio
@@ -39,47 +40,61 @@ from raftcache.transport.handshake import (
 from raftcache.transport.outbox import BULK_BYTES_MAX, RPC_BYTES_MAX
 
 MISSED_PINGS_MAX = 3
-"""After which a connection counts as dead where another life of its node wants to come in."""
+"""The number of missed pings after which a peer's link counts as dead when another process with the same node id wants
+to connect.
+"""
 
 Respond = Callable[[bytes], None]
 """Answers one request, once, now or later. Does nothing where the connection has ended meanwhile."""
 OnReply = Callable[[bytes | RaftCacheError], None]
-"""Called once. An error says by its class whether the request may have reached the peer (`definite`)."""
+"""The callback of a request. It is called once, with the response or an error; a `definite` error means that the
+request had no effect.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class PeerSettings:
-    """Limits and intervals of the peer network, each with its derivation. Times are milliseconds."""
+    """The addresses, limits and timeouts of the network between nodes."""
 
     listen: Address = ("127.0.0.1", 0)
     advertise: Address | None = None
-    """What others dial; None: what is listened on."""
+    """The address that other nodes should dial, or None to use the listening address."""
     frame_bytes_max: int = 8 << 20
-    """A full Append (1 MiB), a request of 4 MiB, and headers. The handshake takes the lesser of both ends."""
+    """The largest frame payload: enough for a full Append (1 MiB) or a request of 4 MiB, with headers. A connection
+    uses the lower value of its two ends.
+    """
     bulk_bytes_max: int = BULK_BYTES_MAX
     rpc_bytes_max: int = RPC_BYTES_MAX
     requests_in_flight_max: int = 1024
-    """Per peer. Each is a batch; `limits.in_flight_requests_max` counts what is inside."""
+    """The most RPC requests in flight to or from one peer. One request may forward many client requests, which
+    `limits.in_flight_requests_max` counts.
+    """
     dial_timeout_ms: int = 3000
-    """Names, TCP (one retransmission of a SYN, 1 s), TLS and handshake together."""
+    """The time for name resolution, TCP (one SYN retransmission takes 1 s), TLS and the handshake together."""
     backoff_min_ms: int = 50
     backoff_max_ms: int = 1000
-    """An election timeout: a node that comes back is connected before it is missed twice."""
+    """The longest pause between two dials. It equals an election timeout, so a node that comes back is connected before
+    it is missed twice.
+    """
     ping_interval_ms: int = 500
     idle_timeout_ms: int = 3000
-    """Three election timeouts. A shorter one would cut off nodes that only wait for their disk."""
+    """The silence after which a connection is closed: three election timeouts. A shorter one would cut off nodes that
+    only wait for their disk.
+    """
     housekeeping_ms: int = 100
-    """The precision of all timeouts here."""
+    """The interval at which timeouts are checked, and so their precision."""
     accepted_max: int = 128
-    """Connections accepted at once: links, snapshots and errands of some tens of nodes."""
+    """The most inbound connections at once: enough for the links, snapshots and one-shot requests of some tens of
+    nodes.
+    """
     snapshots_in_max: int = 2
     snapshots_out_max: int = 2
     snapshot_bytes_per_second_max: int = 256 << 20
-    """Of each snapshot; `raft.snapshot_bytes_per_second`. 0: no limit."""
+    """The rate limit of each outgoing snapshot (`raft.snapshot_bytes_per_second`); 0 means no limit."""
     snapshot_stall_ms: int = 30_000
-    """A receiver that takes nothing for so long has a disk that will not take more."""
+    """A snapshot transfer that makes no progress for this long is aborted: the receiver's disk is probably stuck."""
     snapshot_verify_ms: int = 600_000
-    """From the last byte to the receiver's word: it reads and checks every record, and syncs."""
+    """The time that the receiver of a snapshot may take after the last byte, to verify it, sync it and respond."""
 
     def __post_init__(self) -> None:
         assert self.ping_interval_ms * 3 <= self.idle_timeout_ms, (
@@ -90,37 +105,45 @@ class PeerSettings:
 
 
 class PeerHandler(Protocol):
-    """What the node does with what comes in."""
+    """The callbacks through which the peer network passes incoming traffic and connection events to the node."""
 
     def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None: ...
 
     def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
-        """`respond` is to be called exactly once; never calling it leaves the other side to its deadline."""
+        """Serves an RPC request. The handler must call `respond` exactly once, now or later; otherwise the caller waits
+        until its deadline.
+        """
         ...
 
     def on_connected(self, node: NodeId, address: Address) -> None:
-        """The link *to* `node` is up, or `node` has linked to us; `address` is where it wants to be dialed."""
+        """Tells the handler that a link to or from `node` has come up. `address` is where that node wants to be
+        dialed.
+        """
         ...
 
     def must_wait_for_original(self, node: NodeId, address: Address) -> bool:
-        """Whether a node at an unknown address has to wait, as its original may still be starting where it always was."""
+        """Returns whether a peer that connects from an unknown address must be refused for now. It may be a copy of a
+        node whose original is still starting at the known address.
+        """
         ...
 
     def on_address_learned(self, node: NodeId, address: Address) -> None:
-        """Somebody asked a bare address, and a node of this cluster answered: it wants to be dialed at `address`."""
+        """Tells the handler that a node of this cluster wants to be dialed at `address`. This was learned without a
+        link: from a one-shot request, or from a refused handshake.
+        """
         ...
 
     def on_disconnected(self, node: NodeId) -> None:
-        """The link to `node` was up and is no more; what was queued for it is dropped."""
+        """Tells the handler that the link to `node` has gone down, and that the messages queued for it were dropped."""
         ...
 
     def on_dropped(self, node: NodeId) -> None:
-        """Raft messages to `node` were dropped (at most one call per flush)."""
+        """Tells the handler that Raft messages to `node` were dropped. It is called at most once per flush."""
         ...
 
     def on_durable_position(self, node: NodeId) -> None:
-        """Tells the handler that `node` has reported a new durable log position, now in `met[node]`. It is called
-        before the messages that rely on that position are delivered.
+        """Tells the handler that `node` has reported how far its log and votes are durable; `LocalNode.last_seen` has
+        the new position. It is called before the messages that rely on that position are delivered.
         """
         ...
 
@@ -129,56 +152,65 @@ class PeerHandler(Protocol):
         ...
 
     def on_stale_copy(self, reason: str, by: NodeId, life: int) -> None:
-        """This node runs on an old copy of its data directory, as `by` can tell, which has met it in this `boot_id` (0: hears it now).
+        """Tells the handler that this node seems to run on a stale copy of its data directory. The peer `by` has seen
+        this node further along, under the given boot id; 0 means that another process with this node's id is connected
+        to `by` now.
 
-        It must end before it promises anything; unless the majority that it works with knows better: then `by` is the copy.
+        The process must end before it votes or acknowledges anything, unless it works with a majority of the cluster.
+        In that case `by` is the copy.
         """
         ...
 
 
 class OwnBootIds(Protocol):
-    """What the data directory knows of its own past (`storage.lives`)."""
+    """The boot ids of this node's data directory (`storage.boot_ids`). A boot id is a random number that each process
+    start draws.
+    """
 
     boot_id: int
-    """Of the present life."""
+    """The boot id of the running process."""
 
     def has_reached(self, met: BootPosition) -> bool:
-        """Whether the directory has been where a peer met it."""
+        """Returns whether this data directory has the boot id and log position that a peer last saw. If not, it is a
+        stale copy.
+        """
         ...
 
 
 class ReportEvent(Protocol):
-    """Where noteworthy events go: a constant `snake_case` name, values as fields."""
+    """A function that logs an event, given as a constant `snake_case` name and its fields."""
 
     def __call__(self, name: str, **fields: object) -> None: ...
 
 
 def ignore_report(name: str, **fields: object) -> None:
-    """Reports nothing."""
+    """Discards an event. It is the default of `LocalNode.report`."""
 
 
 class InboundLink(Protocol):
-    """A connection on which a node speaks to this one."""
+    """A link that a peer has dialed to this node, as far as the check for duplicate nodes needs it."""
 
     boot_id: int
-    """The random number that identifies the node's current start (its life), or 0 if it has none yet."""
+    """The boot id of the peer's process, or 0 if it has none yet."""
     received_bytes_at_conflict: int
-    """How much the node had said when another life of it asked to be let in; -1: none has."""
+    """The bytes received from the peer when another process with its node id first tried to connect; -1 if none has
+    tried. If more bytes arrive afterwards, both processes are alive.
+    """
 
     @property
     def silent_ms(self) -> int:
-        """For how long the node has said nothing."""
+        """The milliseconds since the peer last sent a byte on this link."""
         ...
 
 
 class Flushable(Protocol):
-    """Something with bytes to write at the end of the turn."""
+    """A connection with queued frames, which `flush` writes."""
 
     def flush(self) -> None: ...
 
 
 def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> PeerIdentity:
-    """How a node of this release introduces itself."""
+    """Returns the identity that a node with these settings and ids presents in handshakes."""
     address = settings.advertise or settings.listen
     return PeerIdentity(
         cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.frame_bytes_max, NEWEST
@@ -191,7 +223,9 @@ def _call_soon(function: Callable[[], None]) -> None:
 
 @dataclass(slots=True)
 class LocalNode:
-    """See the module."""
+    """The state that all peer connections of this node share: its identity and settings, what it last saw of each peer,
+    and which connections have frames to write. It also makes the handshake checks that need this state.
+    """
 
     identity: PeerIdentity
     settings: PeerSettings
@@ -199,35 +233,43 @@ class LocalNode:
     clock: Clock
     random: random_module.Random
     incarnations: dict[NodeId, int]
-    """The newest life of each node seen, in this cluster only. Kept up to date in place, so that the owner can save it.
-    Invariant: values only grow."""
+    """The highest incarnation seen of each node of this cluster. The dict is updated in place, so that its owner can
+    save it.
+    Invariant: values only grow.
+    """
     last_seen: dict[NodeId, BootPosition]
-    """The last life in which each node of this cluster was met, and how far it said that its disk was. In place, too."""
+    """The boot id and durable position that each node of this cluster reported last. The dict is updated in place, so
+    that its owner can save it.
+    """
     realm: str = ""
-    """See `cluster_id_in_realm`."""
+    """A name that is mixed into the cluster id, so that copies of a cluster in another realm cannot connect to it
+    (`ids.in_realm`).
+    """
     tls: PeerTls | None = None
     report: ReportEvent = ignore_report
     bootstrap_rpcs: frozenset[int] = frozenset()
-    """Requests that pass before both ends are initialised."""
+    """The numbers of the RPCs that may pass between nodes that share no cluster, such as init and join."""
     tasks: asyncio.TaskGroup = field(init=False)
-    """Of dials and outgoing snapshots; set when the network starts."""
+    """The task group for dials and outgoing snapshots. It is set when the network starts."""
     inbound_links: dict[NodeId, InboundLink] = field(default_factory=dict)
-    """The link of each node that speaks to this one now."""
+    """The open inbound link of each peer."""
     refusals: dict[NodeId, str] = field(default_factory=dict)
-    """Why the last one who called itself so was not let in; until one is."""
+    """For each node id, why the last handshake under that id was refused. A successful handshake removes the entry."""
     harmless_refusals: set[NodeId] = field(default_factory=set)
-    """Those of `refusals` with which nothing is wrong: they wanted another node, or this one was busy."""
+    """The nodes in `refusals` with which nothing is wrong: they wanted another node, or this node was busy."""
     boot_ids: OwnBootIds | None = None
-    """None before the log is open, and in no cluster: until then no node of the cluster is let in."""
+    """The boot ids of this data directory. It is None until the node has a cluster and its log is open; a member
+    refuses links until then.
+    """
     durable: Callable[[], tuple[int, int]] = lambda: (0, 0)
-    """How far the log and the votes of this node are on the disk."""
+    """Returns how far this node's log is durable, and how many saves of its votes are."""
     feature_level: Callable[[], int] = lambda: BASE
-    """The cluster's: nodes that do not know it are not spoken to."""
+    """Returns the cluster's feature level. Nodes whose release does not support it are refused."""
     traffic: dict[NodeId, PeerTraffic] = field(default_factory=dict)
     dirty: list[Flushable] = field(default_factory=list)
-    """Who has something to write. Emptied by `flush`."""
+    """The connections that have frames to write. `flush` empties the list."""
     budget: SharedBudget = field(init=False)
-    """The time of one turn of the event loop for the frames of all connections."""
+    """The time that all connections together may spend on received frames in one event-loop iteration."""
     _flush_scheduled: bool = False
 
     def __post_init__(self) -> None:
@@ -237,7 +279,9 @@ class LocalNode:
         return self.traffic.setdefault(node, PeerTraffic())
 
     def record_peer(self, theirs: PeerIdentity) -> None:
-        """Takes note of a node of this cluster that proved itself."""
+        """Records a successful handshake with a node of this cluster: clears its refusal, and saves its incarnation,
+        boot id and durable position.
+        """
         node = theirs.node
         self.refusals.pop(node, None)
         self.harmless_refusals.discard(node)
@@ -246,7 +290,7 @@ class LocalNode:
 
     def record_refusal(self, node: NodeId, why: str, *, blameless: bool = False) -> None:
         """Records that a connection from a peer that claims to be `node` was refused, and logs each new reason once. A
-        `harmless_refusals` refusal is not logged here; the peer reports it.
+        `harmless` refusal is not logged here; the peer reports it.
         """
         if blameless:
             self.harmless_refusals.add(node)
@@ -258,7 +302,9 @@ class LocalNode:
                 self.report("peer_refused", peer=node, error=why)
 
     def record_position(self, node: NodeId, life: BootPosition) -> None:
-        """The node is in this life, and its disk is so far."""
+        """Records the boot id and durable position that `node` has reported. Within one boot id, the position never
+        goes back.
+        """
         if life != NEVER_SEEN:
             number, log, votes = self.last_seen.get(node, NEVER_SEEN)
             self.last_seen[node] = (life[0], max(log, life[1]), max(votes, life[2])) if number == life[0] else life
@@ -266,7 +312,7 @@ class LocalNode:
     # --- The handshake ------------------------------------------------------------------------------------------------
 
     def current_identity(self) -> PeerIdentity:
-        """Who this node is now."""
+        """Returns this node's identity for a handshake, with its current boot id and durable position."""
         return (
             self.identity
             if self.boot_ids is None
@@ -274,11 +320,13 @@ class LocalNode:
         )
 
     def hello(self, target: NodeId, purpose: ConnectionPurpose) -> Hello:
-        """What this node says first where it dials."""
+        """Returns the HELLO message with which this node opens a connection to `target`."""
         return Hello(self.current_identity(), target, purpose, self.last_seen.get(target, NEVER_SEEN))
 
     def check_hello(self, hello: Hello) -> HelloReply | HelloRefusal:
-        """The answer to a node that has dialed this one."""
+        """Decides whether to accept the HELLO of a node that has dialed this one, and returns the reply or the refusal
+        to send.
+        """
         theirs = hello.identity
         member = self.identity.cluster != NO_CLUSTER and hello.purpose is not ConnectionPurpose.ONE_SHOT
         if member and self.boot_ids is None:
@@ -295,14 +343,17 @@ class LocalNode:
         verdict = check_hello(hello, self.current_identity(), newest, met=met, lived=lived, level=self.feature_level())
         mistaken = isinstance(verdict, HelloRefusal) and verdict.reason is HelloRefusalReason.TARGET
         if mistaken and theirs.node in self.incarnations and same_cluster(self.identity, theirs):
-            # It took this address for another node's. Nodes that have exchanged their addresses find each other so.
+            # The dialer expected another node at this address. This is how nodes that have swapped addresses find each
+            # other.
             self.handler.on_address_learned(theirs.node, theirs.address)
         return verdict
 
     def check_duplicate_node(self, theirs: PeerIdentity) -> HelloRefusal | None:
-        """Whether the node is heard in another life at this moment: then two processes run on copies of its directory.
+        """Returns a refusal if another process with the same node id as `theirs` has an open link to this node;
+        otherwise None. Two live processes with one id run on copies of one data directory.
 
-        An older life whose machine lost its power leaves an open connection behind; it is dead when it misses its pings.
+        A host that lost power leaves an open connection behind. So the refusal is `BUSY` until the older link either
+        sends more bytes (`DUPLICATE_NODE`) or has missed its pings (no refusal).
         """
         node, heard = theirs.node, self.inbound_links.get(theirs.node)
         if heard is None or heard.boot_id in (0, theirs.boot_position[0]) or NEVER_SEEN == theirs.boot_position:
@@ -324,27 +375,37 @@ class LocalNode:
         )
 
     def check_hello_reply(self, reply: HelloReply, expected: NodeId) -> RaftCacheError | None:
-        """What is wrong with the answer of a node that this one has dialed; None: all is well."""
+        """Checks the handshake reply of a node that this one has dialed, and returns the error, or None if the reply is
+        acceptable.
+        """
         newest = self.incarnations.get(reply.identity.node, 0)
         return check_hello_reply(reply, self.identity, expected, newest, level=self.feature_level())
 
     def has_reached(self, met: BootPosition) -> bool:
-        """Whether this node has been where a peer met it."""
+        """Returns whether this node's data directory has reached the boot id and durable position at which a peer last
+        saw it. If not, it is a stale copy.
+        """
         if self.boot_ids is None:
             return True
         number, log, votes = met
         if number != self.boot_ids.boot_id:
             return self.boot_ids.has_reached(met)
-        # A snapshot of a virtual machine may hold the running process: it goes on in the same life, with less on its disk.
+        # A restored snapshot of a virtual machine may continue the running process, with the same boot id but less on
+        # its disk.
         log_now, votes_now = self.durable()
         return log <= log_now and votes <= votes_now
 
     def check_stale_copy(self, met: BootPosition, by: NodeId) -> RaftCacheError | None:
-        """Ends this node where a peer has met it and its directory has never been. None: all is well."""
+        """Checks whether this node is a stale copy, given the position at which the peer `by` last saw it. Returns None
+        if this data directory has reached that position.
+
+        Otherwise it tells the handler, which usually ends the process. If the handler concludes that the peer is the
+        copy, the error for the connection is returned.
+        """
         if met == NEVER_SEEN or self.has_reached(met):
             return None
         self.handler.on_stale_copy(stale_copy_message(self.identity.node, by), by, met[0])
-        # Still here: the others know better.
+        # The handler let this node live, because it works with a majority. So the peer is the copy.
         why = (
             f"node {by} has met a copy of node {self.identity.node}, so it is a copy itself that ran elsewhere: stop it, and start a "
             "new member on an empty directory in its place (docs/operating/data-directories.md)"
@@ -359,13 +420,17 @@ class LocalNode:
         self.identity = replace(self.identity, address=address)
 
     def flush(self) -> None:
-        """Writes what waits; whoever is still not done after that goes on when its socket lets it."""
+        """Writes the queued frames of all connections that have some. What a socket does not take now is written when
+        it has drained.
+        """
         dirty, self.dirty = self.dirty, []
         for flushable in dirty:
             flushable.flush()
 
     def flush_soon(self) -> None:
-        """For what is queued outside of the node's turns: bootstrap requests, answers that come late."""
+        """Schedules a `flush` for the next event-loop iteration. Requests and responses need it, because they may be
+        queued when the engine is not about to flush.
+        """
         if not self._flush_scheduled:
             self._flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush_now)

@@ -1,17 +1,18 @@
-"""`PeerNetwork`: the engine's way to other nodes, over TCP.
+"""`PeerNetwork`: how a node talks to other nodes over TCP.
 
-The engine is synchronous, and so is everything it calls here: `send` and `request` queue, `flush` at the end of the
-engine's turn builds one write per peer, and whatever comes back comes as a call of the handler. In the simulator another
-class plays this role.
+The engine is synchronous, and so is everything that it calls here. `send` and `request` only queue. `flush`, at the end
+of the engine's turn, makes one write per peer. Incoming traffic arrives as calls of the `PeerHandler`. The simulator
+replaces this class with its own.
 
-    engine ── send / flush / request ──► Link per peer ──► Connection ──►  ... ──► Accepted ──► handler of the other node
+    engine ── send / flush / request ──► OutboundLink ──► TCP ──► InboundConnection ──► handler of the other node
 
 Rules of this file:
-- every queue is bounded, and at its bound Raft messages are dropped and counted, requests refused;
-- a peer is addressed by its node id; where it lives is asked of `address_of` at each dial;
-- `start` and `aclose` are the only coroutines an owner needs; tasks (dials, outgoing snapshots) live in the owner's group.
+- every queue is bounded. When it is full, Raft messages are dropped and counted, and requests are refused;
+- a peer is addressed by its node id, and `address_of` is called for its address at each dial;
+- `start` and `aclose` are the only coroutines. Dials and outgoing snapshots run as tasks in the owner's task group.
 
-Caveats: ordering holds per peer and lane (`outbox.py`), not between lanes, and not across a reconnect. Raft needs neither.
+Caveat: order is kept only per peer and send queue (`outbox`), not between queues or across a reconnect. Raft needs
+neither.
 """
 
 import asyncio
@@ -35,33 +36,39 @@ from raftcache.transport.outbound import LinkState, OutboundLink
 from raftcache.transport.snapshots import BeginSnapshot, IncomingSnapshots, OutgoingSnapshots, RateLimit, SnapshotSource
 
 ONE_SHOT_LINKS_MAX = 64
-"""Requests to bare addresses at once: `init` asks each first member, a joining node each seed."""
+"""The most requests by address in flight at once. `init` calls each first member this way, and a joining node each
+seed.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class PeerStatus:
-    """What is known of one peer, for metrics and for `raftcache node list`."""
+    """The state and statistics of the link to one peer, for metrics and for `raftcache node list`."""
 
     node: NodeId
     state: LinkState
     address: Address | None
-    """Last dialed; None if never."""
+    """The address that was dialed last, or None if the peer was never dialed."""
     round_trip_ns: int
-    """0 = not measured yet."""
+    """The smoothed round-trip time, or 0 until it is measured."""
     queued_bytes: int
     error: str
-    """Why the last attempt or connection failed; empty while up."""
+    """Why the last dial or connection failed; empty while the link is up."""
     traffic: PeerTraffic
-    """Both directions; live counters, not a copy."""
+    """The live counters (not a copy) of the traffic with the peer, in both directions."""
 
 
 class PeerNetwork:
-    """See the module."""
+    """A node's TCP connections to all other nodes. It sends Raft messages, RPC requests and snapshots, dials peers on
+    demand, and passes incoming traffic to the node's `PeerHandler`.
+    """
 
     def __init__(
         self, local: LocalNode, *, address_of: Callable[[NodeId], Address | None], begin_snapshot: BeginSnapshot
     ) -> None:
-        """`address_of` is asked at each dial. A member of a cluster lets nobody in before `enable_membership`."""
+        """`address_of` is called at each dial, and `begin_snapshot` for each incoming snapshot. A cluster member
+        refuses all links until `enable_membership` is called.
+        """
         self._local = local
         self._address_of = address_of
         self._links: dict[NodeId, OutboundLink] = {}
@@ -72,7 +79,11 @@ class PeerNetwork:
         self._housekeeping: asyncio.TimerHandle | None = None
 
     async def start(self, tasks: asyncio.TaskGroup) -> Address:
-        """Listens and begins to work. Returns the address; port 0 has become a free one. Raises: `ConfigError`, `OSError`."""
+        """Starts listening and the periodic housekeeping, and returns the bound address. If port 0 was configured, the
+        address has the port that the system chose.
+
+        Raises: `ConfigError` if the address cannot be resolved; `OSError` if it cannot be bound.
+        """
         self._local.tasks = tasks
         bound = await self._listener.start()
         if self._local.settings.advertise is None:
@@ -81,9 +92,11 @@ class PeerNetwork:
         return bound
 
     async def aclose(self, *, timeout_ms: int = 1000) -> None:
-        """Says goodbye, lets what was written leave and what others asked be answered, for at most `timeout_ms`.
+        """Shuts all connections down gracefully: sends GOODBYE, and waits up to `timeout_ms` for written bytes and owed
+        responses to leave.
 
-        Requests of this node that are not answered by then end as `OutcomeUnknown`, or `Unavailable` if they never left.
+        This node's own requests that have no response by then fail with `OutcomeUnknown`, or with `Unavailable` if they
+        were never sent.
         """
         why = "this node is shutting down"
         links = [*self._links.values(), *self._one_shot_links]
@@ -109,27 +122,36 @@ class PeerNetwork:
     # --- Called by the engine -----------------------------------------------------------------------------------------
 
     def send(self, node: NodeId, shard: ShardId, message: Message) -> None:
-        """Queues a Raft message until `flush`. At its bound, or with no connection, it is dropped and counted."""
+        """Queues a Raft message for `node` until the next `flush`. If the queue is full or the node unreachable, the
+        message is dropped and counted.
+        """
         link = self._links.get(node)
         if link is None:
             link = self._create_link(node)
         link.send(shard, message)
 
     def flush(self) -> None:
-        """Writes what was queued: one write per peer, urgent messages first; dials peers that have none yet."""
+        """Writes the queued messages, with one write per peer and urgent messages first. Peers without a connection are
+        dialed.
+        """
         if self._local.dirty:
             self._local.flush()
 
     def request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
-        """Asks another node. `on_reply` is called once, later: with the answer, or with an error that says whether the
-        request may have arrived (`definite`). `deadline_ns` is of the clock given; its precision is `housekeeping_ms`."""
+        """Sends an RPC request to `node`. `on_reply` is called once, later, with the response or an error; a `definite`
+        error means that the request had no effect.
+
+        `deadline_ns` is a time of the node's monotonic clock, and is checked every `housekeeping_ms`.
+        """
         link = self._links.get(node)
         if link is None:
             link = self._create_link(node)
         link.request(kind, payload, on_reply, deadline_ns)
 
     def request_address(self, address: Address, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
-        """Asks whoever lives at `address`, on a connection for this one request: `init`, `join`, `identify`."""
+        """Sends an RPC request to whichever node listens at `address`, on a connection of its own. Init and join use
+        it, before node ids are known. `on_reply` is called once, later, with the response or an error.
+        """
         link = OutboundLink(self._local, ANY_NODE, lambda: address, on_idle=lambda: self._end_one_shot(link))
         if len(self._one_shot_links) >= ONE_SHOT_LINKS_MAX:
             link.close("too many errands to bare addresses are on their way")
@@ -145,42 +167,49 @@ class PeerNetwork:
         on_done: Callable[[bool], None],
         pace: RateLimit | None = None,
     ) -> None:
-        """Streams a checkpoint to a follower. `on_done` is called once, later: did the receiver verify it and keep it?"""
+        """Streams a checkpoint to a follower on `node`. `on_done` is called once, later, with whether the receiver has
+        verified and stored it.
+        """
         self._outgoing_snapshots.send(node, shard, message, source, on_done, pace)
 
     def connected(self, node: NodeId) -> bool:
-        """Whether the link to `node` is up."""
+        """Returns whether the link to `node` is up, and both nodes belong to the same cluster."""
         link = self._links.get(node)
         return link is not None and link.state is LinkState.UP and not link.bootstrap_only
 
     def drops_connections(self, node: NodeId) -> bool:
-        """Whether new connections to `node` fail, as a recent snapshot's did. A firewall may still let an older link pass."""
+        """Returns whether a recent attempt to open a snapshot connection to `node` got no reply. A firewall may block
+        new connections while an older link still works.
+        """
         return self._outgoing_snapshots.connect_failed_recently(node)
 
     def is_backing_off(self, node: NodeId) -> bool:
-        """Whether a dial failed a moment ago, so that requests are refused at once."""
+        """Returns whether the link to `node` has just failed and waits before it dials again. Requests are refused at
+        once meanwhile.
+        """
         link = self._links.get(node)
         return link is not None and link.state is LinkState.BACKOFF
 
     def is_address_taken(self, node: NodeId) -> bool:
-        """Whether the last dial of `node` was answered by another node, or by one without a cluster."""
+        """Returns whether the last dial of `node` reached a different node, or a node without a cluster."""
         link = self._links.get(node)
         return link is not None and (link.address_taken or link.bootstrap_only)
 
     def refusals(self) -> dict[NodeId, str]:
-        """Why those who call themselves so were not let in last. Not while the node itself is heard: it has no problem.
+        """Returns the nodes whose last handshake this node refused, each with the reason.
 
-        Nor this node: it dialed itself, at the address of a dead node whose place it takes.
+        It leaves out harmless refusals, and nodes that have an open link, because for them only an impostor was
+        refused. It also leaves out this node, which dials itself when it has taken over the address of a dead node.
         """
         fine = {*self._local.inbound_links, *self._local.harmless_refusals, self._local.identity.node}
         return {node: why for node, why in self._local.refusals.items() if node not in fine}
 
     def response_bytes_waiting(self, node: NodeId) -> int:
-        """Answers to requests of `node` that it has not taken yet."""
+        """Returns the bytes of responses that are queued for `node` and not yet written to its socket."""
         return self._listener.response_bytes_waiting(node)
 
     def status(self) -> list[PeerStatus]:
-        """All peers ever dialed since the start, in order of their ids."""
+        """Returns the status of the link to each peer that this node has tried to reach, ordered by node id."""
         return [
             PeerStatus(
                 node=node,
@@ -199,19 +228,26 @@ class PeerNetwork:
     def enable_membership(
         self, lives: OwnBootIds, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        """The log is open: other nodes may be met. Asked again and again: how far log and votes are on the disk, and the cluster's
-        feature level."""
+        """Lets this node handshake as a member of its cluster. It is called once the log is open.
+
+        The handshake needs the data directory's boot ids, and two functions that are called repeatedly: `durable`
+        returns how far log and votes are on disk, and `feature_level` the cluster's feature level.
+        """
         self._local.boot_ids, self._local.durable, self._local.feature_level = lives, durable, feature_level
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
-        """Dials those that there is no connection to: who has met this life is not taken in by a copy of an older one."""
+        """Dials each of `nodes` whose link is idle, even with nothing to send. A peer that has seen this process's boot
+        id will refuse a stale copy of its data directory.
+        """
         for node in nodes:
             link = self._links.get(node) or self._create_link(node)
             if link.state is LinkState.IDLE:
                 link.flush()
 
     def set_cluster(self, cluster: ClusterId) -> None:
-        """This node has become a member (`init` or `join`): from now on it introduces itself as one."""
+        """Records that this node has joined `cluster`. Links from before are dropped, so that their peers handshake
+        with it again as a member.
+        """
         self._local.set_cluster(cluster)
         self._listener.drop_bootstrap_links()
         for link in self._links.values():
@@ -219,7 +255,7 @@ class PeerNetwork:
                 link.abort("this node has joined a cluster")
 
     def forget(self, node: NodeId) -> None:
-        """The node has been removed: its link is closed and its queues freed."""
+        """Closes the link to a node that was removed from the cluster, and frees its queues and counters."""
         link = self._links.pop(node, None)
         if link is not None:
             link.close("the node was removed")
@@ -227,7 +263,7 @@ class PeerNetwork:
             self._local.traffic.pop(node, None)
 
     def reload_tls(self, tls: PeerTls) -> None:
-        """New connections use the new certificates; those that are up stay."""
+        """Uses these certificates for new connections. Open connections are not affected."""
         self._listener.reload_tls(tls)
 
     # --- Inside -------------------------------------------------------------------------------------------------------

@@ -1,16 +1,18 @@
-"""A link: our connection *to* one other node. It carries our Raft messages and requests there, and their answers back.
+"""A link: the connection that this node dials to one peer. It carries this node's Raft messages and requests, and the
+responses to them.
 
               send/request                HELLO_REPLY
     IDLE ─────────────────────► DIALING ─────────────► UP ──── GOODBYE ───► LEAVING
-      ▲                            │ refused, timeout   │ cut, silent          │ the last answer, or cut
-      │        back-off over       ▼                    ▼                      ▼
-      └───────────────────────── RESTING ◄─────────────────────────────────────┘
+      ▲                            │ refused, timeout   │ lost, silent         │ last response, or lost
+      │        backoff over        ▼                    ▼                      ▼
+      └───────────────────────── BACKOFF ◄─────────────────────────────────────┘
 
 Rules of this file:
-- dialed on demand; while dialing, what is urgent waits (a first vote must not be lost to the handshake) and Appends are
-  dropped; while resting, everything is dropped or refused at once: a caller that can go elsewhere should;
-- the name is resolved anew at each dial, and the address asked for anew: both are hints;
-- a request that was handed to the socket is never sent again: its outcome is for its owner to find out.
+- a link is dialed on demand. While it is dialing, urgent messages are queued, so that a first vote is not lost, and
+  Appends are dropped. During the backoff everything is dropped or refused at once, so that the caller can try another
+  node;
+- the peer's address is looked up, and its name resolved, again for each dial, because both may change;
+- a request that was written to the socket is never sent again. Its caller must find out what became of it.
 """
 
 import asyncio
@@ -58,25 +60,31 @@ from raftcache.transport.requests import (
 )
 
 DUPLICATE_NODE_IDLE_TIMEOUTS = 3
-"""Idle timeouts (9 s) for which a peer may go on hearing a process of this node that has ended; after that, it is another one."""
+"""For how many idle timeouts (9 s by default) a peer may refuse this node as a duplicate before this node believes it.
+Until then, the peer may only have a dead connection from this node's previous process.
+"""
 PING = struct.Struct("<Q")
-"""The sender's monotonic nanoseconds; echoed."""
+"""The payload of PING and PONG frames: the monotonic time of the ping's sender, in nanoseconds."""
 
 
 class LinkState(IntEnum):
-    """The values appear in metrics."""
+    """The state of the connection that this node dials to a peer."""
 
     IDLE = 0
     DIALING = 1
     UP = 2
     LEAVING = 3
-    """The peer said goodbye: it answers what it took, and takes nothing more."""
+    """The peer has sent GOODBYE: it responds to the requests that it has accepted, and accepts no more."""
     BACKOFF = 4
-    """Waiting before the next dial."""
+    """The last dial or connection failed, and the link waits before it may dial again."""
 
 
 class OutboundLink:
-    """See the module. `node` is `ANY_NODE` for an errand to a bare address."""
+    """The connection that this node dials to one peer, with its send queues and its requests in flight. It dials on
+    demand, and backs off after failures.
+
+    With `node` set to `ANY_NODE` it is a one-shot link, which carries one request to whichever node has the address.
+    """
 
     def __init__(
         self,
@@ -89,22 +97,22 @@ class OutboundLink:
         self.node = node
         self.state = LinkState.IDLE
         self.bootstrap_only = False
-        """The handshake found that the two nodes are not (yet) in one cluster."""
+        """Whether the handshake showed that the two nodes share no cluster, so that only bootstrap RPCs may be sent."""
         self.address_taken = False
-        """The last dial found another node at the address."""
+        """Whether the last dial reached a different node at the peer's address."""
         self.round_trip_ns = 0
-        """Smoothed over the last eight pings or so; 0 = not known yet."""
+        """The round-trip time to the peer, smoothed over about eight pings; 0 until it is measured."""
         self.error = ""
         """Why the last dial or connection failed."""
         self._reported_error = ""
-        """The last failure that was told; another is told again."""
+        """The last dial error that was reported as an event. The same error is not reported twice in a row."""
         self.outbox = Outbox(bulk_bytes_max=local.settings.bulk_bytes_max, rpc_bytes_max=local.settings.rpc_bytes_max)
         self.traffic = local.traffic_of(node)
         self._local = local
         self._address = address
         self._dialed_address: Address | None = None
         self._on_idle = on_idle
-        """Errands only: called when the last request ended."""
+        """The callback of a one-shot link for when its request has ended; None for other links."""
         self._peer = (
             f"node {node}" if node != ANY_NODE else f"the node at {format_address(address() or ('nowhere', 0))}"
         )
@@ -112,9 +120,9 @@ class OutboundLink:
         self._connection: PeerConnection | None = None
         self._dial_task: asyncio.Task[None] | None = None
         self._handshake: asyncio.Future[None] | None = None
-        """Resolved when the handshake ends, well or badly. Only while dialing."""
+        """The future that resolves when the handshake succeeds or fails. It is None unless the link is dialing."""
         self._failures = 0
-        """Dials in a row that failed; sets the back-off."""
+        """The number of consecutive failures, which determines the backoff."""
         self._backoff_timer: asyncio.TimerHandle | None = None
         self._dirty = False
         self._dropped = False
@@ -124,12 +132,17 @@ class OutboundLink:
         self._sent_durable: tuple[int, int] | None = None
         """The durable position of this node that was last sent to the peer, or None if none was sent yet."""
         self._duplicate_since_ns = 0
-        """Since when the peer refuses this node because it hears another of its name; 0: it does not."""
+        """The time since which the peer refuses this node because another process with the same node id is connected to
+        it; 0 if it does not.
+        """
         self._closed = False
 
     # --- Called by the node -------------------------------------------------------------------------------------------
 
     def send(self, shard: ShardId, message: Message) -> None:
+        """Queues a Raft message until the next `flush`. The message is dropped and counted if the link is down or its
+        queue is full.
+        """
         state = self.state
         if state is LinkState.UP or (state <= LinkState.DIALING and type(message) is not Append):
             if not self.bootstrap_only and self.outbox.add_message(shard, message):
@@ -142,6 +155,9 @@ class OutboundLink:
             self._mark_dirty()
 
     def request(self, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
+        """Queues an RPC request. `on_reply` is called once, and never from inside this call, with the response or an
+        error.
+        """
         refused = self._refusal(kind, payload)
         if refused is None:
             try:
@@ -159,6 +175,7 @@ class OutboundLink:
         asyncio.get_running_loop().call_soon(on_reply, refused)
 
     def _refusal(self, kind: int, payload: bytes) -> RaftCacheError | None:
+        """Returns the error with which a new request must be refused at once, or None if it may be queued."""
         if self._closed:
             return Unavailable("this node is shutting down")
         if self.state is LinkState.BACKOFF:
@@ -174,7 +191,9 @@ class OutboundLink:
         return request_too_large(self._peer, size, size_max) if size > size_max else None
 
     def flush(self) -> None:
-        """Writes what waits; dials if there is a demand and no connection."""
+        """Writes the queued frames if the link is up, or starts dialing if it is idle. It also tells the handler if
+        messages were dropped.
+        """
         self._dirty = False
         if self._dropped:
             self._dropped = False
@@ -206,14 +225,18 @@ class OutboundLink:
             self._local.dirty.append(self)
 
     def reset_backoff(self) -> None:
-        """The node has dialed us: it is alive, so there is no point in resting any longer."""
+        """Ends the backoff, so that the next message dials at once. It is called when the peer has dialed this node,
+        and so is alive.
+        """
         self._failures = 0
         if self._backoff_timer is not None:
             self._backoff_timer.cancel()
             self._end_backoff()
 
     def housekeep(self, now_ns: int) -> None:
-        """One round: deadlines, pings, silence."""
+        """Does the periodic work: fails requests past their deadline, sends pings, and closes the connection if the
+        peer is silent for too long.
+        """
         self._in_flight.expire(now_ns)
         if self.outbox.messages_too_large != self._too_large_reported:
             self._too_large_reported = self.outbox.messages_too_large
@@ -242,7 +265,9 @@ class OutboundLink:
         self._check_idle()
 
     def close(self, why: str) -> None:
-        """Says goodbye and lets what was written leave; `abort` ends the wait."""
+        """Closes the link for good: sends GOODBYE, and fails the unsent requests with the reason `why`. Bytes already
+        written are still sent, unless `abort` follows.
+        """
         self._closed = True
         if self._backoff_timer is not None:
             self._backoff_timer.cancel()
@@ -256,13 +281,13 @@ class OutboundLink:
         self._in_flight.fail_unsent(why)
 
     def abort(self, why: str) -> None:
-        """Ends the connection at once. The link itself may dial again, unless it was closed."""
+        """Drops the current connection at once. The link may dial again, unless it was closed."""
         if self._connection is not None:
             self._connection.abort(Unavailable(why))
 
     @property
     def connection(self) -> PeerConnection | None:
-        """The connection that is up; None otherwise."""
+        """The link's connection if its handshake is done and it is still open; otherwise None."""
         return self._connection if self.state in (LinkState.UP, LinkState.LEAVING) else None
 
     @property
@@ -272,7 +297,9 @@ class OutboundLink:
     # --- Dialing --------------------------------------------------------------------------------------------------------
 
     async def _dial(self) -> None:
-        """One attempt. Whatever becomes of it, the state says so afterwards."""
+        """Makes one attempt to connect and handshake, within `dial_timeout_ms`. Afterwards the link is up, or in
+        backoff.
+        """
         local = self._local
         loop = asyncio.get_running_loop()
         connection = PeerConnection(
@@ -308,13 +335,13 @@ class OutboundLink:
         finally:
             self._dial_task = None
             if handshake.done() and not handshake.cancelled():
-                handshake.exception()  # if it has one, it was reported by another way: asyncio need not warn
+                handshake.exception()  # The error was reported elsewhere; this keeps asyncio from warning about it.
             if self._handshake is handshake:
                 self._handshake = None
 
     def _dial_failed(self, connection: PeerConnection, error: Exception) -> None:
         if self.state is not LinkState.DIALING:
-            return  # the handshake ended in the same instant as the patience
+            return  # The handshake succeeded in the same instant as the timeout expired.
         connection.abort(None)
         self._connection = None
         self.traffic.dial_failures += 1
@@ -322,22 +349,25 @@ class OutboundLink:
             isinstance(error, IdentityMismatch) and error.metadata.get("refused") == HelloRefusalReason.TARGET.name
         )
         self.error = describe_peer_error(error)
-        # Once for each reason: after a lost connection it is refused first, and perhaps somebody else answers later.
-        # An errand's caller gets the reason instead. Each retry has a new link, so one mistyped address would flood the events.
+        # Report each new reason: after a lost connection the dial is refused first, and later another node may answer.
+        # A one-shot link only tells its caller: each retry has a new link, so a mistyped address would flood the
+        # events.
         if self.error != self._reported_error and not self._closed and self.node != ANY_NODE:
             self._reported_error = self.error
             address = "unknown" if self._dialed_address is None else format_address(self._dialed_address)
             # Another node at the address is the first step of a repair. The catalog's leader warns if it is not.
             event = "peer_displaced" if self.address_taken else "peer_unreachable"
             self._local.report(event, peer=self.node, address=address, error=self.error)
-        # An errand asks one address, and nobody else can answer it: who refuses there is not merely out of reach.
+        # A one-shot request has no other node to go to, so its caller gets the exact refusal instead of `Unavailable`.
         if self.node == ANY_NODE and isinstance(error, (IdentityMismatch, UnsupportedVersion)):
             self._begin_backoff(error)
         else:
             self._begin_backoff()
 
     def _begin_backoff(self, refusal: RaftCacheError | None = None) -> None:
-        """What waits is dropped or refused, and the next dial comes after a pause, drawn between half and all of it."""
+        """Drops the queued messages, fails all requests, and starts the backoff. The backoff doubles with each failure,
+        and is randomly shortened by up to half. Unsent requests get `refusal` if it is given.
+        """
         self.traffic.messages_dropped += self.outbox.clear()
         settings = self._local.settings
         pause_ms = min(settings.backoff_min_ms << min(self._failures, 16), settings.backoff_max_ms)
@@ -355,6 +385,7 @@ class OutboundLink:
         self.state = LinkState.IDLE
 
     def _check_idle(self) -> None:
+        """Calls the `on_idle` callback of a one-shot link, once, when no request is in flight any more."""
         if self._on_idle is not None and not self._in_flight:
             on_idle, self._on_idle = self._on_idle, None
             on_idle()
@@ -362,7 +393,7 @@ class OutboundLink:
     # --- Called by the connection -----------------------------------------------------------------------------------------
 
     def on_connected(self, connection: PeerConnection) -> None:
-        """`_dial` greets."""
+        """Does nothing: `_dial` sends the HELLO."""
 
     def on_frame(self, connection: PeerConnection, kind: FrameType, payload: memoryview) -> None:
         if self.state is LinkState.DIALING:
@@ -385,6 +416,7 @@ class OutboundLink:
         self._check_idle()
 
     def _on_handshake_frame(self, connection: PeerConnection, kind: FrameType, payload: bytes) -> None:
+        """Handles the peer's HELLO_REPLY or REFUSE frame, and resolves the handshake with success or an error."""
         handshake = self._handshake
         assert handshake is not None, "dialing without anybody waiting for the greeting"
         if handshake.done():
@@ -411,7 +443,10 @@ class OutboundLink:
         self._establish(connection, reply)
 
     def _on_duplicate_node(self, explanation: str) -> None:
-        """The peer hears another process of this node's name. One that has just ended is soon forgotten; one that stays is the node."""
+        """Handles the peer's refusal that another process with this node's id is connected to it. A dead process is
+        soon forgotten. If the refusals persist, that process is the real node, and this one is reported as a stale
+        copy.
+        """
         now_ns = self._local.clock.monotonic_ns()
         self._duplicate_since_ns = self._duplicate_since_ns or now_ns
         if (
@@ -421,6 +456,9 @@ class OutboundLink:
             self._local.handler.on_stale_copy(explanation, self.node, 0)
 
     def _establish(self, connection: PeerConnection, reply: HelloReply) -> None:
+        """Brings the link up after a successful handshake: resets the backoff, fails the requests that this peer cannot
+        accept, and starts writing the queued frames.
+        """
         local = self._local
         theirs = reply.identity
         self.bootstrap_only = not same_cluster(local.identity, theirs)

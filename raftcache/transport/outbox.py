@@ -1,20 +1,19 @@
-"""What waits to leave on one connection, and in which order it leaves. Sans-IO.
+"""The send queues of one peer connection, and the order in which they are written. Sans-IO.
 
-Three lanes, each bounded:
+There are three queues, each bounded:
 
-- *urgent*: heartbeats, votes, acknowledgements, pings. All of it leaves before anything else of the same write: a
-  heartbeat must never wait behind tens of MiB of appends (reliability pitfall 30: head-of-line blocking
-  by big entries starves heartbeats and elects leaders for nothing).
-- *calls*: requests and responses, which must not be dropped silently. Full: refused.
-- *bulk*: Appends, in order (an Append that overtook another would be refused by the follower as a gap). Full: dropped,
-  as a network may; Raft sends again.
+- *urgent*: heartbeats, votes, acknowledgements and pings. They are written first. A heartbeat that waits behind tens of
+  MiB of Appends (head-of-line blocking) causes needless elections.
+- *RPC*: requests and responses, which must not be dropped silently. When the queue is full, they are refused.
+- *bulk*: Appends, in order, because a follower rejects an Append that has overtaken another. When the queue is full,
+  they are dropped, and Raft sends them again.
 
 Rules of this file:
-- `take(bytes)` hands over about that much, joined once; the rest waits for the next time the socket is writable. Calls
-  and bulk take turns, so that neither starves the other;
-- at most one heartbeat per shard waits: a newer one replaces it, because its term, commit and read position are as high or higher.
-  So this lane is bounded by the number of shards;
-- bytes are counted when they come in, so that bounds hold without encoding twice.
+- `take(n)` returns about n bytes, joined once; the rest waits until the socket is writable again. The RPC and bulk
+  queues alternate, so that neither starves the other;
+- at most one heartbeat per shard and receiver is queued. A newer one replaces it, because its term, commit and read
+  position are at least as high;
+- bytes are counted when they are queued, so the limits hold without encoding twice.
 """
 
 from collections import deque
@@ -33,22 +32,27 @@ from raftcache.transport.codec import (
 from raftcache.transport.frames import FRAME_BYTES_MAX, FrameType, FrameWriter
 
 URGENT_BYTES_MAX = 1 << 20
-"""Votes, acknowledgements and read indexes: some 60 bytes each, so 17,000 of them; 16 for each of 1,024 shards."""
+"""The limit of queued votes, acknowledgements and read-index messages. At some 60 bytes each, that is 17,000 of them,
+or 16 for each of 1,024 shards.
+"""
 BULK_BYTES_MAX = 32 << 20
-"""The full windows (`raft.inflight_bytes_max` 8 MiB) of four shards that catch up at once."""
+"""The limit of queued Appends for one peer: the full windows (`raft.inflight_bytes_max`, 8 MiB) of four shards that
+catch up at once.
+"""
 RPC_BYTES_MAX = 32 << 20
-"""Requests, or responses, that wait for one peer: eight of `limits.batch_bytes_max`."""
+"""The limit of queued requests for one peer: eight times `limits.batch_bytes_max`."""
 QUANTUM_BYTES = 256 << 10
-"""What calls, or bulk, may write before it is the other's turn: 2 ms at 1 Gbit/s."""
+"""The bytes that the RPC queue or the bulk queue may write before the other one is served: 2 ms at 1 Gbit/s."""
 SECTION_BYTES_MAX = 96 << 10
-"""Everything that is urgent, and the Appends, share one frame up to here; beyond it, urgent messages must not wait for the
-checksum of a frame that takes a while to arrive. Holds the heartbeats *and* replies of 1,025 shards (80 KiB), and is below
-the smallest `limits.frame_bytes_max` (128 KiB)."""
+"""Urgent messages and Appends share one frame up to this size. Beyond it they are separated, because a frame is handled
+only when all of it has arrived. The size holds the heartbeats *and* replies of 1,025 shards (80 KiB), and is below the
+smallest `limits.frame_bytes_max` (128 KiB).
+"""
 assert SECTION_HEAD_BYTES + 1025 * (HEARTBEAT_BYTES + HEARTBEAT_REPLY_BYTES) < SECTION_BYTES_MAX
 
 
 class RpcFrame:
-    """A request or a response on its way out, as one frame."""
+    """One frame of an RPC request or response, from when it is queued until it is written."""
 
     __slots__ = ("buffers", "cancelled", "kind", "sent", "size")
 
@@ -57,13 +61,15 @@ class RpcFrame:
         self.buffers = buffers
         self.size = sum(map(len, buffers))
         self.sent = False
-        """Given to the socket: from here on the peer may have it. Set once, by `Outbox.take`."""
+        """Whether the frame was written to the socket, so that the peer may have it. `Outbox.take` sets it."""
         self.cancelled = False
-        """Its owner no longer wants it; it never leaves. Only while not handed over."""
+        """Whether the frame is to be skipped instead of written. It has no effect once the frame is sent."""
 
 
 class Outbox:
-    """The three lanes of one connection."""
+    """The bounded send queues of one peer connection. Urgent Raft messages are written first; RPC frames and Appends
+    share the remaining bandwidth.
+    """
 
     __slots__ = (
         "_bulk",
@@ -85,26 +91,30 @@ class Outbox:
         self._heartbeats: dict[tuple[ShardId, ReplicaId], bytes] = {}
         self._heartbeat_replies: dict[tuple[ShardId, ReplicaId], bytes] = {}
         self._urgent: list[bytes] = []
-        """One buffer per message."""
+        """The encoded Raft messages other than heartbeats and Appends, one buffer each."""
         self._urgent_bytes = 0
         self._control: list[tuple[FrameType, bytes]] = []
-        """PING, PONG, GOODBYE: at most a few; their sender sees to that."""
+        """The queued PING, PONG, GOODBYE and DURABLE frames. Their senders queue only a few."""
         self._rpc_frames: deque[RpcFrame] = deque()
         self._rpc_bytes = 0
         self._bulk: deque[tuple[int, list[bytes]]] = deque()
-        """(bytes, buffers) of each Append."""
+        """The size and the buffers of each queued Append."""
         self._bulk_bytes = 0
         self._bulk_bytes_max = bulk_bytes_max
         self._rpc_bytes_max = rpc_bytes_max
         self.frame_bytes_max = FRAME_BYTES_MAX
-        """The largest payload that both ends allow; set by the handshake. Nothing larger gets in."""
+        """The largest frame payload that both ends accept, as the handshake found. Larger messages are refused."""
         self.messages_too_large = 0
-        """Raft messages refused because no frame holds them: Raft would repeat them for ever, so somebody must be told."""
+        """The number of Raft messages dropped because they do not fit into a frame. Raft would resend them for ever, so
+        the link reports them.
+        """
 
     # --- In -----------------------------------------------------------------------------------------------------------
 
     def add_message(self, shard: ShardId, message: Message) -> bool:
-        """Encodes and queues. False: the lane is full or the message larger than a frame may be; it is dropped."""
+        """Encodes and queues a Raft message. Returns False, and drops it, if its queue is full or it does not fit into
+        a frame.
+        """
         if isinstance(message, Heartbeat):
             self._heartbeats[shard, message.to] = encode_heartbeat(shard, message)
             return True
@@ -117,7 +127,7 @@ class Outbox:
             self.messages_too_large += 1
             return False
         if isinstance(message, Append):
-            # One that is larger than the whole lane still passes when it is alone: a bound must not stop progress.
+            # An Append larger than the limit is still accepted into an empty queue: a limit must not stop progress.
             if self._bulk and self._bulk_bytes + size > self._bulk_bytes_max:
                 return False
             self._bulk.append((size, buffers))
@@ -137,7 +147,7 @@ class Outbox:
         self._control.append((kind, payload))
 
     def add_rpc_frame(self, call: RpcFrame) -> bool:
-        """Queues a request or response. False: the lane is full, and the caller refuses."""
+        """Queues a frame of a request or response. Returns False, without queueing it, if the RPC queue is full."""
         assert call.size <= self.frame_bytes_max, f"a call of {call.size} bytes, at most {self.frame_bytes_max}"
         if self._rpc_frames and self._rpc_bytes + call.size > self._rpc_bytes_max:
             return False
@@ -146,7 +156,7 @@ class Outbox:
         return True
 
     def clear_messages(self) -> int:
-        """Forgets the Raft messages. Returns how many there were."""
+        """Drops all queued Raft messages, and returns how many there were."""
         dropped = len(self._heartbeats) + len(self._heartbeat_replies) + len(self._urgent) + len(self._bulk)
         self._heartbeats.clear()
         self._heartbeat_replies.clear()
@@ -156,7 +166,9 @@ class Outbox:
         return dropped
 
     def clear(self) -> int:
-        """Forgets everything; calls are their owners' to answer for. Returns the number of Raft messages dropped."""
+        """Drops everything queued, and returns the number of Raft messages among it. The caller must fail the dropped
+        requests itself.
+        """
         self._control.clear()
         self._rpc_frames.clear()
         self._rpc_bytes = 0
@@ -184,7 +196,9 @@ class Outbox:
         return self._rpc_bytes
 
     def take(self, bytes_wanted: int) -> bytearray:
-        """The next bytes to write: all that is urgent, then calls and bulk by turns until `bytes_wanted` is reached."""
+        """Removes the next frames from the queues, and returns their bytes: all urgent messages, then RPC frames and
+        Appends alternately until about `bytes_wanted` is reached.
+        """
         writer = FrameWriter()
         for kind, payload in self._control:
             writer.add(kind, [payload], len(payload))
@@ -197,8 +211,9 @@ class Outbox:
         return writer.finish()
 
     def _take_urgent(self, writer: FrameWriter) -> None:
-        """Heartbeats, their replies and what else is urgent, and the Appends with them if all of it is small: the usual case,
-        one frame per flush."""
+        """Moves all heartbeats and other urgent messages into `writer`. If everything is small, the Appends join them
+        in the same frame, so a flush usually writes one frame.
+        """
         heartbeats, replies, urgent = self._heartbeats, self._heartbeat_replies, self._urgent
         beats = HEARTBEAT_BYTES * len(heartbeats) + HEARTBEAT_REPLY_BYTES * len(replies)
         everything = SECTION_HEAD_BYTES + beats + self._urgent_bytes + self._bulk_bytes
@@ -226,7 +241,9 @@ class Outbox:
         self._urgent_bytes = 0
 
     def _add_section(self, writer: FrameWriter, messages: list[bytes], count: int, size: int) -> None:
-        """One RAFT frame of `count` messages, and of the heartbeats and replies that wait; `size` counts all of it."""
+        """Adds one RAFT frame to `writer`, with all queued heartbeats and heartbeat replies, and with the `count`
+        messages whose buffers are `messages`. `size` is the payload's total size.
+        """
         heartbeats, replies = self._heartbeats, self._heartbeat_replies
         head = encode_head(heartbeats=len(heartbeats), heartbeat_replies=len(replies), messages=count)
         writer.add(FrameType.RAFT, [head, *heartbeats.values(), *replies.values(), *messages], size)
@@ -244,7 +261,9 @@ class Outbox:
             writer.add(call.kind, call.buffers, call.size)
 
     def _take_bulk(self, writer: FrameWriter) -> None:
-        """One frame of Appends: at least one, and no more once `QUANTUM_BYTES` are reached."""
+        """Moves queued Appends into `writer` as one frame: at least one, and more while they fit into
+        `QUANTUM_BYTES`.
+        """
         bulk = self._bulk
         messages: list[bytes] = []
         size, count = SECTION_HEAD_BYTES, 0

@@ -1,13 +1,13 @@
-"""Requests and responses as bytes, and the requests that wait for their answers. Sans-IO.
+"""The wire format of RPC requests and responses, and the table of requests that wait for a response. Sans-IO.
 
-    REQUEST   id u64 | kind u8 | payload          (payload: the node's business)
+    REQUEST   id u64 | RPC number u8 | payload          (`shard.rpc` defines the payloads)
     RESPONSE  id u64 | status u8 | payload
-    GOODBYE   id of the last request that will be answered u64
+    GOODBYE   id of the last request that will get a response u64
 
 Rules of this file:
-- every request ends exactly once: with its answer, or with an error whose class tells whether it may have reached the
-  peer. *Definite* only where that is certain: it was never handed to the socket, or the peer says that it did not take it.
-  Everything else is `OutcomeUnknown`;
+- every request ends exactly once, with its response or with an error. An error of the transport is *definite* only if
+  the request certainly had no effect: it was never written to the socket, or the peer says that it did not accept it.
+  Every other one is `OutcomeUnknown`;
 - callbacks are never called from inside `add`.
 """
 
@@ -35,22 +35,28 @@ _RESPONSE = struct.Struct("<QB")
 _GOODBYE = struct.Struct("<Q")
 RPC_HEADER_BYTES = _REQUEST.size
 RESPONSE_BYTES_MAX = 128 << 20
-"""Of one answer, in all its parts: the largest page of a scan that can be configured (`limits.scan_bytes_max`), twice."""
+"""The maximum size of one response, all its frames together. It is twice the largest scan page that can be configured
+(`limits.scan_bytes_max`).
+"""
 
 
 class ResponseStatus(IntEnum):
-    """What became of a request at the peer's door. The values are part of the wire format."""
+    """The status byte of a RESPONSE frame: what the receiver did with the request. The values are part of the wire
+    format.
+    """
 
     OK = 0
-    """The payload is the node's answer (which may itself say no)."""
+    """The request was served, and the payload is its response."""
     OVERLOADED = 1
-    """Not taken: too many are in flight."""
+    """The request was refused, because too many are in flight."""
     NOT_INITIALISED = 2
-    """Not taken: one of both nodes belongs to no cluster, and this is no bootstrap request."""
+    """The request was refused, because the two nodes share no cluster and it is not a bootstrap RPC."""
     TOO_LARGE = 3
-    """Carried out, but the answer has more than `RESPONSE_BYTES_MAX`, or too much waits already to be taken."""
+    """The request was served, but its response was dropped: it exceeds `RESPONSE_BYTES_MAX`, or too many responses are
+    unsent.
+    """
     PART = 4
-    """The payload is the next part of an answer that is larger than a frame; its last part comes as `OK`."""
+    """The payload is the next part of a response that is larger than a frame. The last part has the final status."""
 
 
 def encode_request(request_id: int, kind: int, payload: bytes) -> RpcFrame:
@@ -58,7 +64,9 @@ def encode_request(request_id: int, kind: int, payload: bytes) -> RpcFrame:
 
 
 def decode_request(payload: Payload) -> tuple[int, int, bytes]:
-    """(id, kind, payload). Raises: `ProtocolError`."""
+    """Returns the request id, the RPC number and the body of a REQUEST frame. Raises: `ProtocolError` if it is too
+    short.
+    """
     if len(payload) < _REQUEST.size:
         raise ProtocolError(f"a request of {len(payload)} bytes has no head")
     request_id, kind = _REQUEST.unpack_from(payload)
@@ -70,7 +78,9 @@ def encode_response(request_id: int, status: ResponseStatus, payload: bytes) -> 
 
 
 def decode_response(payload: Payload) -> tuple[int, ResponseStatus, bytes]:
-    """(id, status, payload). Raises: `ProtocolError`."""
+    """Returns the request id, the status and the body of a RESPONSE frame. Raises: `ProtocolError` if it is
+    malformed.
+    """
     if len(payload) < _RESPONSE.size:
         raise ProtocolError(f"a response of {len(payload)} bytes has no head")
     request_id, number = _RESPONSE.unpack_from(payload)
@@ -84,7 +94,9 @@ def encode_goodbye(last_request_id: int) -> bytes:
 
 
 def decode_goodbye(payload: Payload) -> int:
-    """Raises: `ProtocolError`."""
+    """Returns the id of the last request that the departing peer will respond to. Raises: `ProtocolError` if the
+    payload has the wrong size.
+    """
     if len(payload) != _GOODBYE.size:
         raise ProtocolError(f"a goodbye has {len(payload)} bytes, not {_GOODBYE.size}")
     last_request_id: int = _GOODBYE.unpack(payload)[0]
@@ -93,20 +105,24 @@ def decode_goodbye(payload: Payload) -> int:
 
 @dataclass(slots=True)
 class _InFlightRequest:
+    """A request that is queued or sent, and has no response yet."""
+
     frame: RpcFrame
     rpc_number: int
     on_reply: OnReply
     deadline_ns: int
     parts: bytearray | None = None
-    """Of its answer, what has come so far; None: nothing."""
+    """The parts of a large response that have arrived so far, or None if there are none."""
 
 
 class InFlightRequests:
-    """The requests to one peer that have not ended. Ids grow and are never used twice on a link."""
+    """The requests to one peer that wait for a response, with their callbacks and deadlines. Request ids increase and
+    are never reused on a link.
+    """
 
     def __init__(self, peer: str, *, count_max: int) -> None:
         self._peer = peer
-        """For messages: `node 17` or `10.0.0.1:7401`."""
+        """The peer's name in error messages, such as `node 17` or `the node at 10.0.0.1:7401`."""
         self._count_max = count_max
         self._waiting: dict[int, _InFlightRequest] = {}
         self._last_id = 0
@@ -115,7 +131,9 @@ class InFlightRequests:
         return len(self._waiting)
 
     def add(self, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> RpcFrame:
-        """The call to queue. Raises: `Overloaded`."""
+        """Registers a new request, and returns the frame that the caller must queue. Raises: `Overloaded` if too many
+        requests are in flight.
+        """
         if len(self._waiting) >= self._count_max:
             raise Overloaded(
                 f"{len(self._waiting)} requests to {self._peer} are in flight, the most that are allowed",
@@ -127,11 +145,17 @@ class InFlightRequests:
         return call
 
     def forget_last(self) -> None:
-        """Takes the newest request back, as if it had never been added: its queue was full."""
+        """Removes the request that was added last, without calling its callback. It is used when the send queue had no
+        space for it.
+        """
         self._waiting.pop(self._last_id)
 
     def on_response(self, payload: Payload) -> None:
-        """Raises: `ProtocolError`. An answer that nobody waits for any more (its deadline passed) is dropped."""
+        """Handles a RESPONSE frame: calls the callback of its request with the response or an error. A response that
+        arrives after the request's deadline is dropped.
+
+        Raises: `ProtocolError` if the frame is malformed, or names a request that was never sent.
+        """
         request_id, status, answer = decode_response(payload)
         if request_id > self._last_id:
             raise ProtocolError(f"{self._peer} answers request {request_id}; the last one was {self._last_id}")
@@ -168,13 +192,18 @@ class InFlightRequests:
             raise ProtocolError(f"{self._peer} answers request {request_id} with more than {RESPONSE_BYTES_MAX} bytes")
 
     def on_goodbye(self, last_request_id: int) -> None:
-        """The peer is leaving: what it has not taken, it never will."""
+        """Fails the requests after `last_request_id` with the definite error `Unavailable`: the peer is shutting down,
+        and will not serve them.
+        """
         refused = [self._waiting.pop(n) for n in list(self._waiting) if n > last_request_id]
         for waiting in refused:
             waiting.frame.cancelled = True
             waiting.on_reply(Unavailable(f"{self._peer} is shutting down and did not take the request"))
 
     def expire(self, now_ns: int) -> None:
+        """Fails the requests whose deadline has passed: with `OutcomeUnknown` if they were sent, and with
+        `DeadlineExpired` if not.
+        """
         if not self._waiting:
             return
         expired = [n for n, waiting in self._waiting.items() if waiting.deadline_ns <= now_ns]
@@ -189,7 +218,9 @@ class InFlightRequests:
                 )
 
     def fail_unsent(self, why: str) -> None:
-        """This node is shutting down: what did not leave never will; answers to the rest may still come."""
+        """Fails the requests that are not yet written to the socket, because this node is closing the link. The others
+        may still get responses.
+        """
         for number, request in list(self._waiting.items()):
             if not request.frame.sent:
                 del self._waiting[number]
@@ -197,7 +228,9 @@ class InFlightRequests:
                 request.on_reply(Unavailable(f"{self._peer} was not asked: {why}"))
 
     def fail_all(self, why: str, refusal: RaftCacheError | None = None) -> None:
-        """The connection is gone, or never was; `refusal`: the peer's own, definite one, for what did not leave."""
+        """Fails all requests, because the connection was lost or could not be made. Sent requests get `OutcomeUnknown`.
+        Unsent ones get `refusal`, the peer's reason for rejecting the handshake, or else `Unavailable`.
+        """
         waiting, self._waiting = self._waiting, {}
         for request in waiting.values():
             request.frame.cancelled = True
@@ -207,7 +240,9 @@ class InFlightRequests:
                 request.on_reply(refusal or Unavailable(f"{self._peer} is not reachable: {why}"))
 
     def fail_unsendable(self, *, frame_bytes_max: int, kinds: frozenset[int] | None) -> None:
-        """After the handshake: what this peer does not accept never leaves. `kinds`: the only ones, None for all."""
+        """Fails the unsent requests that the peer cannot accept, as its handshake has just shown: those larger than
+        `frame_bytes_max`, and, if a set of allowed RPC numbers is given, those not in it.
+        """
         for number, request in list(self._waiting.items()):
             error: RaftCacheError
             if request.frame.sent:
@@ -224,6 +259,7 @@ class InFlightRequests:
 
 
 def request_too_large(peer: str, size: int, frame_bytes_max: int) -> BatchTooLarge:
+    """Returns the error for a request of `size` bytes that does not fit into one frame."""
     return BatchTooLarge(
         f"a request of {size} bytes to {peer} is larger than a frame of {frame_bytes_max} bytes",
         metadata={"limit": "limits.frame_bytes_max", "limit_value": str(frame_bytes_max)},

@@ -1,19 +1,19 @@
-"""Snapshots on their way: one checkpoint, on a connection of its own, so that tens of GB never stand before a heartbeat.
+"""Sends and receives snapshots. Each has a connection of its own, so that tens of GB never delay a heartbeat.
 
     sender   -> HELLO (for a snapshot)
     receiver -> HELLO_REPLY, or REFUSE
     sender   -> SNAPSHOT_BEGIN   the InstallSnapshot message, size u64, digest
     sender   -> SNAPSHOT_CHUNK*  bytes
     sender   -> SNAPSHOT_END     crc32c of all chunks u32
-    receiver -> SNAPSHOT_RESULT  good u8, words        (at any time, if it is bad)
+    receiver -> SNAPSHOT_RESULT  success u8, explanation        (a failure may come at any time)
 
 Rules of this file:
-- every chunk has its frame's checksum, all together have the one of SNAPSHOT_END, and the receiver's storage compares the
-  digest with what it wrote: a snapshot is either all there or was never there;
-- a cut, at whatever byte, ends in `abort` at the receiver and in a failure at the sender; there is no resuming;
-- the sender reads ahead one chunk in a thread, waits while the socket is full, and keeps below a rate;
+- a snapshot arrives whole or not at all. Each frame has a checksum, SNAPSHOT_END has one over all chunks, and the
+  receiver's storage compares the digest with what it wrote;
+- if the connection breaks, the receiver aborts and the sender fails. A transfer is never resumed;
+- the sender reads one chunk ahead in a thread, waits while the socket is full, and keeps below a rate limit;
 - the receiver stops reading while its disk is behind;
-- one snapshot per shard and receiving replica, a few per node, in each direction.
+- there is one transfer per shard and receiving replica, and a few per node in each direction.
 """
 
 import asyncio
@@ -49,7 +49,9 @@ from raftcache.transport.handshake import (
 from raftcache.transport.local_node import LocalNode, PeerSettings
 
 _SIZE = struct.Struct("<QB")
-"""Bytes of all chunks; length of the digest, which follows."""
+"""The part of SNAPSHOT_BEGIN after the Raft message: the snapshot's size in bytes, and the length of the digest that
+follows.
+"""
 _CHECKSUM = struct.Struct("<I")
 READ_BYTES = 64 << 10
 
@@ -57,51 +59,63 @@ T = TypeVar("T")
 
 
 RateLimit = Callable[[], int]
-"""The bytes per second that a snapshot may send now, beside the node's own limit; 0: any. Asked for each chunk."""
+"""A function that returns the bytes per second that one snapshot may send now, or 0 for no limit. It is called for each
+chunk, and the node's own limit applies as well.
+"""
 
 
 class SnapshotSource(Protocol):
-    """A checkpoint to be sent."""
+    """A checkpoint that is read chunk by chunk, to be sent as a snapshot."""
 
     @property
     def size(self) -> int: ...
     @property
     def digest(self) -> bytes:
-        """Up to 255 bytes that mean something to the receiver's storage."""
+        """The checkpoint's digest, of up to 255 bytes, with which the receiver's storage verifies it."""
         ...
 
     def chunk(self) -> bytes:
-        """The next bytes, empty at the end. Called in a thread, never twice at a time, never after the transfer's end."""
+        """Returns the next bytes of the checkpoint, or empty bytes at its end. It is called in a thread, never
+        concurrently, and never after the transfer has ended.
+        """
         ...
 
 
 class SnapshotSink(Protocol):
-    """A checkpoint being received. All of it is called on the loop."""
+    """The destination of a snapshot that is being received. All its methods are called on the event loop."""
 
     def add(self, chunk: bytes) -> None:
-        """Raises: `RaftCacheError` where it cannot be taken; it is aborted then."""
+        """Stores the next chunk of the snapshot. Raises: `RaftCacheError` if it cannot; the transfer is then
+        aborted.
+        """
         ...
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """Whether the sender should wait for the disk. If so, `resume` is called when it may go on."""
+        """Returns whether the disk lags so far that the transfer should pause. If so, `resume` is called when it may
+        continue.
+        """
         ...
 
     def finish(self, done: Callable[[bool], None]) -> None:
-        """All bytes are there. `done` says, now or later, whether the snapshot is good."""
+        """Verifies the snapshot after its last chunk, and calls `done`, now or later, with whether it is intact and
+        stored.
+        """
         ...
 
     def abort(self) -> None:
-        """The rest will not come. Not called after `finish`."""
+        """Discards the partly received snapshot. It is not called after `finish`."""
         ...
 
 
 class BeginSnapshot(Protocol):
-    """Offers a snapshot to the node."""
+    """The function that the transport calls when a snapshot starts to arrive, to get the sink for its chunks."""
 
     def __call__(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
     ) -> SnapshotSink:
-        """Raises: `RaftCacheError` where it is not wanted; the sender is told."""
+        """Returns the sink for an incoming snapshot. Raises: `RaftCacheError` if the snapshot is not wanted; the sender
+        gets the message.
+        """
         ...
 
 
@@ -113,7 +127,9 @@ def encode_begin(shard: ShardId, message: InstallSnapshot, *, size: int, digest:
 
 
 def decode_begin(payload: bytes) -> tuple[ShardId, InstallSnapshot, int, bytes]:
-    """(shard, message, size, digest). Raises: `ProtocolError`."""
+    """Returns the shard, the Raft message, the snapshot's size and its digest from a SNAPSHOT_BEGIN frame. Raises:
+    `ProtocolError` if it is malformed.
+    """
     shard, message, position = decode_message(payload, 0)
     if not isinstance(message, InstallSnapshot):
         raise ProtocolError(f"a snapshot begins with a {type(message).__name__}")
@@ -130,7 +146,7 @@ def decode_begin(payload: bytes) -> tuple[ShardId, InstallSnapshot, int, bytes]:
 
 
 class IncomingSnapshots:
-    """The snapshots that this node receives now."""
+    """The snapshots that this node is receiving: at most `count_max`, and one per replica."""
 
     def __init__(self, begin: BeginSnapshot, *, count_max: int) -> None:
         self._begin = begin
@@ -144,11 +160,16 @@ class IncomingSnapshots:
     def begin(
         self, stream: "SnapshotReceiver", shard: ShardId, message: InstallSnapshot, size: int, digest: bytes
     ) -> SnapshotSink:
-        """Raises: `RaftCacheError`."""
+        """Registers a new transfer, and returns the sink for its chunks. An older transfer to the same replica is
+        aborted.
+
+        Raises: `Overloaded` if too many snapshots are being received; another `RaftCacheError` if the node does not
+        want this one.
+        """
         key = shard, message.to
         older = self._streams.get(key)
         if older is not None:
-            # Its sender lost patience or leadership; were it alive, it would not have been replaced.
+            # The older sender has timed out or lost its leadership; otherwise there would be no newer snapshot.
             older.fail(f"a newer snapshot of shard {shard} for replica {message.to} began")
         if not self.has_capacity:
             raise Overloaded("this node receives as many snapshots as it may")
@@ -161,22 +182,26 @@ class IncomingSnapshots:
 
 
 class SnapshotReceiver:
-    """One snapshot connection, seen from the receiver."""
+    """The receiving end of one snapshot transfer. It checks the frames, passes the chunks to a `SnapshotSink`, and
+    sends the result.
+    """
 
     def __init__(self, owner: IncomingSnapshots, node: NodeId, connection: PeerConnection) -> None:
         self.node = node
         self._owner = owner
         self._connection = connection
         self._sink: SnapshotSink | None = None
-        """Set between BEGIN and END: whom to `abort`."""
+        """The sink for the chunks, from SNAPSHOT_BEGIN until SNAPSHOT_END; otherwise None."""
         self._bytes_left = 0
-        """Bytes that are still to come."""
+        """The number of announced bytes that have not arrived yet."""
         self._checksum = 0
         self._verifying = False
-        """All is there; the sink has the word."""
+        """Whether all bytes have arrived, and the sink is verifying them."""
 
     def on_frame(self, kind: FrameType, payload: bytes) -> None:
-        """Raises: `ProtocolError`."""
+        """Handles a SNAPSHOT_BEGIN, SNAPSHOT_CHUNK or SNAPSHOT_END frame. Raises: `ProtocolError` if it is malformed or
+        out of order.
+        """
         if self._verifying:
             raise ProtocolError(f"node {self.node} sent a {kind.name} frame after the snapshot's end")
         match kind:
@@ -237,13 +262,15 @@ class SnapshotReceiver:
         self._connection.close()
 
     def fail(self, why: str) -> None:
-        """Tells the sender and ends."""
+        """Aborts the transfer: sends the reason `why` to the sender, closes the connection, and discards what was
+        received.
+        """
         self._connection.write_frame(FrameType.SNAPSHOT_RESULT, b"\0" + why.encode()[:1024])
         self._connection.close()
         self._abort_sink()
 
     def on_disconnected(self, error: RaftCacheError | OSError | None) -> None:
-        """The connection is gone. What is being verified goes on: it is all there."""
+        """Discards an incomplete snapshot, because its connection has closed. A complete snapshot is still verified."""
         self._abort_sink()
 
     def _abort_sink(self) -> None:
@@ -254,7 +281,9 @@ class SnapshotReceiver:
             sink.abort()
 
     def timeout_ms(self, settings: PeerSettings) -> int:
-        """How long the sender may be silent: while we verify, it has nothing to say."""
+        """Returns how long the sender may be silent before the connection is closed. That is longer during
+        verification, when the sender has nothing to send.
+        """
         return settings.snapshot_verify_ms if self._verifying else settings.snapshot_stall_ms
 
 
@@ -262,21 +291,23 @@ class SnapshotReceiver:
 
 
 CONNECT_FAILURE_MEMORY_NS = 15_000_000_000
-"""For how long a connection that got no answer counts against its node. While a follower needs a snapshot, Raft tries far more often."""
+"""For how long a snapshot connection that got no reply marks its node as dropping connections. While a follower needs a
+snapshot, Raft retries far more often.
+"""
 
 
 class OutgoingSnapshots:
-    """The snapshots that this node sends now."""
+    """The snapshots that this node is sending, each in a task of its own."""
 
     def __init__(self, local: LocalNode, address_of: Callable[[NodeId], Address | None]) -> None:
         self._local = local
         self._address_of = address_of
         self._tasks: dict[tuple[ShardId, ReplicaId], asyncio.Task[None]] = {}
         self._connect_failed_ns: dict[NodeId, int] = {}
-        """When the newest connection to each node failed, if the node never answered on it."""
+        """For each node whose last snapshot connection got no handshake reply, the time of that failure."""
 
     def connect_failed_recently(self, node: NodeId) -> bool:
-        """Returns whether the newest connection for a snapshot to `node` has recently failed without any answer."""
+        """Returns whether the last snapshot connection to `node` has recently failed without any handshake reply."""
         failed_ns = self._connect_failed_ns.get(node)
         return failed_ns is not None and self._local.clock.monotonic_ns() - failed_ns < CONNECT_FAILURE_MEMORY_NS
 
@@ -289,7 +320,9 @@ class OutgoingSnapshots:
         on_done: Callable[[bool], None],
         pace: RateLimit | None,
     ) -> None:
-        """Begins to send. `on_done` is called once, later, on the loop; the source is not used after that."""
+        """Starts sending a snapshot, unless too many transfers are running. `on_done` is called once, later, on the
+        event loop, with whether it succeeded. `source` is not used after that.
+        """
         key = shard, message.to
         if key in self._tasks or len(self._tasks) >= self._local.settings.snapshots_out_max:
             self._local.report("snapshot_deferred", peer=node, shard=shard, error="too many snapshots are on their way")
@@ -349,12 +382,13 @@ async def send_snapshot(
     pace: RateLimit | None = None,
     on_answer: Callable[[], None] = lambda: None,
 ) -> None:
-    """Sends one snapshot and waits for the receiver's word. Cancelling it cuts the connection.
+    """Sends one snapshot on a new connection, and waits until the receiver has verified it. Cancelling the call drops
+    the connection.
 
-    `on_answer` is called when the receiver has answered the introduction, even with a refusal.
+    `on_handshake` is called when the receiver has replied to the HELLO, even with a refusal.
 
-    Raises: `RaftCacheError` (refused, damaged), `OSError`, `TimeoutError`. The receiver then has nothing; but where the
-    last byte was sent, it may have all of it.
+    Raises: `RaftCacheError` if the snapshot is refused or arrives damaged; `OSError`; `TimeoutError`. The receiver then
+    has nothing, unless the last byte was sent: in that case it may have all of it.
     """
     settings = local.settings
     timeout_s = settings.dial_timeout_ms / 1000
@@ -376,7 +410,7 @@ async def send_snapshot(
             frame_bytes_max = _check_handshake_frame(local, node, *greeting)
         _write(writer, FrameType.SNAPSHOT_BEGIN, encode_begin(shard, message, size=source.size, digest=source.digest))
         async with asyncio.TaskGroup() as group:
-            # The receiver may say no at any time; whichever of the two fails, ends both.
+            # The receiver may refuse at any time. If either the sending or the waiting fails, both end.
             result = group.create_task(_await_result(frames), name=f"snapshot-result-{shard}")
             await _send_chunks(local, writer, source, frame_bytes_max, pace)
             async with asyncio.timeout(settings.snapshot_verify_ms / 1000):
@@ -402,14 +436,16 @@ def _write(writer: asyncio.StreamWriter, kind: FrameType, payload: bytes) -> Non
 
 
 class _FrameReader:
-    """The receiver's frames, which are few."""
+    """Reads the few frames that the receiver of a snapshot sends back."""
 
     def __init__(self, reader: asyncio.StreamReader) -> None:
         self._reader = reader
         self._parser = FrameParser(READ_BYTES)
 
     async def next_frame(self) -> tuple[FrameType, bytes]:
-        """Raises: `ProtocolError`, `Unavailable` at the end of the stream, `OSError`."""
+        """Waits for the next frame, and returns its type and payload. Raises: `ProtocolError` if it is damaged;
+        `Unavailable` if the connection was closed; `OSError`.
+        """
         while (frame := self._parser.next_frame()) is None:
             data = await self._reader.read(READ_BYTES)
             if not data:
@@ -419,7 +455,11 @@ class _FrameReader:
 
 
 def _check_handshake_frame(local: LocalNode, node: NodeId, kind: FrameType, payload: bytes) -> int:
-    """Returns the largest payload that the receiver accepts. Raises: `RaftCacheError`."""
+    """Checks the receiver's reply to the HELLO of a snapshot connection, and returns the largest frame payload that
+    both ends accept.
+
+    Raises: `RaftCacheError` if the receiver refused, or is not the expected node of this cluster.
+    """
     if kind is FrameType.REFUSE:
         raise decode_refusal(payload).as_error()
     if kind is not FrameType.HELLO_REPLY:
@@ -444,7 +484,7 @@ async def _await_result(frames: _FrameReader) -> None:
 async def _send_chunks(
     local: LocalNode, writer: asyncio.StreamWriter, source: SnapshotSource, frame_bytes_max: int, pace: RateLimit | None
 ) -> None:
-    """All chunks, then the end."""
+    """Sends all chunks of `source` within the rate limits, then the SNAPSHOT_END frame with their checksum."""
     loop = asyncio.get_running_loop()
     settings, clock = local.settings, local.clock
     due_ns = clock.monotonic_ns()
@@ -462,18 +502,20 @@ async def _send_chunks(
             limits = [rate for rate in (settings.snapshot_bytes_per_second_max, pace() if pace else 0) if rate]
             if limits:
                 now_ns = clock.monotonic_ns()
-                # Only a second is made up for, or a limit that is lowered would take effect late.
+                # Carry over at most one second of unused rate; otherwise a lowered limit would take effect late.
                 due_ns = max(due_ns, now_ns - NS_PER_SECOND) + len(chunk) * NS_PER_SECOND // min(limits)
                 if due_ns > now_ns:
                     await asyncio.sleep((due_ns - now_ns) / NS_PER_SECOND)
         finally:
-            # Whatever happens, the thread is done with the source before anybody closes it.
+            # Wait for the reading thread in any case, so that the source is not closed while it is in use.
             chunk = await _await_uninterrupted(following)
     _write(writer, FrameType.SNAPSHOT_END, _CHECKSUM.pack(checksum))
 
 
 async def _await_uninterrupted(future: "asyncio.Future[T]") -> T:
-    """The future's result; a cancellation waits for the future's end first."""
+    """Returns the result of `future`. If the caller is cancelled, it still waits for the future before it passes the
+    cancellation on.
+    """
     try:
         return await asyncio.shield(future)
     except asyncio.CancelledError:

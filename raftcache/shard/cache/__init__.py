@@ -1,1 +1,17 @@
-"""What makes a shard a cache: expiry, eviction and the removal of dropped namespaces."""
+"""What makes a shard a cache: keys expire, keys are evicted, and dropped namespaces are removed.
+
+The shard's leader decides, and names the keys in a log entry. So all replicas remove the same keys, and no later leader
+brings one back. For expiry, every entry of commands carries the *shard time* at which it was proposed, and a key is
+expired once an entry with its expiry time is applied.
+
+- `expiry`: proposes the removal of expired keys, and the renewal of sliding TTLs.
+- `clock_sync`: a new leader polls the voters' clocks before it continues the shard time.
+- `eviction`: proposes victims for namespaces that exceed their quota.
+- `eviction_warmup`: fills a new LRU or LFU order, from another replica or from the stored records.
+- `read_gossip`: tells the other replicas which keys were read, so that reads count as use without a log entry.
+- `namespace_gc`: proposes the removal of the keys of dropped namespaces.
+- `namespace_usage`: reports each namespace's size and hit counts, for quota allocation and statistics.
+
+The eviction order lives in memory on every replica, and is not part of the replicated state. Redis samples keys
+instead, which needs the time of last use in each record; here that would turn every read into a write.
+"""

@@ -1,14 +1,21 @@
-"""A new leader settles the shard's time with the voters before it proposes a command, and learns the time of day from them.
+"""A new leader polls the voters' clocks before it proposes a command, to continue the shard time and to learn the time
+of day.
 
-    some voter has been running since a leader told the time     the most advanced estimate counts (`shard_clock`)
-    such voters lag behind the log                               the wall clocks count, as far as one of them has counted too
-    none has: all of them were down                              time jumps by what their wall clocks say has passed
+The *shard time* is the clock by which keys expire. Entries carry it, and between entries each replica estimates it with
+its monotonic clock (`ShardClock`). A new leader continues it in one of three ways:
 
-Wall clocks decide nothing else but the TTL of a key that is to live until a time of day. Nobody's own counts: the lower median of a
-majority is the *earliest* that it can be, and the upper median the *latest*. An outage lasted from the latest time of the last entry
-to the earliest time now. So wrong clocks expire nothing early, unless they are most of those that answer.
+    a voter has been running since it last got the time from a leader      the most advanced estimate counts
+    such voters exist, but their logs lag                                   the wall clocks count, up to what one of them has measured
+    all voters were down                                                    the time jumps by the outage, as the wall clocks measure it
 
-Caveat: a voter that runs but does not answer counts as down.
+Wall clocks decide nothing else, except the TTL of a key that is to live until a time of day. No single clock counts:
+the lower median of a majority is the *earliest* that the time can be, and the upper median the *latest*. An outage
+lasted from the latest time of the last entry to the earliest time now. So wrong clocks expire nothing early, unless
+they are most of those that respond.
+
+The shard time is not steered towards the wall clocks, because a majority of wrong clocks would then shorten every TTL.
+
+Caveat: a voter that runs but does not respond counts as down.
 """
 
 import struct
@@ -27,11 +34,17 @@ from raftcache.shard.rpc.kinds import KIND_TIME
 from raftcache.shard.settings import MS
 
 POLL_EVERY_NS: Final = 10_000 * MS
-"""Wall clocks that were set count after this time."""
+"""The interval at which a leader polls the voters' clocks again. A wall clock that was set takes effect after this
+time.
+"""
 CLOCKS_AGREE_MS: Final = 1_000
-"""If the first majority's clocks are closer than this, nobody waits for the other voters."""
+"""If the wall clocks of the first majority to respond are closer than this, the leader does not wait for the other
+voters.
+"""
 ESTIMATES_AGREE_MS: Final = 100
-"""So far a voter's estimate may stray while its shard sleeps. Clocks that differ by 50 ppm cost two entries an hour."""
+"""How far a voter's estimate of the shard time may drift while the shard is quiesced. Clocks that differ by 50 ppm cost
+two entries an hour.
+"""
 
 _QUESTION = struct.Struct("<Q")
 """Replica."""
@@ -41,23 +54,29 @@ _ANSWER = struct.Struct("<qQQQ")
 
 @dataclass(slots=True)
 class ClockPoll:
-    """One round of questions. Times are kept as offsets from this node's monotonic clock, so that they do not age."""
+    """One round in which a leader reads the clocks of its voters. Times are stored as offsets from this node's
+    monotonic clock, so that they stay valid as time passes.
+    """
 
     term: Term
     began_ns: int
     waiting: set[ReplicaId] = field(default_factory=set)
-    """Voters whose answer is on its way."""
+    """The voters whose response is outstanding."""
     walls_ms: dict[ReplicaId, int] = field(default_factory=dict)
+    """The wall clock of each voter that has responded."""
     estimates_ms: list[int] = field(default_factory=list)
+    """The shard time as estimated by each voter whose log has reached the leader's term."""
     counted_ms: list[int] = field(default_factory=list)
-    """Of the voters that have been running since a leader told the time."""
+    """The shard time as measured by each voter that has been running since it last got the time from a leader."""
     has_continuous_estimate: bool = False
-    """One of them has missed no entry, so its estimate lacks no time."""
+    """Whether such a running voter has also missed no entry, so that its estimate includes all time that has passed."""
     done: bool = False
 
 
 class ClockSync:
-    """See the module. One per node; everything runs on the loop."""
+    """Polls the clocks of the voters of each shard that this node leads. The results set the shard time, by which keys
+    expire, at the start of a term, and keep the leader's time of day current.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue) -> None:
         self._env = env
@@ -69,7 +88,9 @@ class ClockSync:
         self._tended_every_ns = (VISIT_QUIESCED_EVERY_TICKS - 1) * env.settings.tick_ns
 
     def tick(self) -> None:
-        """Asks again where answers are missing or old."""
+        """Starts a new poll for each leader whose last one is old, and repeats the failed requests of unfinished
+        polls.
+        """
         now_ns = self._clock.monotonic_ns()
         for replica in self._registry.to_visit():
             poll = self._polls.pop(replica.shard, None)
@@ -86,7 +107,9 @@ class ClockSync:
                 self._poll_voters(replica, poll)
 
     def begin(self, replica: Replica) -> None:
-        """Asks the voters, once the leader has applied all entries of earlier terms. A majority has appended them by then."""
+        """Starts a poll of the voters' clocks, unless this term already has one. It does nothing until the leader has
+        applied an entry of its own term, because only then a majority has all earlier entries.
+        """
         machine, term, poll = replica.machine, replica.raft.term, self._polls.get(replica.shard)
         if machine is None or machine.applied_term != term or (poll is not None and poll.term == term):
             return
@@ -102,6 +125,7 @@ class ClockSync:
         return _ANSWER.pack(self._clock.wall_ms(), time.now_ms(now_ns), time.log_term, time.leader_time_ms(now_ns))
 
     def _poll_voters(self, replica: Replica, poll: ClockPoll) -> None:
+        """Requests the clocks of the voters that have not responded and have no request in flight."""
         voters = [
             each for each in replica.raft.configuration.voters if each not in poll.walls_ms and each not in poll.waiting
         ]
@@ -126,7 +150,7 @@ class ClockSync:
             poll.walls_ms[voter] = wall_ms - now_ms
             if counted_ms:
                 poll.counted_ms.append(counted_ms - now_ms)
-            # An estimate is never ahead of its own log, and this voter's has all commands of the leader's.
+            # An estimate is never ahead of its own log, and this voter's log has all commands of the leader's.
             if log_term == poll.term:
                 poll.estimates_ms.append(estimate_ms - now_ms)
                 poll.has_continuous_estimate = poll.has_continuous_estimate or 0 < counted_ms <= estimate_ms
@@ -136,13 +160,19 @@ class ClockSync:
             self._maybe_finish(replica, poll, wait_for_all=True)
 
     def _check_estimate(self, replica: Replica, poll: ClockPoll, estimate_ms: int) -> None:
-        """Only an entry corrects a voter's estimate, and only a leader that is awake proposes one for that (`expiry`)."""
+        """Unquiesces the leader if a voter's estimate of the shard time has drifted too far. Only an entry corrects the
+        estimate, and only an active leader proposes one for that (`expiry`).
+        """
         lo_ms = replica.clock.now_ms(poll.began_ns) - ESTIMATES_AGREE_MS
         hi_ms = replica.clock.now_ms(self._clock.monotonic_ns()) + ESTIMATES_AGREE_MS
         if replica.machine is not None and replica.machine.expiring and not lo_ms <= estimate_ms < hi_ms:
             replica.unquiesce()
 
     def _maybe_finish(self, replica: Replica, poll: ClockPoll, *, wait_for_all: bool) -> None:
+        """Finishes the poll once a majority has responded: sets the time of day, and in a new term the shard time. With
+        `wait_for_all` it also waits for outstanding voters, unless the leader has kept the time itself and the wall
+        clocks agree.
+        """
         walls_ms, time, now_ns = list(poll.walls_ms.values()), replica.clock, self._clock.monotonic_ns()
         if 2 * len(walls_ms) <= len(replica.raft.configuration.voters):
             return
@@ -150,12 +180,15 @@ class ClockSync:
         if wait_for_all and poll.waiting and not certain:
             return
         poll.done = True
-        # An answer was on its way for as long as the poll took, at most.
+        # A response was under way for at most as long as the poll took.
         time.day_offsets_ms = median_low(walls_ms), median_high(walls_ms) + (now_ns - poll.began_ns) // MS + 1
         if time.synced_term != poll.term:
             self._set_shard_time(replica, poll, now_ns)
 
     def _set_shard_time(self, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
+        """Sets the shard time at which a new leader continues: the highest estimate among the voters, or, if no voter
+        has kept the time, the time of the last entry plus the outage.
+        """
         machine, time = replica.machine, replica.clock
         assert machine is not None, f"replica {replica.replica_id} leads without a state"
         time_ms = max([time.now_ms(now_ns), *[now_ns // MS + offset_ms for offset_ms in poll.estimates_ms]])

@@ -1,13 +1,15 @@
-"""A leader proposes victims for each namespace that is beyond its share: expired keys first, then those of the policy.
+"""A leader proposes victims for each namespace that exceeds its *share*, the part of its quota that this shard may use.
+Expired keys go first, then those that the eviction policy chooses.
 
-    writes ──apply──► excess ──► Evict, at the head of the next entry that clients' writes need anyway; else at the next tick
+    writes ──apply──► excess ──► Evict, at the head of the next entry that client writes need anyway, or at the next tick
 
 Rules of this file:
-- one `Evict` is in flight for each namespace of a shard;
-- clients cannot outrun it. When a namespace has grown by more than the `SLACK`, the shard proposes nothing else until it is back.
-  So the overshoot is at most the slack and the entries in flight;
-- a share that was lowered holds up nobody: growth counts from the least that was held since, and the rest goes in small entries;
-- without room in the log nothing is proposed.
+- one `Evict` is in flight per shard and namespace;
+- clients cannot outrun eviction. When a namespace has grown by more than `SLACK_KEYS` or `SLACK_BYTES`, the shard
+  proposes nothing else until it has shrunk. So the overshoot is at most that slack plus the entries in flight;
+- lowering a share stalls no write: growth counts from the lowest usage since then, and the backlog goes in small
+  entries;
+- nothing is proposed while the log has no free space.
 """
 
 from dataclasses import dataclass
@@ -30,40 +32,51 @@ from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
 
 SLACK_KEYS: Final = 4096
+"""A shard's writes stall when a namespace has grown this many keys beyond its share."""
 SLACK_BYTES: Final = 4 << 20
-"""More than arrives during one round of eviction, unless clients fill whole entries."""
+"""A shard's writes stall when a namespace has grown this many bytes beyond its share. It is more than arrives during
+one round of eviction, unless clients fill whole entries.
+"""
 VICTIMS_MAX: Final = 2048
-"""Of one entry. With the longest keys that is less than a megabyte."""
+"""The most victims in one `Evict`. With the longest keys, that is less than a megabyte."""
 VICTIMS_BYTES_MAX: Final = 4 << 20
-"""Each victim's record is read and verified."""
+"""The most record bytes that one `Evict` removes. Each victim's record is read and verified."""
 VICTIMS_MIN: Final = 32
-"""Fewer wait for the tick, unless they are a hundredth of the share: a command costs as much as several victims."""
+"""A smaller excess of keys waits for the next tick, unless it is a hundredth of the share: a command costs as much as
+several victims.
+"""
 BACKLOG_VICTIMS: Final = 128
-"""Of one entry, beyond those that make up for growth: a millisecond for each replica."""
+"""The most victims in one `Evict` beyond those that make up for new growth. They take each replica a millisecond."""
 LEARNED_PER_VICTIM: Final = 4
-"""A ranking that is not complete gives up the worst one of so many keys that it has learned. Writes wait for that until the
-next tick only: the replica that it copies from may be slow or gone."""
+"""While an eviction order is still warming up, it yields one victim for this many keys that it has taken in. Writes
+wait for that only until the next tick, because the replica that it copies from may be slow or gone.
+"""
 
 
 @dataclass(slots=True)
 class EvictionProgress:
-    """Of one namespace of a shard, during one term of its leader."""
+    """The state of eviction for one namespace of one shard, during one term of its leader."""
 
     term: Term
     base_keys: int = UNLIMITED
+    """The number of keys from which growth is counted: the share, or the lowest usage while the share was exceeded."""
     base_bytes: int = UNLIMITED
-    """Growth counts from here: the share, or the least that was held while it was exceeded."""
+    """The number of bytes from which growth is counted: the share, or the lowest usage while the share was exceeded."""
     in_flight: bool = False
     failed: bool = False
-    """The next `Evict` waits for the tick: tried at once, it might be refused in a busy loop."""
+    """Whether the last `Evict` failed. The next one then waits for a tick, to avoid a busy loop."""
     evict_again: bool = False
-    """The next `Evict` waits for no write and no tick: the last one could not take all, or no writes are coming."""
+    """Whether the next `Evict` is due without waiting for a write or a tick: the last one did not cover the excess, or
+    no writes are queued.
+    """
     lacked_victims: bool = False
-    """The last one had too few victims."""
+    """Whether the last `Evict` found fewer victims than it needed."""
 
 
 class Evictor:
-    """See the module. One per node; everything runs on the loop."""
+    """Proposes evictions in the shards that this node leads, for namespaces that exceed their share of a quota. It
+    stalls a shard's writes when eviction falls behind.
+    """
 
     def __init__(
         self,
@@ -77,7 +90,7 @@ class Evictor:
         self.warmup = EvictionWarmup(env, registry, lifecycle, learned=ready_queue.add)
         self.read_gossip = ReadGossip(env, registry)
         self.stalls = 0
-        """How often the writes of a shard had to wait. A metric."""
+        """How often a shard's writes were stalled for eviction; exported as a metric."""
         self._registry = registry
         self._ready_queue = ready_queue
         self._space = space
@@ -86,7 +99,9 @@ class Evictor:
         self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
     def tick(self) -> None:
-        """Evicts what no write has taken along."""
+        """Proposes the evictions that no client write has triggered, and does the periodic work of warm-up and read
+        gossip.
+        """
         self.warmup.tick()
         self.read_gossip.tick()
         self._progress = {name: each for name, each in self._progress.items() if self._is_evicting(*name)}
@@ -104,16 +119,21 @@ class Evictor:
                     self._lifecycle.on_error(replica, error)
 
     def _is_evicting(self, replica: Replica, namespace: int) -> bool:
+        """Returns whether `replica` is still a leader on this node, and the namespace has an eviction policy."""
         here = replica.is_leader and self._registry.replicas.get(replica.replica_id) is replica
         return here and replica.machine is not None and namespace in replica.machine.namespaces.evicting
 
     def on_reads_served(self, replica: Replica) -> None:
-        """The replica has served reads."""
+        """Passes the keys that the replica has just read to the read gossip, so that the other replicas count them as
+        used.
+        """
         if replica.machine is not None and replica.machine.table.hits:
             self.read_gossip.collect(replica, replica.machine)
 
     def propose(self, replica: Replica, *, at_once: bool = False) -> None:
-        """Before the replica proposes its writes: puts what is to be evicted in front of them, and says whether they must wait."""
+        """Queues the evictions that are due ahead of the leader's client writes, and stalls or releases those writes.
+        With `at_once`, a small excess does not wait for a write to go along with.
+        """
         machine, behind = replica.machine, False
         if machine is not None and machine.namespaces.evicting and replica.is_clock_synced:
             for namespace in machine.namespaces.evicting:
@@ -129,7 +149,9 @@ class Evictor:
     def _maybe_evict(
         self, replica: Replica, table: KeyTable, namespace: int, progress: EvictionProgress, *, at_once: bool
     ) -> bool:
-        """Proposes an `Evict` if one is due. Returns whether other writes must wait."""
+        """Proposes an `Evict` for one namespace if one is due. Returns whether eviction is so far behind that other
+        writes must wait.
+        """
         namespaces = table.namespaces
         share, used = namespaces.shares[namespace], namespaces.usage(namespace)
         exhausted = namespaces.stats[namespace].exhausted
@@ -169,9 +191,13 @@ class Evictor:
 
 
 def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool) -> tuple[list[bytes], bool]:
-    """The next `most` victims at most, and whether they were chosen from all keys. Raises: `Corruption`, `StateLost`."""
+    """Returns up to `most` keys to evict, expired ones first, and whether they were chosen from all keys of the
+    namespace. With `urgent`, an eviction order that is still warming up yields as many as it can.
+
+    Raises: `Corruption` or `StateLost` if the state is damaged.
+    """
     if not table.expiries.complete:
-        # Faster than by the ticks alone: writes may be waiting.
+        # Build the index faster than the ticks alone do, because writes may be waiting.
         table.expiries.extend()
     if table.namespaces.evicting[namespace] is Eviction.TTL:
         return table.expiries.evictable(namespace, UNLIMITED, most), table.expiries.complete

@@ -1,14 +1,15 @@
-"""Every replica has a `EvictionPolicy` for each namespace that evicts by use, so a new leader goes on where the old one stood.
+"""Warms up a replica's eviction order, so that any replica can take over as leader and evict the right keys.
 
-A new ranking lacks the keys that are there already: after a restart, after a snapshot, or when a policy is switched on. It learns them:
+Every replica keeps an `EvictionPolicy` in memory for each LRU or LFU namespace. After a restart, a snapshot or a change
+of policy, it lacks the keys that are already stored. It gets them from two sources:
 
-    1. from a replica whose ranking is complete      order and frequencies, the next victims first
-    2. from the records                              whatever is left, by the time of its last write
+    1. a replica whose order is complete      order and frequencies, the next victims first
+    2. the stored records                     all remaining keys, by the time of their last write
 
 Rules of this file:
-- a ranking begins when its replica has caught up. Old entries that are applied again would pass for recent use;
-- a node takes one step of about a millisecond at a time, with I/O in between, and its rankings take turns;
-- another replica's word decides the order only: each key is looked up here.
+- an order is created only when its replica has caught up, because replayed entries would look like recent use;
+- a node takes one step of about a millisecond at a time, with I/O in between, round-robin over its orders;
+- another replica decides only the order: each key that it names is looked up here.
 """
 
 from collections import deque
@@ -35,10 +36,11 @@ from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import Eviction
 
 STEP_KEYS: Final = 256
+"""The most keys in one warm-up step, and in one page for another replica."""
 STEP_BYTES: Final = 2 << 20
-"""Of the records that one step reads."""
+"""The most record bytes that one warm-up step reads."""
 EXPORT_IDLE_NS: Final = 30_000 * MS
-"""A copy that nobody has continued for so long is given up."""
+"""An export of an eviction order is dropped when the other node has requested no page for this long."""
 
 _POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {
     Eviction.LRU: EvictionPolicy,
@@ -51,52 +53,64 @@ _MORE: Final = b"\1"
 
 @dataclass(slots=True)
 class WarmupTask:
-    """Of one ranking that is not complete."""
+    """The progress of filling one replica's eviction order, for one namespace, with the keys that are already
+    stored.
+    """
 
     replica: Replica
     table: KeyTable
     namespace: int
     ranking: EvictionPolicy
     revision: int
-    """The shard's when it began."""
+    """The shard's revision when the warm-up began."""
     sources: list[tuple[ReplicaId, NodeId]]
-    """Who is still to be asked; the first one now."""
+    """The replicas, with their nodes, from which the order may still be copied. The first one is being used."""
     received: deque[tuple[bytes, int]]
-    """Keys and their merits, still to be looked up."""
+    """The keys received from a source, with their frequency scores, that are not yet looked up here."""
     copying: bool = False
-    """Whether the first source has answered with keys."""
+    """Whether the first source has already sent a page of keys."""
     next_key: bytes = b""
-    """Of the records."""
+    """The key at which the scan of the stored records continues."""
 
 
 class EvictionWarmup:
-    """See the module. One per node; everything runs on the loop."""
+    """Creates the LRU and LFU eviction orders of this node's replicas, and fills them in the background with the keys
+    that are already stored. It also serves complete orders to other nodes.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, learned: Callable[[Replica], None]
     ) -> None:
-        """`learned` is told when a replica knows more victims."""
+        """The callback is called with a replica whenever its eviction order has gained keys, and so may have more
+        victims.
+        """
         self._env = env
         self._registry = registry
         self._lifecycle = lifecycle
         self._on_progress = learned
         self._tasks: deque[WarmupTask] = deque()
-        """Invariant: if there are any, one step or one question is under way for the first."""
+        """The unfinished warm-ups, served round-robin.
+        Invariant: if there are any, one step or one request is under way for the first.
+        """
         self._exports: dict[tuple[NodeId, EvictionPolicy], tuple[Iterator[bytes], int]] = {}
-        """Copies that other nodes take, and when each was last continued."""
+        """For each node and order that it is copying from here: the iterator over the remaining keys, and the time of
+        its last request.
+        """
 
     def tick(self) -> None:
-        """Forgets copies that were given up."""
+        """Drops the exports that other nodes have stopped reading."""
         if self._exports:
             since_ns = self._env.clock.monotonic_ns() - EXPORT_IDLE_NS
             self._exports = {name: walk for name, walk in self._exports.items() if walk[1] > since_ns}
 
     def close(self) -> None:
-        """Ends the steps."""
+        """Cancels all warm-ups."""
         self._tasks.clear()
 
     def sync_policies(self, replica: Replica, table: KeyTable) -> None:
-        """Gives the replica the rankings that its namespaces ask for, in the sizes of their shares."""
+        """Creates, drops and resizes the replica's eviction orders, so that they match the policies and shares of its
+        namespaces. A new order starts to warm up.
+        """
         namespaces, rankings = table.namespaces, table.eviction_policies
         wanted = {
             number: _POLICY_CLASSES[policy]
@@ -112,7 +126,7 @@ class EvictionWarmup:
             if number in rankings:
                 rankings[number].resize(namespaces.capacity(number), held=namespaces.usage(number).keys)
 
-    # --- Learning -----------------------------------------------------------------------------------------------------
+    # --- Warming up ---------------------------------------------------------------------------------------------------
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
         ranking = table.eviction_policies[namespace]
@@ -124,12 +138,14 @@ class EvictionWarmup:
                 self._env.scheduler.call_soon(self._step)
 
     def _is_wanted(self, task: WarmupTask) -> bool:
+        """Returns whether the replica still runs here and still uses the eviction order that this task fills."""
         replica, table = task.replica, task.table
         if replica.stopped or replica.machine is None or self._registry.replicas.get(replica.replica_id) is not replica:
             return False
         return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.ranking
 
     def _step(self) -> None:
+        """Advances the first warm-up by one request or one batch of keys, and schedules the next step."""
         if not self._tasks:
             return
         task = self._tasks[0]
@@ -161,7 +177,7 @@ class EvictionWarmup:
     def _on_page(self, task: WarmupTask, node: NodeId, answer: bytes | RaftCacheError) -> None:
         self._env.scheduler.call_soon(self._step)
         if isinstance(answer, RaftCacheError):
-            # All rankings wait for each timeout, so none asks this node again.
+            # Every warm-up waits while one request times out, so none of them tries this node again.
             for each in self._tasks:
                 each.copying = each.copying and each.sources[0][1] != node
                 each.sources = [source for source in each.sources if source[1] != node]
@@ -173,7 +189,7 @@ class EvictionWarmup:
             task.sources = [] if task.copying else task.sources[1:]
             task.copying = False
 
-    # --- Teaching -----------------------------------------------------------------------------------------------------
+    # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """Answers a `KIND_RANKING`. Raises: `struct.error`."""
@@ -199,7 +215,9 @@ class EvictionWarmup:
 
 
 def _add_received(task: WarmupTask) -> None:
-    """One step. Raises: `Corruption`, `StateLost`."""
+    """Adds a batch of the keys received from another replica to the eviction order, skipping those that are not stored
+    here or have a lease. Raises: `Corruption`, `StateLost`.
+    """
     ranking, size = task.ranking, 0
     while task.received and size < STEP_BYTES:
         key, merit = task.received.popleft()
@@ -210,7 +228,9 @@ def _add_received(task: WarmupTask) -> None:
 
 
 def _add_stored(task: WarmupTask) -> None:
-    """One step. Raises: `Corruption`, `StateLost`."""
+    """Adds the next batch of stored records to the eviction order, and marks the order complete after the last one.
+    Raises: `Corruption`, `StateLost`.
+    """
     ranking, namespace, size = task.ranking, task.namespace, 0
     if ranking.queues.count < task.table.namespaces.usage(namespace).keys:
         records = task.table.records.scan(data_prefix(namespace) + task.next_key, data_prefix(namespace + 1))

@@ -1,12 +1,13 @@
-"""What a leader proposes for keys with a TTL: their removal, their renewal, and the time.
+"""The entries that a leader proposes for keys with a TTL: to remove them, to renew them, and to advance the shard time.
 
 Rules of this file:
-- a key is expired once an entry with that time is applied, never by the leader's estimate: the next leader may estimate less, and
-  would bring the key back. So a linearizable read that meets a due key is held until such an entry is applied (`PendingReads.deferred`);
-- removal only frees space, and can wait. It goes in small entries, one at a time for each shard, so that clients' writes pass in
-  between. Its rate is `REMOVALS_PER_TICK`, plus the rate at which keys with a TTL are created, so it never falls behind;
-- expired leases go first: somebody may wait for their locks;
-- without room in the log nothing is proposed.
+- a key is expired once an entry with its expiry time is applied, never by the leader's own clock: the next leader's
+  clock may be behind, and would bring the key back. So a linearizable read that finds a due key is deferred until such
+  an entry is applied (`PendingReads.deferred`);
+- removal only frees space, and can wait. It uses small entries, one at a time per shard, so that client writes pass in
+  between. Its rate is `REMOVALS_PER_TICK` plus the rate at which keys get a TTL, so it never falls behind;
+- expired leases are removed first, because a client may wait for their locks;
+- nothing is proposed while the log has no free space.
 """
 
 from dataclasses import dataclass
@@ -27,34 +28,44 @@ from raftcache.statemachine.operations import DEFAULT_NAMESPACE, Expire, Renew, 
 from raftcache.statemachine.tables.leases import LEASES
 
 KEYS_PER_ENTRY: Final = 64
-"""Removing so many takes each replica half a millisecond."""
+"""The usual number of keys that one log entry removes. They take each replica half a millisecond."""
 BYTES_PER_ENTRY: Final = 1 << 20
-"""Of their records, by the namespace's average: each is read and verified before it is removed."""
+"""The most record bytes that one log entry removes, estimated from the namespace's average. Each record is read and
+verified before it is removed.
+"""
 RENEWALS_PER_ENTRY: Final = 256
 REMOVALS_PER_TICK: Final = 512
-"""Of all shards that a node leads: a million keys that expire together are gone after 200 s."""
+"""The keys removed per tick in all shards that a node leads. A million keys that expire together are gone after 200
+s.
+"""
 PROPOSE_TIME_EVERY_MS: Final = 10_000
-"""In an idle shard with keys that expire. Restarted replicas learn the time from it, and the log a wall clock that was set.
-A shard that sleeps tells it only for these two reasons, and when a voter's estimate has strayed (`clock_sync`)."""
+"""The interval at which an idle shard with expiring keys proposes an entry that only carries the time. Restarted
+replicas learn the shard time from it, and the log learns of a wall clock that was set. A quiesced shard does so only
+for these two reasons, or when a voter's clock has drifted (`clock_sync`).
+"""
 TIME_OF_DAY_AHEAD_MS_MAX: Final = 1_000
-"""So far the log's time of day may be ahead while a shard sleeps. After an outage keys expire that much later."""
+"""How far the time of day in a quiesced shard's log may be ahead of the wall clocks. After an outage, keys expire that
+much later.
+"""
 
 
 @dataclass(slots=True)
 class ExpiryProgress:
-    """Of one shard that is led here."""
+    """The progress of removing expired keys in one shard that this node leads."""
 
     added: int
-    """`ExpiryIndex.added` at the last tick."""
+    """The value of `ExpiryIndex.added`, the count of keys that got a TTL, at the last tick."""
     budget_keys: int = 0
-    """Keys that may still be removed before the next tick."""
+    """The number of keys that may still be removed before the next tick."""
     entries: int = 0
-    """Proposed so far. Namespaces take turns by it."""
+    """The number of entries proposed so far. It selects the next namespace, round-robin."""
     in_flight: bool = False
 
 
 class KeyExpirer:
-    """See the module. One per node; everything runs on the loop."""
+    """Proposes the removal of expired keys in the shards that this node leads, at a limited rate. It also proposes the
+    entries that reads of due or sliding keys wait for.
+    """
 
     def __init__(
         self,
@@ -74,13 +85,13 @@ class KeyExpirer:
         self._removals: dict[Replica, ExpiryProgress] = {}
         self._renewing: set[Replica] = set()
         self._due_soon: list[Replica] = []
-        """Leaders with a key that may expire before they are tended again, should they sleep."""
+        """The leaders with a key that may expire soon. They are checked at every tick, even if they are quiesced."""
         self._soon_ms = 2 * VISIT_QUIESCED_EVERY_TICKS * env.settings.tick_ns // MS
 
     # --- Removal ------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Deals out this tick's allowance, and begins to use it."""
+        """Divides this tick's removal budget among the shards with expired keys, and proposes the first removals."""
         before, self._removals = self._removals, {}
         now_ns, shards_due = self._clock.monotonic_ns(), 0
         quiesced, self._due_soon = [replica for replica in self._due_soon if replica.is_quiesced], []
@@ -98,6 +109,9 @@ class KeyExpirer:
             self._remove_some(replica, removal)
 
     def _remove_some(self, replica: Replica, removal: ExpiryProgress) -> None:
+        """Proposes one `Expire` entry with the shard's next expired keys, unless one is in flight or the budget is used
+        up. In an idle shard it now and then proposes an empty one, which advances the shard time.
+        """
         machine = replica.machine
         if machine is None or removal.in_flight or not removal.budget_keys or not replica.is_clock_synced:
             return
@@ -107,7 +121,7 @@ class KeyExpirer:
         expire = Expire(replica.raft.term, [])
         if due := machine.expiries.namespaces_due(now_ms):
             expire.namespace = LEASES if LEASES in due else due[removal.entries % len(due)]
-            # Entries grow with the allowance: under load only a few of them fit into a tick.
+            # Entries grow with the budget, because under load only a few of them fit into a tick.
             most = min(removal.budget_keys, max(KEYS_PER_ENTRY, min(removal.budget_keys // 8, 16 * KEYS_PER_ENTRY)))
             used = machine.namespaces.usage(expire.namespace)
             most = min(most, used.keys_within(BYTES_PER_ENTRY))
@@ -122,11 +136,13 @@ class KeyExpirer:
         self._proposals.propose(replica.shard, expire, partial(self._on_removed, replica, removal))
 
     def _log_time_of_day_is_current(self, replica: Replica, machine: StateMachine) -> bool:
-        """Whether the time of day of the last entry, carried on, is still that of the wall clocks."""
+        """Returns whether the time of day in the shard's last entry, plus the shard time since then, still agrees with
+        the voters' wall clocks.
+        """
         now_ns = self._clock.monotonic_ns()
         carried_ms = machine.time_of_day_ms + replica.clock.now_ms(now_ns) - machine.clock_ms
         earliest_ms, latest_ms = replica.clock.time_of_day(now_ns)
-        # Behind them, it would make an outage look longer than it was, and keys would expire early.
+        # If the log were behind the wall clocks, an outage would look longer than it was, and keys would expire early.
         return earliest_ms <= carried_ms + 1 < latest_ms + TIME_OF_DAY_AHEAD_MS_MAX
 
     def _on_removed(self, replica: Replica, removal: ExpiryProgress, outcome: Result | RaftCacheError) -> None:
@@ -134,10 +150,13 @@ class KeyExpirer:
         if not isinstance(outcome, RaftCacheError):
             self._remove_some(replica, removal)
 
-    # --- Held reads ---------------------------------------------------------------------------------------------------
+    # --- Deferred reads -----------------------------------------------------------------------------------------------
 
     def release_reads(self, replica: Replica) -> None:
-        """Proposes the entry that the replica's held reads wait for: one at a time, for as many as fit."""
+        """Proposes the `Renew` entry that the replica's deferred reads wait for. A read is deferred if it found a key
+        that is due, or whose sliding TTL needs renewal. One entry is in flight at a time, for up to
+        `RENEWALS_PER_ENTRY` keys.
+        """
         held = replica.reads.deferred
         if not held or replica in self._renewing:
             return
@@ -153,8 +172,11 @@ class KeyExpirer:
     def _on_renewed(
         self, replica: Replica, names: list[tuple[int, bytes] | None], outcome: Result | RaftCacheError
     ) -> None:
+        """Resumes the reads that waited for a `Renew` entry, or refuses them if it failed, and then proposes the next
+        one.
+        """
         self._renewing.discard(replica)
-        # With those that came meanwhile: most need no entry of their own.
+        # This includes reads of the same keys that arrived meanwhile: most need no entry of their own.
         reads = [read for name in names for read in replica.reads.deferred.pop(name, [])]
         if isinstance(outcome, RaftCacheError):
             refusal = (

@@ -1,7 +1,7 @@
-"""Leaders remove the records of dropped namespaces, by entries that name their keys.
+"""Leaders remove the records of dropped namespaces, with log entries that name their keys.
 
-Nobody can read these keys any more, so removal only frees space. It is paced as that of expired keys is (`expiry`), and a new leader
-goes on with what is left.
+No client can read these keys any more, so removal only frees space. It has the same rate limit as the removal of
+expired keys (`expiry`), and a new leader continues with what is left.
 """
 
 from functools import partial
@@ -17,7 +17,7 @@ from raftcache.statemachine.operations import Purge, Result
 
 
 class NamespaceGc:
-    """See the module. One per node; everything runs on the loop."""
+    """Proposes the removal of the keys of dropped namespaces, at a limited rate, in the shards that this node leads."""
 
     def __init__(
         self, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, space: SpaceGuard, proposals: InternalProposals
@@ -27,11 +27,11 @@ class NamespaceGc:
         self._space = space
         self._proposals = proposals
         self._budget_keys = 0
-        """Keys that all shards together may still remove before the next tick."""
+        """The number of keys that all shards together may still remove before the next tick."""
         self._in_flight: set[Replica] = set()
 
     def tick(self) -> None:
-        """Renews the allowance, and begins to use it."""
+        """Renews the removal budget, and proposes a removal in each shard that has keys of a dropped namespace."""
         self._budget_keys = REMOVALS_PER_TICK
         if self._registry.metadata.namespaces.epoch:
             for replica in self._registry.to_visit():

@@ -1,4 +1,4 @@
-"""What a node tells of the namespaces of its replicas (`KIND_NAMESPACES`): for the division of limits, and for statistics."""
+"""Reports how much of each namespace the replicas on a node hold, for quota allocation and for statistics."""
 
 import json
 from dataclasses import dataclass
@@ -10,12 +10,12 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, QuotaShare, read_allocation
 
 WANTED_FOR_MS: Final = 10_000
-"""Room is kept for a refused write for so long: its client may try again."""
+"""For how long a write that its quota refused is reported as demand, because its client may try again."""
 
 
 @dataclass(slots=True)
 class ReplicaNamespaceUsage:
-    """One namespace at one replica; see `NamespaceUsage` and `NamespaceStats`."""
+    """The size and the counters of one namespace at one replica, with the share of the quota that its shard has."""
 
     share: QuotaShare
     used_bytes: int = 0
@@ -31,13 +31,13 @@ class ReplicaNamespaceUsage:
 
 @dataclass(slots=True)
 class ReplicaUsageReport:
-    """Of one replica."""
+    """What one replica reports about all its namespaces."""
 
     shard: ShardId
     applied_index: int
     allotment: QuotaAllocation
     namespaces: dict[int, ReplicaNamespaceUsage]
-    """By the namespace's number."""
+    """The usage of each namespace, by namespace number."""
 
 
 def write_reports(registry: ReplicaRegistry, clock: Clock, payload: bytes) -> dict[str, Any]:
@@ -71,5 +71,5 @@ def read_reports(document: dict[str, Any]) -> list[ReplicaUsageReport]:
 
 
 def newest_by_shard(reports: list[ReplicaUsageReport]) -> dict[ShardId, ReplicaUsageReport]:
-    """Of each shard the report of the replica that has applied most."""
+    """Returns, for each shard, the report of the replica with the highest applied index."""
     return {report.shard: report for report in sorted(reports, key=lambda report: report.applied_index)}

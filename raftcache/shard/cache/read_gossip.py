@@ -1,11 +1,13 @@
-"""Replicas tell each other which keys they have read, so that reads count in every `EvictionPolicy` without a log entry.
+"""Replicas tell each other which keys they have read, so that a read counts in every replica's eviction order without a
+log entry.
 
 Rules of this file:
-- only hits in namespaces that evict by use are told, stale ones too;
-- one message for each peer carries the reads of all shards: at each tick, and as soon as there are `KEYS_PER_MESSAGE`;
-- a node tells `LEADER_KEYS_PER_TICK` of its leaders' reads at most. The leader chooses the victims and counts all reads; for
-  its successor a sample will do;
-- nothing is repeated, and a peer that lags is left out. A lost read makes a choice of victims worse, never wrong.
+- only hits in LRU and LFU namespaces are sent, including those of stale reads;
+- one message per peer carries the reads of all shards. It is sent at each tick, and as soon as there are
+  `KEYS_PER_MESSAGE` keys;
+- a node sends at most `LEADER_KEYS_PER_TICK` of its leaders' reads. A leader chooses the victims and counts all its own
+  reads, and a sample is enough for its successor;
+- nothing is retried, and a slow peer is skipped. A lost read makes the choice of victims worse, never wrong.
 """
 
 from functools import partial
@@ -24,11 +26,13 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.key_column import encode_column, read_column
 
 KEYS_PER_MESSAGE: Final = 512
-"""The receiver counts so many in less than a millisecond."""
+"""A message is sent as soon as this many keys are collected. The receiver handles them in less than a millisecond."""
 LEADER_KEYS_PER_TICK: Final = 1024
-"""10,000 reads a second. Told in full, reads are a tenth slower."""
+"""The most reads by this node's leaders that are sent per tick: 10,000 a second. Sending all would make reads a tenth
+slower.
+"""
 MESSAGES_IN_FLIGHT_MAX: Final = 8
-"""For each peer."""
+"""The most unacknowledged messages to one peer. Further ones are dropped."""
 TIMEOUT_NS: Final = 1_000 * MS
 
 _SECTION = Struct(">QI")
@@ -37,20 +41,24 @@ _COUNT = Struct(">I")
 
 
 class ReadGossip:
-    """See the module. One per node; everything runs on the loop."""
+    """Sends the keys that this node's replicas have read to the other replicas, and applies the reads that they send.
+    This keeps all LRU and LFU eviction orders alike.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         self._clock = env.clock
         self._network = env.network
         self._registry = registry
         self._reads: dict[tuple[Replica, int], list[bytes]] = {}
-        """Not told yet, by replica and namespace."""
+        """The keys that were read and are not sent yet, by replica and namespace."""
         self._count = 0
         self._leader_keys_left = LEADER_KEYS_PER_TICK
         self._in_flight: dict[NodeId, int] = {}
 
     def collect(self, replica: Replica, machine: StateMachine) -> None:
-        """Takes the reads that the replica has just served."""
+        """Takes the keys that the replica has just read from its state machine, and sends them once a message is
+        full.
+        """
         hits = machine.table.hits
         for namespace, keys in hits.items():
             if replica.is_leader:
@@ -65,7 +73,7 @@ class ReadGossip:
         hits.clear()
 
     def tick(self) -> None:
-        """Tells what was collected."""
+        """Sends the collected reads, and renews the leaders' budget."""
         self._leader_keys_left = LEADER_KEYS_PER_TICK
         self._send()
 
@@ -103,7 +111,7 @@ class ReadGossip:
 
 
 def peers_of(replica: Replica, registry: ReplicaRegistry) -> list[tuple[ReplicaId, NodeId]]:
-    """The other members of its group, with their nodes."""
+    """Returns the members of the replica's Raft group that are on other nodes, each with its node."""
     members = [(peer, registry.node_of(peer)) for peer in sorted(members_of(replica.raft.configuration))]
     return [(peer, node) for peer, node in members if node is not None and node != registry.node]
 

@@ -1,11 +1,12 @@
-"""How the catalog stores a shared document, so that a change costs what it changes.
+"""How the catalog stores a replicated document, so that the cost of a change depends on its size and not on the
+document's.
 
-    KEY             its version is the epoch. It holds the whole document, and nothing from the first patch on
-    KEY/<epoch>     the patch that led to this epoch; the last `PATCHES_KEPT` of them
+    KEY             its version is the epoch. It holds the whole document at first, and is empty from the first patch on
+    KEY/<epoch>     the patch that led to this epoch; the last `PATCHES_KEPT` are kept
     KEY.base        the whole document of an epoch from which the kept patches lead to the newest
 
-Each change is one command that depends on the version of KEY, so it is atomic. An epoch has one content for ever, so a reader
-needs no snapshot of these keys.
+Each change is one transaction that is conditional on the version of KEY, so it is atomic. The content of an epoch never
+changes, so a reader needs no snapshot of these keys.
 """
 
 import struct
@@ -25,13 +26,15 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.operations.operation import KeyOperation
 
 PATCHES_KEPT: Final = 512
-"""The base is written once in so many changes. With 1,000 shards that adds about as many bytes as the patches have."""
+"""The number of patches that the catalog keeps; the base version is rewritten once in this many changes. With 1,000
+shards, that adds about as many bytes as the patches have.
+"""
 
 EPOCH: Final = struct.Struct("<Q")
 
 
 class VersionedDocument(Protocol):
-    """Immutable. Its epoch grows by one with each change."""
+    """An immutable document with an epoch: a version number that grows by one with each change."""
 
     @property
     def epoch(self) -> int: ...
@@ -39,27 +42,33 @@ class VersionedDocument(Protocol):
 
 
 class DocumentStore:
-    """Makes the operations on the keys of one document."""
+    """Builds the key-value operations that read and write one replicated document in the catalog, where it is stored as
+    a base version plus patches.
+    """
 
     def __init__(self, key: bytes) -> None:
         self._key = key
         self._base_key = key + b".base"
 
     def read_head(self) -> Get:
+        """Returns the read of the document's main key, whose version is the current epoch."""
         return Get(self._key, namespace=SYSTEM_NAMESPACE)
 
     def read_base(self) -> Get:
-        """The value is the epoch, then the document."""
+        """Returns the read of the base version. Its value is the epoch, followed by the whole document."""
         return Get(self._base_key, namespace=SYSTEM_NAMESPACE)
 
     def read_patches(self, *, after: int, until: int) -> Scan:
+        """Returns the scan of the patches for the epochs in `(after, until]`."""
         return Scan(self._patch_key(after + 1), self._patch_key(until + 1), namespace=SYSTEM_NAMESPACE)
 
     def epoch_of(self, patch_key: bytes) -> int:
         return int(patch_key.rpartition(b"/")[2])
 
     def write_patch(self, patch: bytes, outcome: VersionedDocument, *, has_base: bool) -> Transaction:
-        """Succeeds if the catalog has the epoch before that of `outcome`."""
+        """Returns the transaction that stores `patch`, which leads to the document `outcome`. It succeeds only if the
+        catalog is at the epoch before. It also writes the base version if that is missing or due.
+        """
         epoch = outcome.epoch
         values = {self._key: b"", self._patch_key(epoch): patch}
         if not has_base or epoch % PATCHES_KEPT == 0:

@@ -1,7 +1,7 @@
-"""This node's copy of the directory. A newer one changes routes, addresses and the replicas on this node, and is saved for the next
-start.
+"""This node's copy of the cluster metadata. A newer version changes routes, addresses and the replicas on this node,
+and is saved for the next start.
 
-The copy may be old: a decision that it alone supports must be harmless then.
+The copy may be old, so a decision that rests on it alone must be harmless in that case.
 """
 
 from collections.abc import Callable
@@ -18,12 +18,14 @@ DIRECTORY = DocumentKind(METADATA_KEY, KIND_DIRECTORY, KIND_DIRECTORY_PUSH)
 
 
 class MetadataCache:
-    """See the module. A `DocumentCache` of the shared document; everything runs on the loop."""
+    """This node's cached copy of the cluster metadata. It puts each newer version into effect and saves it to disk. It
+    implements `DocumentCache`.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, save: Callable[[ClusterMetadata], bool]
     ) -> None:
-        """`save` writes the copy to disk; False where there is no room."""
+        """`save` writes the metadata to disk, and returns False if the disk is full."""
         self._observer = env.observer
         self._registry = registry
         self._lifecycle = lifecycle
@@ -32,11 +34,13 @@ class MetadataCache:
 
     @property
     def newest(self) -> ClusterMetadata:
-        """The newest directory that this node has seen."""
+        """The newest cluster metadata that this node has seen."""
         return self._registry.metadata
 
     def adopt(self, document: ClusterMetadata) -> None:
-        """Takes a newer directory: routes, addresses, and which replicas this node is to have."""
+        """Puts newer cluster metadata into effect: updates routes and addresses, saves it, and schedules the creation
+        and removal of replicas. Older metadata, and that of another cluster, is ignored.
+        """
         registry = self._registry
         if document.epoch <= registry.metadata.epoch:
             return
@@ -53,7 +57,7 @@ class MetadataCache:
         self._lifecycle.match_metadata_soon()
 
     def decode(self, data: bytes, epoch: int) -> ClusterMetadata:
-        """See `ClusterMetadata.decode`."""
+        """Decodes the whole cluster metadata of the given epoch."""
         return ClusterMetadata.decode(data, epoch)
 
     def patch_between(self, old: ClusterMetadata, new: ClusterMetadata) -> bytes:
@@ -63,10 +67,10 @@ class MetadataCache:
         return directory_patch.patch_between(old, new)
 
     def patched(self, old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetadata:
-        """See `directory_patch.apply_patch`."""
+        """Returns the cluster metadata of `epoch` that results from applying `patch` to `old`."""
         return directory_patch.apply_patch(old, patch, epoch)
 
     def retry_save(self) -> None:
-        """Once a second: saves what found no room."""
+        """Saves the metadata again if the last attempt found the disk full. It is called once a second."""
         if not self._saved:
             self._saved = self._save(self._registry.metadata)

@@ -1,16 +1,17 @@
-"""Brings the groups led here to what the directory wants, and the directory to what they are: one step after the other.
+"""Changes the Raft groups that this node leads until they match the cluster metadata, and records the results there.
 
-    each shard led here ──► next step, by directory and log ──► catalog confirms the directory ──► the step is taken
+    each shard led here ──► next step, from metadata and log ──► the catalog confirms the metadata ──► the step is taken
 
 Rules of this file:
-- the leader of a shard, and nobody else, carries out that shard's change, and repairs what the directory and the group disagree
-  on;
-- a step is decided anew from facts each time, never from memory: a new leader, or a restarted one, goes on where the last stood;
-- a step is taken by a directory that the catalog has just confirmed: this node's copy may be old, and what it wants taken back;
-- a leader repairs, or writes to the directory, only if a majority has answered it since it saw the shard's entry. It may be deposed,
-  and know members that are long gone;
-- a node that was restarted under another address, name or label corrects the directory; one that the directory does not list was
-  removed, and leaves it alone.
+- only a shard's leader carries out that shard's change, and repairs disagreements between the metadata and the group;
+- each step is derived from the current facts, never from memory. So a new or restarted leader continues where the last
+  one stopped;
+- a step is taken only on metadata that the catalog has just confirmed, because this node's copy may be old and the
+  change cancelled;
+- a leader repairs, or writes to the metadata, only if a majority has responded to it since it saw the shard's entry.
+  Otherwise it may be deposed, and know members that are long gone;
+- a node that was restarted with another address, name or label corrects its entry in the metadata. A node that the
+  metadata does not list was removed, and changes nothing.
 """
 
 from collections.abc import Callable
@@ -38,13 +39,15 @@ from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.replica.replica import Replica
 
 STEP_EVERY_TICKS = 2
-"""Steps are taken five times a second: a change has four or five of them."""
+"""The ticks between two steps: five steps a second. A membership change takes four or five."""
 OWN_ENTRY_EVERY_TICKS = 50
-"""How often a node looks whether the directory has it as it is; also the pause after a failed correction."""
+"""The ticks between two checks of whether the cluster metadata has this node's current address, name and labels."""
 
 
 class Reconciler:
-    """See the module. One per node; everything runs on the loop."""
+    """Carries out the membership changes that the cluster metadata asks for, one step at a time, in the shards that
+    this node leads. It also repairs groups that disagree with the metadata.
+    """
 
     def __init__(
         self,
@@ -56,9 +59,11 @@ class Reconciler:
         directory: ReplicatedDocument[ClusterMetadata],
     ) -> None:
         self.waiting_for: dict[ShardId, str] = {}
-        """What each change that this node carries out waits for."""
+        """For each shard led here that has a change in progress, what the change waits for, in words for operators."""
         self.disagreements: dict[ShardId, str] = {}
-        """Where the group has other members than the directory lists, though no change is in progress: what is being done."""
+        """For each shard led here whose members differ from the metadata although no change is in progress, what the
+        repair waits for.
+        """
         self._env = env
         self._registry = registry
         self._ready_queue = ready_queue
@@ -67,18 +72,22 @@ class Reconciler:
         self._metadata = directory
         self._ticks = 0
         self._metadata_updates: dict[ShardId, Callable[[ClusterMetadata], ClusterMetadata]] = {}
-        """What the directory is to say of shards led here, as of the last look."""
+        """For each shard led here, the update of the cluster metadata that the last pass found to be due."""
         self._seen: dict[ShardId, tuple[ShardMetadata, int]] = {}
-        """The entries of the shards that have a step to take, and since when this node knows each."""
+        """For each shard with a step to take, its entry in the metadata and the time at which this node first saw that
+        entry.
+        """
         self._updating_metadata = False
         self._confirming = False
-        """The directory is being read from the catalog."""
+        """Whether a read of the metadata from the catalog is in flight."""
         self._confirm_failure = ""
-        """Why that failed last."""
+        """Why the last read of the metadata from the catalog failed; empty if it succeeded."""
         self._correcting = False
 
     def tick(self) -> None:
-        """Takes the next steps of all that is under way."""
+        """Checks whether any shard led here has a step to take. If so, it reads the metadata from the catalog, and
+        takes the steps when that read returns.
+        """
         self._ticks += 1
         if self._ticks % STEP_EVERY_TICKS == 0 and self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
@@ -87,18 +96,21 @@ class Reconciler:
             self._correct_own_entry()
 
     def _on_confirmed(self, outcome: ClusterMetadata | RaftCacheError) -> None:
+        """Takes the due steps, if the metadata that was just read from the catalog is still this node's newest."""
         self._confirming = False
         if isinstance(outcome, RaftCacheError):
             self._confirm_failure = f"the catalog to answer ({outcome.message})"
             return
         self._confirm_failure = ""
         if outcome.epoch == self._registry.metadata.epoch:
-            # What this leader begins now, its successor finds in the log; a change that is written from now on finds it there.
+            # Whatever this leader starts now is in its log, where a successor or a later change will find it.
             self._reconcile_shards(act=True)
             self._write_metadata_updates()
 
     def _reconcile_shards(self, *, act: bool) -> bool:
-        """Takes the next steps in the shards led here, or says whether there are any."""
+        """Works out the next step of each shard led here, and notes what each waits for. With `act`, it takes the
+        steps. Without, it returns whether any is due.
+        """
         due = False
         shards = self._registry.metadata.shards
         self.waiting_for, self.disagreements, self._metadata_updates = {}, {}, {}
@@ -132,7 +144,9 @@ class Reconciler:
         return due
 
     def _next_step(self, replica: Replica, shard: ShardMetadata) -> ChangeStep | None:
-        """None: the directory and the group are at one."""
+        """Returns the next step that brings the replica's Raft group closer to the shard's metadata, or None if there
+        is nothing to do.
+        """
         change, raft, own = shard.change, replica.raft, replica.replica_id
         if waits_for := membership.pending_configuration(raft):
             return WaitStep(waits_for) if change is not None else None
@@ -152,7 +166,7 @@ class Reconciler:
                 assert_never(change)
 
     def _execute(self, replica: Replica, step: ChangeStep) -> str:
-        """Takes the step; returns what the shard waits for now."""
+        """Takes one step of a shard's change, and returns what the shard waits for now, in words for operators."""
         match step:
             case WaitStep():
                 pass
@@ -160,7 +174,7 @@ class Reconciler:
                 replica.raft.propose_configuration(step.change)
                 self._ready_queue.add(replica)
             case TransferLeaderStep():
-                # Whom it asked first may need a moment: asking another one now would begin anew.
+                # Let a running transfer finish: choosing another target now would start it again.
                 if replica.raft.lead_transferee == NO_REPLICA:
                     self._leaderships.transfer(replica, reason="its replica leaves this node")
                 return f"replica {replica.replica_id}, which is to go, to hand leadership over"
@@ -171,15 +185,16 @@ class Reconciler:
         return step.waits_for
 
     def _write_metadata_updates(self) -> None:
-        """Writes down in the directory what became of the shards led here: of all of them at once. A hundred writes would be in each
-        other's way, and each takes the whole document."""
+        """Writes the due metadata updates of all shards led here in one compare-and-swap. Separate writes would
+        conflict with each other.
+        """
         if self._updating_metadata or not self._metadata_updates:
             return
         records = self._metadata_updates
 
         def transform(directory: ClusterMetadata) -> ClusterMetadata:
             for record in records.values():
-                # What is refused is decided anew, and keeps nothing else from being written.
+                # A refused update is derived again later, and must not block the others.
                 with suppress(RaftCacheError):
                     directory = record(directory)
             return directory
@@ -196,6 +211,7 @@ class Reconciler:
         self._metadata.update(transform, done)
 
     def _correct_own_entry(self) -> None:
+        """Updates this node's entry in the cluster metadata if its address, name or labels have changed."""
         entry = self._registry.node_entry
 
         def transform(directory: ClusterMetadata) -> ClusterMetadata:

@@ -1,17 +1,17 @@
-"""A document in the catalog of which every node has a copy: how it is changed, and how it spreads.
+"""A document in the catalog of which every node caches a copy: how it is changed, and how changes spread.
 
-    update ──compare-and-swap──► catalog ──applied by its replicas──► copies there
-                                             └──pushed by its leader, or asked for──► copies on all other nodes
+    update ──compare-and-swap──► catalog ──applied by its replicas──► the caches on their nodes
+                                             └──pushed by its leader, or pulled──► the caches on all other nodes
 
 Rules of this file:
-- a document is changed by compare-and-swap on its epoch and nothing else; a change is a pure function, applied to whatever is
-  there, so a lost race or an unknown outcome is answered by reading again;
-- a change is stored (`document_store`) and sent as a patch. A patch is applied only to the epoch before its own; a node that
-  the kept patches do not reach gets the whole document;
-- a node that missed a push asks a random node every two seconds;
-- a copy may be old. Whoever must know what is wanted now reads the catalog: `update` with a function that changes nothing.
+- a document changes only by compare-and-swap on its *epoch*, its version number. A change is a pure function of the
+  current document, so after a lost race or an unknown outcome it is simply applied again;
+- a change is stored (`document_store`) and sent as a patch. A patch applies only to the epoch before its own. A node
+  that is further behind than the kept patches gets the whole document;
+- every two seconds each node pulls from a random node, in case it has missed a push;
+- a cached copy may be old. To get the current document, call `update` with a function that changes nothing.
 
-The directory is such a document. Another one needs a `DocumentKind` and a `DocumentCache`.
+The cluster metadata is such a document. Another one needs a `DocumentKind` and a `DocumentCache`.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,32 +31,34 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Get, GetResult, Operation, Scan, ScanResult, TransactionResult
 
 UPDATE_TIMEOUT_NS = 5_000 * MS
-"""For one read or write of the document: the catalog may be electing."""
+"""The timeout of one read or write of the document. It allows for an election in the catalog."""
 UPDATE_ATTEMPTS_MAX = 10
-"""Of a compare-and-swap; each lost race means that somebody else's change went through."""
+"""The most compare-and-swap attempts of one update. Each lost race means that another change has succeeded."""
 PULL_EVERY_TICKS = 20
-"""A node that missed a push asks after 2 s at the latest."""
+"""The ticks between two pulls, so a node that missed a push tries to catch up within 2 s."""
 PUSH_TIMEOUT_NS = 2_000 * MS
 RECENT_PATCHES_MAX = 64
-"""Kept in memory for other nodes: those of some busy seconds."""
+"""The number of recent patches kept in memory for other nodes: those of a few busy seconds."""
 PATCH_BYTES_MAX = 1 << 20
-"""Of the patches in one message. Beyond that the whole document is smaller."""
+"""The most bytes of patches in one message. Beyond that, the whole document is sent."""
 
 _PATCH = b"\n"
 """Stands before each patch of a message, after the epoch of the last one. No document begins with it, no patch contains it."""
 
 ReadCatalog = Callable[[Get | Scan, Callable[[object], None]], None]
-"""Reads the catalog, and calls back with the result or the error."""
+"""A function that runs a read on the catalog, and calls its callback with the result or the error."""
 OnRead = Callable[[RaftCacheError | None], None]
 
 
 def pack_document(document: VersionedDocument) -> bytes:
-    """The whole document as nodes send it to each other: its epoch, then its encoding."""
+    """Returns the document's epoch followed by its encoding, for sending it to another node."""
     return EPOCH.pack(document.epoch) + document.encode()
 
 
 def unpack_document(payload: bytes) -> tuple[bytes, int]:
-    """The encoding, and the epoch. Raises: `struct.error`."""
+    """Splits the result of `pack_document` into the document's encoding and its epoch. Raises: `struct.error` if it is
+    too short.
+    """
     return payload[EPOCH.size :], EPOCH.unpack_from(payload)[0]
 
 
@@ -64,19 +66,23 @@ D = TypeVar("D", bound=VersionedDocument)
 
 
 class DocumentCache(Protocol[D]):
-    """This node's copy of the document."""
+    """This node's cached copy of a replicated document, with the functions that decode and patch that type of
+    document.
+    """
 
     @property
     def newest(self) -> D:
-        """The newest that was seen here. Before there is one in the catalog, an empty one of epoch 0."""
+        """The newest version that this node has seen. Until the catalog has one, it is an empty document of epoch 0."""
         ...
 
     def adopt(self, document: D) -> None:
-        """Takes the document if it is newer."""
+        """Replaces the cached copy if `document` is newer."""
         ...
 
     def decode(self, data: bytes, epoch: int) -> D:
-        """Raises: `UnsupportedVersion`; `ValueError`, `KeyError`, `TypeError`, `AttributeError` for what is none."""
+        """Decodes a whole document. Raises: `UnsupportedVersion` if a newer release wrote it; `ValueError`, `KeyError`,
+        `TypeError` or `AttributeError` if it is malformed.
+        """
         ...
 
     def patch_between(self, old: D, new: D) -> bytes:
@@ -84,7 +90,9 @@ class DocumentCache(Protocol[D]):
         ...
 
     def patched(self, old: D, patch: bytes, epoch: int) -> D:
-        """Raises: as `decode`."""
+        """Returns the document of `epoch` that results from applying `patch` to `old`. Raises: the same errors as
+        `decode`.
+        """
         ...
 
 
@@ -101,7 +109,9 @@ class DocumentKind:
 
 
 class ReplicatedDocument(Generic[D]):
-    """See the module. One per document and node; everything runs on the loop."""
+    """One node's access to a document that the catalog stores and every node caches, such as the cluster metadata. It
+    updates the document by compare-and-swap, and keeps the cache current by pushes and pulls between nodes.
+    """
 
     def __init__(
         self,
@@ -120,18 +130,20 @@ class ReplicatedDocument(Generic[D]):
         self._pushed_epoch = 0
         self._store = DocumentStore(kind.key)
         self._has_base = False
-        """The catalog is known to hold a base and patches."""
+        """Whether the catalog is known to store the document as a base version plus patches."""
         self._recent_patches: list[bytes] = []
-        """The patches that led to `_recent_epoch`, oldest first, without a gap."""
+        """The consecutive patches that led to `_recent_epoch`, oldest first."""
         self._recent_epoch = 0
 
     # --- Changing it --------------------------------------------------------------------------------------------------
 
     def update(self, transform: Callable[[D], D], done: Callable[[D | RaftCacheError], None]) -> None:
-        """Applies `transform` to the document in the catalog. `done` gets the document as it then stands, or the error.
+        """Applies `transform` to the document in the catalog, retrying if another change comes in between. `done` gets
+        the resulting document, or the error.
 
-        `transform` is pure, returns the same object where nothing is to change, and may raise a `RaftCacheError`.
-        After a write with an unknown outcome, every failure of the catalog is `OutcomeUnknown`: that write may still commit.
+        `transform` must be pure. It returns its argument itself if nothing is to change, and may raise a
+        `RaftCacheError`. After a write with an unknown outcome, every failure of the catalog is reported as
+        `OutcomeUnknown`, because that write may still commit.
         """
         self._attempt(transform, done, UPDATE_ATTEMPTS_MAX)
 
@@ -143,6 +155,10 @@ class ReplicatedDocument(Generic[D]):
         *,
         in_doubt: bool = False,
     ) -> None:
+        """Makes one attempt at an update: reads the document, transforms it and writes it back. `attempts` is how many
+        are left; `in_doubt` says that an earlier write has an unknown outcome.
+        """
+
         def fail(error: RaftCacheError) -> None:
             if in_doubt:
                 error = OutcomeUnknown(f"the catalog (shard 0) got the change and did not confirm it: {error.message}")
@@ -182,9 +198,11 @@ class ReplicatedDocument(Generic[D]):
         self._refresh(self._submit, on_read, epoch_min=self._cache.newest.epoch)
 
     def _write(self, current: D, changed: D, done: Callable[[D | RaftCacheError | None], None]) -> None:
-        """`done` gets None where somebody else was faster."""
+        """Writes the difference between `current` and `changed` to the catalog, if it still has the epoch of `current`.
+        `done` gets the new document, an error, or None if another change came first.
+        """
         epoch, patch = current.epoch + 1, self._cache.patch_between(current, changed)
-        # This node goes on with what the others will decode, not with `changed`.
+        # Cache what the other nodes will decode from the patch, and not `changed` itself.
         outcome = self._cache.patched(current, patch, epoch)
         operation = self._store.write_patch(patch, outcome, has_base=self._has_base)
 
@@ -207,8 +225,11 @@ class ReplicatedDocument(Generic[D]):
     # --- Reading it ---------------------------------------------------------------------------------------------------
 
     def _refresh(self, read: ReadCatalog, done: OnRead, *, epoch_min: int = 0) -> None:
-        """Makes the copy at least as new as the catalog is now. Fails if the catalog has less than `epoch_min`: a copy that is
-        ahead of a later linearizable read did not come from this catalog, and must not count as confirmed."""
+        """Brings the cached copy up to the catalog's current epoch, and calls `done` with None or an error.
+
+        It fails if the catalog's epoch is below `epoch_min`. A copy that is ahead of a later linearizable read did not
+        come from this catalog, and must not count as confirmed.
+        """
 
         def on_head(result: object) -> None:
             if not isinstance(result, GetResult):
@@ -226,7 +247,9 @@ class ReplicatedDocument(Generic[D]):
         read(self._store.read_head(), on_head)
 
     def _catch_up(self, read: ReadCatalog, epoch: int, done: OnRead, *, from_base: bool) -> None:
-        """Reads the patches up to `epoch`, page by page, and the base where they do not reach back to the copy."""
+        """Reads and applies the catalog's patches, page by page, until the cached copy has `epoch`. If the patches do
+        not reach back to the copy, it reads the base version first.
+        """
         known = self._cache.newest.epoch
         if known >= epoch:
             done(None)
@@ -245,6 +268,9 @@ class ReplicatedDocument(Generic[D]):
         read(self._store.read_base() if from_base else self._store.read_patches(after=known, until=epoch), on_result)
 
     def _apply_read_result(self, result: object) -> None:
+        """Applies the result of a catalog read, a page of patches or the base version, to the cached copy. Raises:
+        `RaftCacheError` if the read failed.
+        """
         if isinstance(result, ScanResult):
             if result.entries:
                 last_epoch = self._store.epoch_of(result.entries[-1].key)
@@ -259,7 +285,9 @@ class ReplicatedDocument(Generic[D]):
             self._cache.adopt(self._cache.decode(data, epoch))
 
     def _apply_patches(self, patches: list[bytes], last_epoch: int) -> None:
-        """Applies those that are new here, unless one is missing before them."""
+        """Applies those of the consecutive `patches`, which end at `last_epoch`, that the cached copy lacks. It does
+        nothing if they do not reach back to the copy.
+        """
         document = self._cache.newest
         behind = last_epoch - document.epoch
         if 0 < behind <= len(patches):
@@ -268,6 +296,7 @@ class ReplicatedDocument(Generic[D]):
             self._adopt(document, patches[-behind:])
 
     def _adopt(self, document: D, patches: list[bytes]) -> None:
+        """Caches `document` if it is newer, and keeps the patches that led to it for other nodes."""
         if document.epoch > self._cache.newest.epoch:
             earlier = self._recent_patches if self._recent_epoch + len(patches) == document.epoch else []
             self._recent_patches, self._recent_epoch = (earlier + patches)[-RECENT_PATCHES_MAX:], document.epoch
@@ -276,7 +305,9 @@ class ReplicatedDocument(Generic[D]):
     # --- Spreading it -------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """The catalog's leader pushes what is new; the others ask now and then."""
+        """On the catalog's leader, pushes a changed document to all nodes. On other nodes, pulls from a random node now
+        and then.
+        """
         self._ticks += 1
         catalog = self._registry.local(CATALOG_SHARD)
         if catalog is not None and catalog.is_leader:
@@ -286,13 +317,13 @@ class ReplicatedDocument(Generic[D]):
             self._pull()
 
     def on_applied(self, catalog: Replica) -> None:
-        """The catalog's own replica is the first to see a new document: it has just applied it."""
+        """Refreshes the cached copy from this node's own replica of the catalog, which has just applied entries."""
         machine = catalog.machine
         assert machine is not None, "only called after an apply"
 
         def done(error: RaftCacheError | None) -> None:
             if error is not None:
-                # This node keeps what it understood last.
+                # Keep the last version that could be decoded.
                 self._report(error)
 
         self._refresh(lambda operation, on_result: on_result(machine.read(operation, SHARD_WIDE)), done)
@@ -368,6 +399,7 @@ def _as_error(result: object) -> RaftCacheError:
 
 
 def _error_raised_by(action: Callable[[], None]) -> RaftCacheError | None:
+    """Runs `action`, and returns the `RaftCacheError` that it raises, or None."""
     try:
         action()
     except RaftCacheError as error:

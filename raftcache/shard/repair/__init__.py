@@ -1,1 +1,13 @@
-"""Finds and repairs damaged data."""
+"""Finds damaged data on a running node, and repairs it from intact copies.
+
+- `scrub`: rereads all stored data at a bounded rate, to find damage early.
+- `log_repair`: copies what is still needed out of damaged segments of the write-ahead log, and deletes them.
+- `log_refill`: fetches the entries that a damaged log has lost from the other replicas, even without a leader.
+- `consistency_check`: compares the state hashes of a shard's replicas, and rebuilds a replica that differs.
+- `slot_diff`: finds out in which slots replicas differ, for diagnosis.
+
+A replica whose log has lost entries keeps a *floor*: the term and index that its log had reached. While its log ends
+below the floor, it is *in limbo*: it does not campaign, and votes as if it still had those entries. Intact entries
+behind the gap are its *remnants*. Limbo ends when its checkpoint covers the gap, when a leader refills it like any
+follower, or through `log_refill`.
+"""

@@ -1,18 +1,18 @@
-"""Replicas compare their states: those that have applied the same log must have the same state.
+"""Checks that the replicas of a shard have the same state after applying the same log.
 
-Checksums find damage within one replica. They do not find an entry that was applied to a damaged state, or that a release with a
-bug applied differently: each replica is consistent then, and they differ. So every few seconds the leader names the last index of
-its log, and each replica answers with a summary of its state at exactly that index.
+Checksums find damage within one replica. They do not find an entry that was applied to a damaged state, or that a buggy
+release applied differently: each replica is then consistent in itself, and yet they differ. So every few seconds the
+leader names the last index of its log, and each replica responds with a summary of its state at exactly that index.
 
-    more than half of the voters agree       a replica that differs discards its state and fetches the leader's
-    they differ, and there is no majority    each verifies its own state with a checkpoint, which finds damage
-    a member does not answer                 its state is unknown; "all agree" needs an answer from every member
+    more than half of the voters agree       a replica that differs discards its state, and gets a snapshot
+    they differ, and there is no majority    each verifies its own state by taking a checkpoint
+    a member does not respond                its state is unknown; "all agree" needs a response from every member
 
 Rules of this file:
-- the leader is judged like every other replica, and may be the one that differs;
-- a replica that fetched a new state and differs again, without having agreed in between, stops: this is a defect of the release,
-  and going on would spread it;
-- an error in place of an answer counts as no answer.
+- the leader is checked like every other replica, and may be the one that differs;
+- a replica that got a new state and differs again, without having agreed in between, stops. That is a bug in the
+  release, and continuing would spread it;
+- an error counts as no response.
 """
 
 import struct
@@ -36,7 +36,9 @@ from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.statemachine.machine import StateMachine
 
 COMPARE_EVERY_TICKS = 50
-"""Every 5 s, if the log has grown: half a millisecond of CPU time per replica, and two small messages."""
+"""The ticks between two checks of a shard (5 s), if its log has grown. A check costs each replica half a millisecond of
+CPU time and two small messages.
+"""
 COMPARE_TIMEOUT_NS: Final = 4_000 * MS
 """Less than the interval, so that rounds do not overlap."""
 
@@ -62,11 +64,13 @@ _VERDICT = struct.Struct("<QQQ?")
 
 
 class ReplicaDiverged(Exception):
-    """This replica applies the log differently from the others."""
+    """The reason for stopping a replica that keeps applying the log differently from the majority."""
 
 
 class ConsistencyCheck:
-    """See the module. One per node; everything runs on the loop."""
+    """Periodically compares the state hashes of the replicas of each shard that this node leads. A replica that differs
+    from the majority is told to rebuild its state.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, checkpointer: Checkpointer
@@ -79,30 +83,38 @@ class ConsistencyCheck:
         self._ticks = 0
         self.slot_diff = SlotDiff(env, registry)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
-        """By shard led here: members whose states differ, while no majority says which is right."""
+        """For each shard led here whose replicas differ without a majority for any state, the replicas that
+        responded.
+        """
         self._all_agreed_at: dict[ShardId, Index] = {}
-        """By shard led here: the last index at which all members agreed."""
+        """For each shard led here, the last log index at which all members had the same state."""
         self._matched_majority_at: dict[ReplicaId, Index] = {}
-        """The last index at which a replica of such a shard had the state of the majority."""
+        """For each replica of a shard led here, the last log index at which it had the state of the majority."""
         self._rebuilt_at: dict[ReplicaId, Index] = {}
-        """Replicas of this node that differed from a majority at this index, and have not agreed since."""
+        """This node's replicas that were rebuilt because they differed from the majority, and have not agreed since,
+        with the index of the difference.
+        """
         self._verified_at: dict[ReplicaId, Index] = {}
-        """Replicas of this node that verified their own state at this index, and have not agreed since."""
+        """This node's replicas that verified their own state after a difference without a majority, and have not agreed
+        since, with the index of the difference.
+        """
 
     # --- The leader's part --------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Begins a round for the shards whose turn it is."""
+        """Begins a check for the shards led here that are due."""
         self._ticks += 1
         for replica in self._registry.round_robin(self._ticks, COMPARE_EVERY_TICKS):
             if replica.is_leader:
                 self._begin_round(replica)
             else:
-                # The present leader finds out for itself.
+                # The current leader runs its own checks.
                 self.undecided.pop(replica.shard, None)
 
     def _begin_round(self, replica: Replica) -> None:
-        """Names the last index of the log: no member can have applied more before the question arrives."""
+        """Requests every member's state summary at the last index of the leader's log, and compares them when all
+        requests have ended. No member can be past that index before the request arrives.
+        """
         shard, index = replica.shard, replica.raft.last_index
         members = members_of(replica.raft.configuration)
         if self._all_agreed_at.get(shard) == index or len(members) < 2:
@@ -130,6 +142,9 @@ class ConsistencyCheck:
                 self._env.network.request(node, KIND_COMPARE, question, on_reply, deadline_ns)
 
     def _compare(self, replica: Replica, index: Index, states: dict[ReplicaId, bytes]) -> None:
+        """Compares the members' state summaries at `index`, emits the result as an event, and notifies the replicas
+        that differ.
+        """
         configuration = replica.raft.configuration
         right = state_of_majority(states, configuration.voters)
         if right is not None:
@@ -164,7 +179,7 @@ class ConsistencyCheck:
             elif node is not None:
                 self._env.network.request(node, KIND_DIFFERS, verdict, lambda _: None, deadline_ns)
 
-    # --- Everybody's part ---------------------------------------------------------------------------------------------
+    # --- Every replica's part -----------------------------------------------------------------------------------------
 
     def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """Answers with the replica's state at the named index, as soon as that is applied."""
@@ -178,7 +193,7 @@ class ConsistencyCheck:
             if right > suspects.get(replica_id, right):
                 del suspects[replica_id]
         if replica.machine.applied_index < index:
-            # Not from within apply: the answer may end this replica.
+            # Do not respond from within apply: the response may lead to this replica being stopped.
             call_soon = self._env.scheduler.call_soon
             replica.compare_at = index, lambda machine: call_soon(partial(respond, self._answer(machine)))
         elif replica.machine.mid_entry:
@@ -200,7 +215,7 @@ class ConsistencyCheck:
         if self._registry.known_leader(shard) != from_node:
             return
         if not certain:
-            # If there is no room for a checkpoint now, the leader will ask again.
+            # If no checkpoint can be taken now, the leader's next check repeats the verdict.
             busy = self._checkpointer.running or is_disk_starved(self._env)
             if replica_id not in self._verified_at and not busy:
                 self._verified_at[replica_id] = index
@@ -219,7 +234,9 @@ class ConsistencyCheck:
 
 
 def state_of_majority(states: dict[ReplicaId, bytes], voters: tuple[ReplicaId, ...]) -> bytes | None:
-    """The state that more than half of *all* voters have, counting those that did not answer; None if there is none."""
+    """Returns the state that more than half of *all* voters have, counting those that did not respond, or None if there
+    is no such state.
+    """
     counts = Counter(states[voter] for voter in voters if voter in states)
     return next((state for state, count in counts.items() if 2 * count > len(voters)), None)
 

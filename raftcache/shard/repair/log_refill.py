@@ -1,16 +1,21 @@
-"""Replicas whose logs lost entries to damage get them back: from their leader, or, without one, from each other.
+"""Replicas whose logs have lost entries to damage fetch them again: from their leader, or, without one, from each
+other.
 
-    KIND_HOLDINGS   "my log ends here: what do you hold?"     spans of log and remnants; a leader adds where its log ends
-    KIND_ENTRIES    "give me this span"                        a page of entries
+Such a replica has a *floor*, the term and index that its log had reached, and is *in limbo* while its log ends below
+it. A *span* is a run of consecutive entries of one term.
 
-`raft.mending` has the rule, and why it is safe.
+    LOG_SPANS     the spans that the peer holds, in its log or behind a gap; a leader adds where its own log ends
+    LOG_ENTRIES   a page of the entries of one span
+
+`raft.log_repair` has the rule for choosing what to fetch, and why it is safe.
 
 Rules of this file:
-- a replica asks while it has a floor. So does one that such a replica has asked, while it hears no leader: its checkpoint may
-  be the only way past a gap. A sound group sends nothing;
-- an answer counts only for the replica object that asked: a leader's end bounds what was acknowledged *before* the question;
-- one question per peer and one page of entries are in flight; the next page waits until the last is durable;
-- nodes answer from their log, also for a replica that does not run.
+- a replica queries its peers while it has a floor. So does an intact replica that has been queried by one in limbo and
+  has no leader, because its checkpoint may be the only way past a gap. A healthy group sends nothing;
+- a response counts only for the replica object that sent the request: the end of a leader's log bounds only what was
+  acknowledged *before* the request;
+- one query per peer and one page of entries are in flight. The next page waits until the last one is durable;
+- a node responds from its write-ahead log, even for a replica that is not running.
 """
 
 import json
@@ -38,27 +43,30 @@ from raftcache.transport.codec import decode_message, encode_message
 QUERY_EVERY_TICKS = 3
 ASK_TIMEOUT_NS = 2_000 * MS
 HELP_TICKS = 10 * QUERY_EVERY_TICKS
-"""For so long after a question a sound replica takes part."""
+"""For how many ticks an intact replica joins in the refill after a replica in limbo has queried it."""
 SPANS_MAX = 10_000
-"""Per answer, some 300 kB. A log has one for each term since its last compaction."""
+"""The most spans in one response, some 300 kB. A log has one span for each term since its last compaction."""
 
 
 @dataclass(slots=True)
 class _Refill:
-    """What one replica has asked and heard."""
+    """The state of one replica's attempt to fetch lost log entries from its peers."""
 
     replica: Replica
     offers: dict[ReplicaId, list[TermSpan]] = field(default_factory=dict)
-    """Of the peers that answered their last question."""
+    """The spans of entries that each peer holds, for the peers that responded to their last query."""
     queried: set[ReplicaId] = field(default_factory=set)
+    """The peers to which a query is in flight."""
     fetching: bool = False
     helps_until_tick: int = 0
     in_limbo: bool = False
-    """As last reported."""
+    """Whether the replica lacked entries at the last step. A change is reported as an event."""
 
 
 class LogRefill:
-    """See the module. One per node; everything runs on the loop."""
+    """Fetches the log entries that this node's replicas have lost to disk damage from the other replicas, even if the
+    shard has no leader. It also serves such requests from other nodes.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, lifecycle: ReplicaLifecycle
@@ -73,7 +81,9 @@ class LogRefill:
         self._ticks = 0
 
     def tick(self) -> None:
-        """Asks, fetches, and lets the log follow a floor that has fallen or gone."""
+        """Takes the next step for each replica that has lost entries. It also saves a replica's floor, the log position
+        that it must regain, when that has changed.
+        """
         self._ticks += 1
         for replica in self._registry.to_visit():
             replica_id = replica.replica_id
@@ -86,7 +96,9 @@ class LogRefill:
                 del self._refills[replica_id]
 
     def problem(self, replica: Replica) -> str:
-        """For the status: what the replica lacks, and what that may cost. Empty unless it is in limbo."""
+        """Returns a sentence for `raftcache status` on which log entries the replica has lost, and what the operator
+        can do. It is empty if the replica lacks none.
+        """
         raft, floor = replica.raft, replica.raft.vote_floor
         if floor is None or not raft.log_incomplete or replica.stopped:
             return ""
@@ -100,10 +112,12 @@ class LogRefill:
             return f"{lacks}. Bring replica {' and '.join(silent)} back, or see `raftcache recover --help`"
         return f"{lacks}. If the shard stays without a leader, see `raftcache recover --help`"
 
-    # --- Asking -------------------------------------------------------------------------------------------------------
+    # --- Fetching -----------------------------------------------------------------------------------------------------
 
     def _step(self, refill: _Refill) -> bool:
-        """One step. False: there is nothing more to do."""
+        """Takes one step of a refill: queries the peers if that is due, and fetches the next entries. Returns False
+        when the refill is over.
+        """
         replica, raft, observer = refill.replica, refill.replica.raft, self._env.observer
         if raft.log_incomplete and not refill.in_limbo:
             observer.event("limbo_entered", shard=replica.shard, last_index=raft.last_index)
@@ -141,6 +155,9 @@ class LogRefill:
             refill.replica.raft.lower_vote_floor((Term(term), Index(index)))
 
     def _next_fetch(self, refill: _Refill) -> RepairFetch | None:
+        """Returns which span of entries to fetch next, and from which replica, or None if no known span continues this
+        replica's log.
+        """
         raft = refill.replica.raft
         term = raft.log.term(raft.commit)
         assert term is not None, f"the committed entry {raft.commit} is not in the log"
@@ -169,6 +186,7 @@ class LogRefill:
         self._append_fetched(refill.replica, fetch.span, message.entries)
 
     def _append_fetched(self, replica: Replica, span: TermSpan, entries: list[LogEntry]) -> None:
+        """Passes fetched entries to the replica's Raft core, which appends them to its log."""
         if entries and self._is_running(replica):
             try:
                 replica.raft.repair_log(span.previous_term, entries)
@@ -186,14 +204,16 @@ class LogRefill:
         self._env.network.request(node, kind, payload, on_reply, deadline_ns)
 
     def _peers(self, replica: Replica) -> list[ReplicaId]:
-        """The damage may have taken a configuration, so the directory and the leader count as well."""
+        """Returns the other replicas of the shard. The damage may have destroyed a configuration entry, so this
+        includes the leader and the replicas in the cluster metadata.
+        """
         peers = {*members_of(replica.raft.configuration), replica.raft.leader or replica.replica_id}
         listed = self._registry.metadata.shards.get(replica.shard)
         if listed is not None:
             peers.update(placed.replica for placed in listed.replicas)
         return sorted(peers - {replica.replica_id})
 
-    # --- Answering ----------------------------------------------------------------------------------------------------
+    # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_holdings_asked(self, payload: bytes) -> dict[str, Any]:
         """The answer to `KIND_HOLDINGS`."""

@@ -1,15 +1,14 @@
 """Removes damage from the write-ahead log of a running node, whether it was found at startup, by a read or by the
 scrub.
 
-A damaged segment is *vacated*: the entries that are still needed are written again, from memory or from its sound parts, and the
-file is deleted once no replica is in limbo. For an entry that cannot be read any more:
+A damaged segment is *vacated*: the entries that are still needed are written again, from memory or from its intact
+parts. The file is deleted once no replica still lacks entries. For an entry that cannot be read any more:
 
     at or below the checkpoint      the log is compacted
     applied                         a checkpoint is taken first (`Checkpointer`); the replica serves and leads meanwhile
-    not applied                     the replica reopens with its log cut there, and gets the rest back (`LogRefill`)
+    not applied                     the replica reopens with its log cut there, and fetches the rest again (`LogRefill`)
 
-Rules of this file:
-- one step of vacating per tick, between two syncs, and only while the disk has room.
+Vacating takes one step per tick, between two syncs, and only while the disk has free space.
 """
 
 from raftcache.shard.env import Env
@@ -22,11 +21,13 @@ from raftcache.storage.wal.wal import ReplicaWrite
 
 
 class LogRepair:
-    """See the module. One per node; everything runs on the loop."""
+    """Repairs damaged segments of this node's write-ahead log: it copies the entries that are still needed to new
+    segments, and arranges for unreadable entries to be replaced.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, log: LogWriter, lifecycle: ReplicaLifecycle) -> None:
         self.problem = ""
-        """The newest damage, until all of it is gone from the log; for the status."""
+        """A description of the newest damage for `raftcache status`; empty once the log is repaired."""
         self._observer = env.observer
         self._registry = registry
         self._log = log
@@ -34,19 +35,21 @@ class LogRepair:
         self._lifecycle = lifecycle
 
     def start(self) -> None:
-        """Reports what recovery has found."""
+        """Emits events for the damage that was found when the log was opened."""
         self._report_repaired_hard_state(self._wal.repaired)
         self._report_damage()
 
     def on_segment_checked(self, check: SegmentCheck) -> bool:
-        """Repairs what a finished check has found. False if that is nothing, or of a segment that was to go anyway."""
+        """Starts the repair of a log segment if its finished check has found damage. Returns False if there is no
+        damage, or if the segment was to be deleted anyway.
+        """
         known = len(self._wal.damage)
         if check.damage is not None:
             self._wal.mark_damaged(check.number, check.damage)
         return len(self._wal.damage) > known
 
     def tick(self) -> None:
-        """Takes the next step of each repair."""
+        """Reports new damage, and takes the next step in emptying the damaged segments."""
         wal = self._wal
         wal.mark_unreadable_damaged()
         self._report_damage()
@@ -61,7 +64,9 @@ class LogRepair:
             self._observer.event("log_repaired")
 
     def _drop_unreadable_entry(self, replica: Replica) -> None:
-        """Gets rid of the entry that cannot be read."""
+        """Makes the replica independent of its unreadable log entry. If the entry is not applied yet, the replica is
+        rebuilt. If a checkpoint covers it, the log is compacted.
+        """
         index, applied, newest = replica.log.unreadable, replica.raft.applied, replica.log.snapshot()
         if index > applied:
             self._lifecycle.rebuild(replica, str(replica.log.damage()))

@@ -1,19 +1,22 @@
-"""The scrub: a node reads all that it stores, again and again, so that damage is repaired while the other nodes are well.
+"""The scrub: a node rereads everything that it stores, again and again, so that damage is repaired while the other
+nodes are healthy.
 
-    what                       damage is repaired
+    what                       how damage is repaired
     hard state, small files    from memory
     checkpoints                by a new checkpoint of the live state
     segments of the log        by `LogRepair`
-    live records               from checkpoint and log, which is why these come first
+    live records               from checkpoint and log, which is why those are checked first
 
 Rules of this file:
-- a pass is a generator that yields how it is to be resumed. Files are read in a thread, live records on the loop;
-- each tick grants its share of `scrub_bytes_per_second`, and what is not used lapses: there are no bursts;
-- a pass covers what was there when it began, so it ends under any load;
-- a finding counts only if the node still relies on the file: others are deleted while they are read;
-- no position survives a restart, because a start verifies all that it uses.
+- a pass is a generator that yields how to schedule its next step. Files are read in a thread, and live records on the
+  event loop;
+- each tick grants its part of `scrub_bytes_per_second`. Unused credit lapses, so there are no bursts;
+- a pass covers only what existed when it began, so it ends under any load;
+- damage counts only if the node still relies on the file, because other files may be deleted while they are read;
+- the position is not saved across a restart, because a start verifies everything that it uses.
 
-Caveat: live records are read as clients read them. Damage on the disk below a cached page shows when the kernel drops that page.
+Caveat: live records are read as clients read them. Damage on the disk below a cached page shows only when the kernel
+drops that page.
 """
 
 from collections.abc import Callable, Iterator
@@ -35,26 +38,42 @@ from raftcache.storage.state.store import StateLost
 from raftcache.storage.wal.segment_check import SegmentCheck
 
 PIECE_BYTES: Final = 128 << 10
-"""Of a file. A sync of the log waits behind one read for about a millisecond (at 100 MB/s)."""
+"""The bytes of a file that one step reads. A sync of the log waits behind one such read for about a millisecond (at 100
+MB/s).
+"""
 RECORD_BYTES_MIN: Final = 1536
-"""A record counts as this much at least: small ones cost CPU time, some 5 us. By default that is 0.7 % of a core."""
+"""The least that one record counts against the rate limit, because a small one still costs some 5 us of CPU time. At
+the default rate, that is 0.7 % of a core.
+"""
 FILE_BYTES: Final = 256 << 10
-"""Opening a checkpoint or a state counts as this much: it takes about a millisecond. By default 1,000 empty shards take four minutes."""
+"""What opening a checkpoint or a state counts against the rate limit; it takes about a millisecond. At the default
+rate, 1,000 empty shards take four minutes.
+"""
 STEP_NS: Final = 2 * NS_PER_MS
-"""Of live records at once. The loop waits for the disk at each page that is not cached."""
+"""The longest time for which one step reads live records. The event loop waits for the disk at each page that is not
+cached.
+"""
 NS_PER_BYTE: Final = 20
-"""So its time counts as bytes, too: by default the scrub takes 4 % of it at most."""
+"""The event-loop time that counts as one byte against the rate limit. At the default rate, the scrub takes at most 4 %
+of the loop's time.
+"""
 PASS_BYTES_MIN: Final = 64 << 20
-"""A pass counts as this much at least: by default a node with little data begins one every 32 s."""
+"""The least that one pass counts against the rate limit. At the default rate, a node with little data begins a pass
+every 32 s.
+"""
 NOTICE_NS: Final = 24 * 3600 * NS_PER_SECOND
-"""How long `raftcache status` mentions a finding."""
+"""For how long `raftcache status` mentions damage that the scrub has found."""
 
 ScheduleStep = Callable[[Callable[[], None]], None]
-"""Calls its argument on the loop when the pass may go on."""
+"""A function that schedules the scrub's next step: it calls its argument on the event loop when the pass may
+continue.
+"""
 
 
 class Scrubber:
-    """See the module. One per node."""
+    """Rereads and verifies all files and live records of this node in endless, rate-limited passes, and starts the
+    repair of any damage.
+    """
 
     def __init__(
         self,
@@ -74,26 +93,31 @@ class Scrubber:
         self._files = files
         self._bytes_per_tick = -(-settings.scrub_bytes_per_second * settings.tick_ns // NS_PER_SECOND)
         self._credit_bytes = -PASS_BYTES_MIN
+        """The bytes that the rate limit still allows. The scrub pauses while this is not positive."""
         self._read_bytes = self._counted_bytes = 0
-        """Both of the present pass."""
+        """The bytes that the current pass has read, and (`_counted_bytes`) that it has counted against the rate
+        limit.
+        """
         self._piece_bytes = 0
-        """What the thread has just read."""
+        """The number of bytes that the last read in the thread returned."""
         self._findings = self._found_ns = 0
         self._running = self._closed = False
         self._steps = self._passes()
 
     def tick(self) -> None:
-        """Grants the next bytes."""
+        """Grants this tick's bytes of the rate limit, and continues the pass if it was waiting for them."""
         self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
         if not self._running:
             self._continue()
 
     def close(self) -> None:
-        """No further step begins."""
+        """Stops the scrub after its current step."""
         self._closed = True
 
     def notices(self) -> list[str]:
-        """For `raftcache status`."""
+        """Returns a warning for `raftcache status` if the scrub has found damage within the last day; otherwise an
+        empty list.
+        """
         if not self._findings or self._clock.monotonic_ns() - self._found_ns > NOTICE_NS:
             return []
         return [
@@ -107,6 +131,7 @@ class Scrubber:
             pause(self._continue)
 
     def _passes(self) -> Iterator[ScheduleStep]:
+        """Runs scrub passes for ever. After each step it yields the function that schedules the next one."""
         while True:
             began_ns, findings = self._clock.monotonic_ns(), self._findings
             self._read_bytes = self._counted_bytes = 0
@@ -194,9 +219,12 @@ class Scrubber:
     def _is_running(self, replica: Replica) -> bool:
         return not replica.stopped and self._replicas.get(replica.replica_id) is replica
 
-    # --- Accounts -----------------------------------------------------------------------------------------------------
+    # --- Rate limit and findings --------------------------------------------------------------------------------------
 
     def _account_read(self, *, records: int, size: int, took_ns: int = 0) -> None:
+        """Counts a read against the rate limit, by the highest of its size, its number of records and its time on the
+        event loop.
+        """
         self._read_bytes += size
         self._charge(max(size, max(1, records) * RECORD_BYTES_MIN, took_ns // NS_PER_BYTE))
 

@@ -1,6 +1,7 @@
-"""In which slots replicas differ, for whoever looks for the cause. It decides nothing, and no repair waits for it.
+"""Finds out in which slots the replicas of a shard differ, to help with diagnosis. No repair depends on it.
 
-A replica keeps the hashes of its slots from its last comparison. The leader fetches them only after a difference.
+Each replica keeps the hashes of its slots from its last consistency check. The leader fetches them only after a
+difference.
 """
 
 import struct
@@ -16,7 +17,7 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.state_hash import PAGE_SLOTS
 
 SLOTS_NAMED_MAX: Final = 64
-"""An event stays one readable line."""
+"""The most slots that a `slots_differ` event lists, so that it stays one readable line."""
 
 _QUESTION = struct.Struct("<QQ")
 """Shard, index."""
@@ -25,7 +26,9 @@ _HASHES = struct.Struct(f"<{SLOT_COUNT}I")
 
 
 class SlotDiff:
-    """See the module. One per node; everything runs on the loop."""
+    """Compares per-slot hashes between the replicas of a shard after a consistency check has failed, and reports the
+    differing slots as an event.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         self._env = env
@@ -33,7 +36,7 @@ class SlotDiff:
         self._saved_hashes: dict[ShardId, tuple[Index, dict[int, list[int]]]] = {}
 
     def save_hashes(self, machine: StateMachine) -> None:
-        """This state is being compared."""
+        """Saves the per-slot hashes of a state that is being checked, in case the leader requests them later."""
         self._saved_hashes[machine.shard] = machine.applied_index, machine.table.hashes.short_hashes()
 
     def on_asked(self, payload: bytes) -> bytes:

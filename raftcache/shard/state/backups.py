@@ -1,12 +1,12 @@
-"""The copies of states that this node holds for backups.
+"""The temporary copies of replica states that this node holds while a backup reads them.
 
-    asked for ──the replica has applied `index_min`──► flushed ──► copied ──► read ──► released, or forgotten
+    requested ──the replica has applied `index_min`──► flushed ──► copied ──► read ──► released, or expired
 
 Rules of this file:
-- one state is copied at a time, at the pace of checkpoints: a copy pins old pages of the live state while it is made. It is made at
-  once, however slowly it is read, so the shards of a backup are close in time;
-- the cluster comes first: when the disk gets full, all copies go;
-- nothing is durable. After a restart whoever saves asks for a new copy.
+- one state is copied at a time, at the rate of checkpoints, because a copy pins old pages of the live state while it is
+  made. It is made at once, however slowly it is read, so the shards of a backup are close in time;
+- the cluster comes first: when the disk gets full, all copies are dropped;
+- nothing is durable. After a restart, the backup command requests a new copy.
 """
 
 import json
@@ -25,32 +25,43 @@ from raftcache.shard.state.flusher import Flusher
 from raftcache.storage.backup.state_copy import BackupCopy
 
 BACKUPS_MAX: Final = 2
-"""One that runs, and one that was interrupted. A third takes the place of the one that was silent for longest."""
+"""The most backups with copies on one node: one that runs, and one that was interrupted. A third replaces the one that
+has been idle longest.
+"""
 KEEP_NS: Final = 600_000 * MS
-"""After a backup's last request: time for a person to resume it."""
+"""For how long copies are kept after a backup's last request, so that an operator can resume it."""
 CATCH_UP_NS: Final = 10_000 * MS
-"""A replica that lags by more leaves the backup to another one."""
+"""For how long a copy waits for its replica to apply the required index. After that it fails, and the backup uses
+another replica.
+"""
 COPY_NS: Final = 60_000 * MS
+"""The base timeout for making a copy. After the timeout the copy fails, and the backup uses another replica."""
 COPY_NS_PER_BYTE: Final = 1_000
-"""So does a disk that needs longer for a copy: a minute, and a second a megabyte. That is a hundredth of the pace of checkpoints."""
+"""The time that each byte of state adds to the timeout for a copy: a second per megabyte, a hundredth of the rate of
+checkpoints.
+"""
 DATA: Final = b"\0"
 """Begins a good answer to `KIND_READ_COPY`. A refusal is JSON."""
 
 
 @dataclass(slots=True, eq=False)
 class HeldCopy:
-    """One copy, from the first request for it."""
+    """The copy of one shard's state for one backup, from the first request for it until it is released."""
 
     replica: Replica
     index_min: int
+    """The lowest log index that the copy must include."""
     requested_ns: int
     taken_ns: int = 0
-    """When its state was fixed. Also the copy's id."""
+    """The time at which the copied state was fixed. It also serves as the copy's id."""
     outcome: BackupCopy | RaftCacheError | None = None
+    """The finished copy, the error with which it failed, or None while it is pending."""
 
 
 class BackupCopies:
-    """See the module. One per node; everything runs on the loop."""
+    """Makes point-in-time copies of this node's replicas for backups, serves their bytes, and frees them when they are
+    released, idle, or in the way of a full disk.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, flusher: Flusher) -> None:
         self.sent_bytes = 0
@@ -59,14 +70,14 @@ class BackupCopies:
         self._registry = registry
         self._flusher = flusher
         self._held: dict[tuple[int, ShardId], HeldCopy] = {}
-        """By backup and shard."""
+        """The pending, finished and failed copies, by backup id and shard."""
         self._last_request_ns: dict[int, int] = {}
-        """When each backup asked last."""
+        """The time of each backup's last request, by backup id."""
         self._copying: HeldCopy | None = None
         self._copy_due_ns = 0
 
     def tick(self) -> None:
-        """Forgets what nobody reads, and begins the next copy."""
+        """Frees the copies of idle backups, fails copies if the disk is full or stuck, and begins the next copy."""
         for backup, heard_ns in list(self._last_request_ns.items()):
             if self._clock.monotonic_ns() - heard_ns > KEEP_NS:
                 self._release(backup)
@@ -85,7 +96,9 @@ class BackupCopies:
             self._release(backup)
 
     def notices(self) -> list[str]:
-        """For `raftcache status`."""
+        """Returns a notice for `raftcache status` if an unfinished backup holds copies on this node; otherwise an empty
+        list.
+        """
         shards = ", ".join([str(shard) for shard in sorted({shard for _, shard in self._held})])
         return [f"an unfinished backup holds copies of the shards {shards} on its disk"] if shards else []
 
@@ -136,7 +149,7 @@ class BackupCopies:
         return {}
 
     def _release(self, backup: int, shard: ShardId | None = None) -> None:
-        """Frees one copy of a backup, or all."""
+        """Frees the backup's copy of `shard`, or all its copies if `shard` is None."""
         for key in [key for key in self._held if key[0] == backup and shard in (None, key[1])]:
             outcome = self._held.pop(key).outcome
             if isinstance(outcome, BackupCopy):
@@ -147,6 +160,9 @@ class BackupCopies:
     # --- Copying ------------------------------------------------------------------------------------------------------
 
     def _begin_next_copy(self) -> None:
+        """Begins the first pending copy whose replica is ready, unless one is being made. Copies that cannot be made
+        are failed.
+        """
         for held in self._held.values():
             if self._copying is not None or held.outcome is not None:
                 continue
@@ -166,7 +182,7 @@ class BackupCopies:
         machine = held.replica.machine
         flushed = machine.flushed if machine is not None and self._is_running(held.replica) else None
         if flushed is None or flushed.index < held.index_min:
-            # The flush has failed, or was a checkpoint's that began too early. The next tick looks again.
+            # The flush has failed, or it belonged to a checkpoint and began too early. The next tick tries again.
             self._copying = None
             return
         held.taken_ns = self._clock.monotonic_ns()
@@ -184,7 +200,7 @@ class BackupCopies:
         self._begin_next_copy()
 
     def _fail(self, held: HeldCopy, reason: str) -> RaftCacheError:
-        """Gives a copy up. Returns what its reader is told."""
+        """Marks a copy as failed and frees its file. Returns the error that requests for it will get."""
         if isinstance(held.outcome, RaftCacheError):
             return held.outcome
         if held.outcome is not None:
@@ -197,5 +213,7 @@ class BackupCopies:
         return replica.machine is not None and not replica.stopped and self._registry.local(replica.shard) is replica
 
     def _spare_disk_bytes(self) -> int:
-        """What copies may still take. They give way well before the node refuses writes."""
+        """Returns the disk space that copies may still take; negative if they must be dropped. The margin makes them
+        give way well before the node refuses writes.
+        """
         return self._env.disk_free() - 2 * self._env.settings.disk_free_bytes_min

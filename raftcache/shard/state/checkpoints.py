@@ -1,20 +1,23 @@
-"""Checkpoints: when one is taken, and how far the log may be compacted behind it.
+"""Decides when a replica takes a checkpoint, and how far its log is compacted behind it.
 
-A checkpoint bounds three things: the time to restart (log to replay), the log on disk, and how far back a follower can be
-repaired from the log alone.
+A checkpoint is a verified, durable copy of a replica's state at one log index. It bounds the log to replay at a
+restart, the log on disk, and how far a follower may lag before it needs a snapshot. It is copied from the live state,
+so it verifies that state too.
 
 Rules of this file:
 - a node takes one checkpoint at a time: each costs a copy in a thread and a verification in a child process;
-- after a checkpoint a node rests for twice as long as that took, unless a follower waits for one or the log is too long: the
-  cost grows with the state, and the log that makes a checkpoint due does not;
-- the replicas of a group take theirs at different times (`_due_bytes`), so that a majority has its disks free for the log;
-- the log is compacted only below a *verified, durable* checkpoint. `trailing_log_bytes` below it stay for followers that lag;
-- entries that a live follower still lacks stay as well, and so do those after a snapshot that is on its way: its receiver would
-  need another snapshot, again and again while clients write. For that the log may grow to `CATCH_UP_LOG_FACTOR` times its limit, if
-  the disk has room;
-- all replicas of a node share one log, and a single old entry keeps all segments after it. So each replica has its share of
-  `log_bytes_max`. When the log is longer, the replica that holds the oldest segment compacts all it can, then takes a
-  checkpoint.
+- after a checkpoint, a node pauses for twice as long as it took, unless a follower waits for one or the log is too
+  long. The cost grows with the state, while the amount of log that makes a checkpoint due does not;
+- the replicas of a group take theirs at different times (`_due_bytes`), so that a majority has its disks free for the
+  log;
+- the log is compacted only below a *verified, durable* checkpoint. `trailing_log_bytes` below it stay for followers
+  that lag;
+- entries that a live follower still lacks stay too, and so do those after a snapshot that is being sent. Otherwise its
+  receiver would need one snapshot after another while clients write. For this the log may grow to `CATCH_UP_LOG_FACTOR`
+  times its limit, if the disk has space;
+- all replicas of a node share one log, and a single old entry keeps all segments after it. So each replica has its
+  share of `log_bytes_max`. When the log is longer, the replica that holds the oldest segment compacts all it can, then
+  takes a checkpoint.
 """
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId
@@ -33,17 +36,23 @@ from raftcache.storage.state.store import CheckpointDamaged, CheckpointFailed, C
 from raftcache.storage.wal.wal import ReplicaWrite
 
 REPLACE_EVERY_TICKS = 50
-"""At most one live environment is replaced in five seconds: its replica has to replay the log."""
+"""The ticks between two rebuilds of bloated LMDB files (5 s), because each rebuilt replica has to replay its log."""
 CATCH_UP_LOG_FACTOR = 8
-"""With the defaults 8 GiB: 10 GiB of state may take 20 minutes to arrive while clients write 6.5 MB/s."""
+"""How many times `log_bytes_max` the log may grow to while followers still need its entries. By default that is 8 GiB:
+10 GiB of state may take 20 minutes to arrive while clients write 6.5 MB/s.
+"""
 PAUSE_FACTOR = 2
-"""How long a node rests after a checkpoint, in multiples of its duration: checkpoints take a third of the time at most."""
+"""How long a node pauses after a checkpoint, in multiples of its duration. So checkpoints take at most a third of the
+time.
+"""
 RETRY_TICKS = 100
 """Ticks before a checkpoint that failed is tried again (10 s): a full disk or a killed verifier is seldom gone sooner."""
 
 
 class Checkpointer:
-    """See the module. One per node; everything runs on the loop."""
+    """Takes checkpoints of this node's replicas, one at a time and the most urgent first, and compacts their logs
+    afterwards.
+    """
 
     def __init__(
         self,
@@ -68,11 +77,13 @@ class Checkpointer:
         self._flusher = flusher
         self._running: ReplicaId = NO_REPLICA
         self._last_due: ReplicaId = NO_REPLICA
-        """The replica that was due last. It may sleep when the rest ends."""
+        """The replica that was last found due for a checkpoint. It is remembered because it may be quiesced when the
+        pause ends.
+        """
         self._not_before: dict[ReplicaId, int] = {}
         self._ticks = self._began_tick = self._paused_until_tick = 0
         self._bloated: set[ReplicaId] = set()
-        """Replicas whose live environment is to be replaced."""
+        """The replicas whose LMDB file has grown past twice the size of its records, and is to be rebuilt."""
         self.checkpoints = 0
 
     @property
@@ -97,9 +108,10 @@ class Checkpointer:
             self.begin(replica)
 
     def _rebuild_bloated(self) -> None:
-        """Rebuilds one live environment that has grown past twice the size of its records.
+        """Rebuilds one replica whose LMDB file has grown past twice the size of its records.
 
-        No client notices: a leader hands over first, and pending requests are answered before.
+        Clients do not notice: a leader transfers its leadership first, and the rebuild waits until no request is
+        pending.
         """
         for replica_id in sorted(self._bloated):
             replica = self._replicas.get(replica_id)
@@ -115,17 +127,20 @@ class Checkpointer:
                 return
 
     def _most_urgent(self) -> Replica | None:
+        """Returns the replica that should take a checkpoint now, or None. Repairs and waiting followers come first,
+        then a log over its limit, then the replica with the most log since its last checkpoint.
+        """
         candidates = [replica for replica in self._registry.to_visit() if self._may_begin(replica)]
         for replica in candidates:
             newest = replica.log.snapshot()
             if newest is None:
-                # It was found damaged: a crash now would cost the state.
+                # Its checkpoint was found damaged, so a crash now would lose the state.
                 return replica
             if replica.is_leader and replica.raft.checkpoint_wanted > newest.index:
                 # A follower needs a snapshot, and the newest checkpoint is older than the log that is left.
                 return replica
             if newest.index < replica.log.unreadable <= replica.raft.applied:
-                # Only the live state has what a damaged entry did.
+                # The effect of a damaged entry exists only in the live state.
                 return replica
         pinning = self._oldest_segment_owner()
         if pinning is not None and self._may_begin(pinning) and self._checkpoint_would_free_log(pinning):
@@ -143,29 +158,34 @@ class Checkpointer:
         return due and replica.machine is not None and not replica.stopped
 
     def _log_exceeds_limit(self) -> bool:
-        """Whether the log exceeds its limit, not counting segments that can be deleted."""
+        """Returns whether the write-ahead log exceeds `log_bytes_max`, not counting segments that can already be
+        deleted.
+        """
         wal, bytes_max = self._wal, self._settings.log_bytes_max
         return wal.log_bytes > bytes_max and wal.bytes_needed() > bytes_max
 
     def _oldest_segment_owner(self) -> Replica | None:
-        """The replica that holds the oldest segment, if the log is too long."""
+        """Returns the replica whose entries keep the oldest log segment from being deleted, or None if the log is
+        within its limit.
+        """
         if not self._log_exceeds_limit():
             return None
         pinning = self._wal.pinned_by()
         return None if pinning is None else self._replicas.get(pinning)
 
     def _log_share_bytes(self, part: int) -> int:
-        """A replica's share of a `part`th of the longest log."""
+        """Returns `log_bytes_max` divided by `part` and by the number of replicas on this node."""
         return max(1, self._settings.log_bytes_max // (part * max(1, len(self._replicas))))
 
     def _due_bytes(self, replica: Replica) -> int:
-        """Bytes of log after which a checkpoint is due. The three replicas of a group have consecutive ids, and one of them takes
-        the full limit, the others an eighth and two eighths less."""
+        """Returns the bytes of log after which the replica's next checkpoint is due. The three replicas of a group have
+        consecutive ids, and get the full limit, 7/8 and 6/8 of it, so that their checkpoints do not coincide.
+        """
         limit = min(self._settings.log_bytes_per_checkpoint, self._log_share_bytes(2))
         return limit - limit * (replica.replica_id % 3) // 8
 
     def begin(self, replica: Replica) -> None:
-        """Begins a checkpoint of the state as it will be in a moment; does nothing if the disk has no room."""
+        """Begins a checkpoint of the replica by flushing its state. It does nothing if the disk is nearly full."""
         if is_disk_starved(self._env):
             return
         self._began_tick = self._ticks
@@ -173,7 +193,9 @@ class Checkpointer:
         self._flusher.flush(replica, lambda: self._on_flushed(replica))
 
     def _on_flushed(self, replica: Replica) -> None:
-        """The state is stored, unless its replica has stopped meanwhile."""
+        """Starts copying the replica's flushed state into a checkpoint, unless the flush failed or the replica has
+        stopped.
+        """
         flushed = replica.machine.flushed if replica.machine is not None else None
         if flushed is None or replica.stopped or self._replicas.get(replica.replica_id) is not replica:
             self._set_running(NO_REPLICA)
@@ -190,6 +212,9 @@ class Checkpointer:
         self._log.checkpoint_running = self.running
 
     def _on_checkpoint(self, replica: Replica, result: CheckpointResult) -> None:
+        """Handles the end of a checkpoint: compacts the log if it was verified, rebuilds the replica if it revealed
+        damage, and retries later if it failed.
+        """
         self._set_running(NO_REPLICA)
         self._paused_until_tick = self._ticks + PAUSE_FACTOR * (self._ticks - self._began_tick)
         if self._replicas.get(replica.replica_id) is not replica or replica.stopped:
@@ -217,7 +242,9 @@ class Checkpointer:
                     self._env.fatal(f"checkpoint of shard {replica.shard}: {result.error}")
 
     def _compact(self, replica: Replica) -> None:
-        """Compacts the log below the newest checkpoint. The trailing part stays, unless the log is too long."""
+        """Compacts the replica's log up to its newest checkpoint, except for entries that other replicas need. Some
+        trailing entries also stay, unless the log exceeds its limit.
+        """
         newest = replica.log.snapshot()
         if newest is None:
             return
@@ -229,7 +256,9 @@ class Checkpointer:
             self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=compact_to))
 
     def _needed_after(self, replica: Replica) -> Index:
-        """The index after which other replicas need this log; its last index if they need nothing, or cannot have it."""
+        """Returns the index after which followers still need this replica's log entries. It is the last index if they
+        need none, or if there is no space to keep entries for them.
+        """
         settings, last = self._settings, replica.log.last_index()
         if self._wal.log_bytes > CATCH_UP_LOG_FACTOR * settings.log_bytes_max:
             return last
@@ -245,12 +274,16 @@ class Checkpointer:
         )
 
     def _checkpoint_would_free_log(self, replica: Replica) -> bool:
-        """Whether a new checkpoint would allow more compaction than the newest one does."""
+        """Returns whether a new checkpoint would allow more of the replica's log to be compacted than its newest one
+        does.
+        """
         newest = replica.log.snapshot()
         return _applied_since_checkpoint(replica) and (newest is None or newest.index < self._needed_after(replica))
 
 
 def _applied_since_checkpoint(replica: Replica) -> bool:
-    """Whether entries were applied since the newest checkpoint. One without data counts: it keeps a segment, too."""
+    """Returns whether the replica has applied entries since its newest checkpoint. An entry without data counts,
+    because it also keeps a log segment from being deleted.
+    """
     newest = replica.log.snapshot()
     return replica.machine is not None and (newest is None or newest.index < replica.machine.applied_index)

@@ -1,15 +1,16 @@
-"""The live states of a node: recent writes reach LMDB in slices, misses get their fingerprints, and space is watched.
+"""Writes the memtables of a node's replicas to LMDB in short slices, builds their in-memory indexes, and watches their
+free space.
 
     apply ──► memtable ──too much memory, or a checkpoint is due──► frozen ──slices, with I/O in between──► LMDB
 
 Rules of this file:
-- a slice takes about half a millisecond, and one state is stored at a time;
-- for each byte that an apply adds, two are stored. So memory stays below `memtable_bytes`, whatever clients send;
-- a range of removed keys is stored soon, because scans pass over each of them: a client that takes the first key again and again
-  would hold the event loop for a second. Scattered removals, as by expiry and eviction, wait like puts: they cost a scan little,
-  and stored a thousand at a time each would cost a page of its own;
-- without room on the disk nothing is stored: a commit would fail and cost the state, and with it the vote. Little waits in memory,
-  because the log takes no clients' data then.
+- a slice takes about half a millisecond, and one state is written at a time;
+- for each byte that an apply adds, two are written. So memory stays below `memtable_bytes`, whatever clients send;
+- a range of removed keys is written soon, because scans pass over each of them: a client that takes the first key again
+  and again would block the event loop for a second. Scattered removals, as by expiry and eviction, wait like puts. They
+  cost a scan little, and written a thousand at a time each would cost a page of its own;
+- nothing is written while the disk is full: a commit would fail and destroy the state, and with it the replica's vote.
+  Little waits in memory then, because the log accepts no client data.
 """
 
 from collections.abc import Callable
@@ -23,32 +24,53 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import STORE_RECORDS, StateMachine
 
 CHECK_SPACE_EVERY_TICKS = 10
-"""Each state that was stored is checked as well."""
+"""The ticks between two checks of each active state's free space. A state is also checked after its memtable was
+written.
+"""
 RECOUNT_EVERY_TICKS = 50
-"""While replicas sleep, the running total of the memtables is corrected so often: states are replaced, and leave."""
+"""The ticks between two recounts of all memtables while some replicas are quiesced. The running total drifts when
+states are replaced or removed.
+"""
 FINGERPRINTS_PER_TICK = 2
-"""Steps of `StateMachine.extend_fingerprints`, of about a millisecond each: a million keys take 13 s after their state is loaded."""
+"""The steps per tick that build key fingerprints after a state is loaded. Each takes about a millisecond, and a million
+keys take 13 s.
+"""
 EXPIRIES_PER_TICK = 4
-"""The same of `ExpiryIndex.extend`: a million keys take 50 s."""
+"""The steps per tick that build the expiry index after a state is loaded. Each takes about a millisecond, and a million
+keys take 50 s.
+"""
 STATE_FULL_PERCENT = 90
+"""Writes stop when a state takes this percentage of `storage.map_bytes`. The rest is for accepted writes
+(`config.rules` checks that it suffices), for deletes, which also write pages, and for pages that a checkpoint pins.
+"""
 STATE_RESUME_PERCENT = 85
-"""Of `storage.map_bytes`: writes stop at 90 % and resume at 85 % (hysteresis). The rest is for accepted writes (`config.rules`
-compares the two), for deletes, which write too, and for pages that a checkpoint pins."""
+"""Writes resume when a full state has shrunk below this percentage of `storage.map_bytes` (hysteresis)."""
 PAGES_PER_RECORD = 2
-"""LMDB's pages are half full at worst, and a large record may take twice its size."""
+"""The factor by which a record may grow in LMDB: pages are half full at worst, and a large record may take twice its
+size.
+"""
 FREE_SPACE_DIVISOR = 8
-"""A memtable holds at most this part of the room that its state has left."""
+"""A memtable is written once it holds one part in this many of the free space that its state has left."""
 DEBT_BYTES = 64 << 10
+"""When more than this many bytes are owed to keep up with applies, slices are larger (`DEBT_RECORDS`)."""
 DEBT_RECORDS = 192
-"""A debt of several slices holds the event loop anyway, so they share a commit. Their pages take less than a megabyte."""
+"""The records per slice while the flusher is behind. Several slices block the event loop anyway, so they share a
+commit. Their pages take less than a megabyte.
+"""
 REMOVED_KEYS_MAX = 1024
-"""Of one memtable. A scan passes over so many in half a millisecond."""
+"""A memtable with this many removed keys is written early, unless they are scattered. A scan passes over that many in
+half a millisecond.
+"""
 REMOVED_TOGETHER_MAX = 256
-"""Below it removals count as scattered: a scan passes over 16 at most for each key that it finds."""
+"""With fewer adjacent removals than this, a memtable's removals count as scattered: a scan passes over at most 16 for
+each key that it finds.
+"""
 
 
 class Flusher:
-    """See the module. One per node; everything runs on the loop."""
+    """Writes the memtables of this node's replicas to LMDB, in slices that are short enough for the event loop. It
+    keeps their total memory bounded, and marks a replica as full when its LMDB map nearly is.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle) -> None:
         self._env = env
@@ -57,17 +79,19 @@ class Flusher:
         self._lifecycle = lifecycle
         self._ticks = 0
         self._unstored_bytes = 0
-        """Of all memtables."""
+        """The total size of all memtables on this node."""
         self._owed_bytes = 0
-        """To be stored in the next slices, because an apply brought half as much."""
+        """The bytes that the next slices must write to keep up: twice what applies have added meanwhile."""
         self._storing: dict[ReplicaId, Replica] = {}
-        """Replicas with frozen records, in the order in which they are stored."""
+        """The replicas with frozen memtables, in the order in which they are written."""
         self._flush_callbacks: dict[ReplicaId, list[Callable[[], None]]] = {}
-        """Whom to tell when a state is stored whole."""
+        """For each replica with a requested `flush`, the callbacks to call when it ends."""
         self._scheduled = False
 
     def tick(self) -> None:
-        """Does what is due, for a few milliseconds at most: there may be many shards."""
+        """Checks the free space of states, builds a bit more of their in-memory indexes, and continues writing. It
+        takes a few milliseconds at most, however many shards there are.
+        """
         self._ticks += 1
         fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
         unstored_bytes = 0
@@ -94,7 +118,11 @@ class Flusher:
         self._schedule_slice()
 
     def on_applied(self, replica: Replica, before_bytes: int) -> None:
-        """After an apply, which found `before_bytes` in the memtable. Raises: `StateLost`."""
+        """Accounts for entries that the replica has just applied, and starts writing a memtable if memory or space
+        calls for it. `before_bytes` is the size of its memtable before the apply.
+
+        Raises: `StateLost` if its state cannot be read.
+        """
         machine = replica.machine
         assert machine is not None, f"replica {replica.replica_id} applied without a state"
         if not replica.room_bytes:
@@ -111,8 +139,12 @@ class Flusher:
             self._store(replica)
 
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:
-        """Stores the whole state as it will be at some moment; calls `then` when it is done, and in any case. The replica's
-        `machine.flushed` says which state that is; it is None where this failed. A second caller joins the flush in progress."""
+        """Writes the replica's whole state, as of some entry in the near future, to LMDB. A second caller joins the
+        flush in progress.
+
+        `then` is called when the flush ends, even if it failed. The replica's `machine.flushed` then says which entry
+        was flushed, or is None after a failure.
+        """
         assert replica.machine is not None, f"replica {replica.replica_id} has no state to flush"
         self._flush_callbacks.setdefault(replica.replica_id, []).append(then)
         machine = replica.machine
@@ -120,7 +152,7 @@ class Flusher:
             self._begin(replica, machine.begin_storing if machine.mid_entry else machine.begin_flush)
 
     def close(self) -> None:
-        """Ends the slices. The owner stores each state whole."""
+        """Stops writing slices. The caller then flushes each state in one piece."""
         self._storing.clear()
         self._flush_callbacks.clear()
 
@@ -131,12 +163,14 @@ class Flusher:
         return max(states, key=lambda each: each.machine.unstored_bytes if each.machine is not None else 0)
 
     def _store(self, replica: Replica) -> None:
-        """Begins to store the recent records of a state."""
+        """Freezes the replica's memtable and queues it to be written, unless it is queued already."""
         if replica.replica_id not in self._storing and replica.machine is not None:
             self._begin(replica, replica.machine.begin_storing)
 
     def _begin(self, replica: Replica, begin: Callable[[], None]) -> None:
-        """Puts a state in the queue. An error is that state's own, whoever wanted it to be stored."""
+        """Queues the replica, and calls `begin` to freeze its memtable. An error in `begin` affects only that replica,
+        and is not raised.
+        """
         self._storing[replica.replica_id] = replica
         try:
             begin()
@@ -146,14 +180,14 @@ class Flusher:
 
     def _schedule_slice(self) -> None:
         if not self._storing or is_disk_starved(self._env):
-            # Paid later, all at once, the debt would hold up the event loop.
+            # Forget the backlog: writing it later, all at once, would block the event loop.
             self._owed_bytes = 0
         elif not self._scheduled:
             self._scheduled = True
             self._env.scheduler.call_soon(self._store_slice)
 
     def _store_slice(self) -> None:
-        """One slice; more only where applies bring more than one slice stores."""
+        """Writes one slice of the first queued memtable to LMDB, or several if applies add data faster than that."""
         self._scheduled = False
         if not self._storing or is_disk_starved(self._env):
             return
@@ -203,6 +237,7 @@ class Flusher:
                 self._store(largest)
 
     def _end(self, replica: Replica) -> None:
+        """Removes the replica from the write queue, and calls the callbacks that wait for its flush."""
         replica.flush_waits = False
         self._storing.pop(replica.replica_id, None)
         for then in self._flush_callbacks.pop(replica.replica_id, []):
@@ -211,8 +246,11 @@ class Flusher:
     # --- Space --------------------------------------------------------------------------------------------------------
 
     def _check_space(self, replica: Replica) -> None:
-        """Near the limit of its map, the leader refuses what adds to the state. It keeps the leadership, because the other
-        replicas hold the same records. Raises: `StateLost`."""
+        """Measures how much of its LMDB map the replica's state takes, and marks it as full or not. A full leader
+        refuses writes that add data. It keeps its leadership, because the other replicas hold the same records.
+
+        Raises: `StateLost` if its state cannot be read.
+        """
         machine, observer = replica.machine, self._env.observer
         assert machine is not None, f"replica {replica.replica_id} has no state to measure"
         stored, limit = replica.state.space()
@@ -221,7 +259,7 @@ class Flusher:
         replica.room_bytes = max(1, limit - taken) if limit else 1 << 62
         full = taken * 100 >= limit * (STATE_RESUME_PERCENT if replica.full else STATE_FULL_PERCENT) if limit else False
         if full and machine.unstored_bytes:
-            # Stored, the records may take less than this estimate.
+            # Once written, the records may take less than this estimate.
             self._store(replica)
         if full and not replica.full:
             replica.full = (

@@ -1,11 +1,12 @@
-"""Checkpoints on their way to other replicas: sent, received, and made the live state.
+"""Sends checkpoints to other replicas as Raft snapshots, receives them, and installs them as the live state.
 
-    InstallSnapshot from the core ──send──► the newest checkpoint, on a connection of its own
-    a connection from a leader ──receive──► `IncomingSnapshot` ──verified──► the core ──install──► live state
+    InstallSnapshot from the Raft core ──send──► the newest checkpoint, on a connection of its own
+    a connection from a leader ──receive──► `IncomingSnapshot` ──verified──► the Raft core ──install──► live state
 
 Rules of this file:
-- a node sends at most `snapshots_out_max` snapshots at once, and one per follower. Raft asks again for one that was refused;
-- a received snapshot is verified before the core hears of it, so that damage never spreads.
+- a node sends at most `snapshots_out_max` snapshots at once, and one per follower. Raft retries one that was refused;
+- a received snapshot is verified before the Raft core sees it, so that damage never spreads;
+- a replica that is killed at any step reopens as it was before that step or after it.
 """
 
 from collections.abc import Callable
@@ -28,11 +29,13 @@ from raftcache.storage.state.store import (
 )
 
 BYTES_PER_SECOND_MIN = 64 << 10
-"""Per second: a chunk every 8 s. A receiver gives up after 30 s of silence."""
+"""The lowest rate limit of a snapshot: one chunk every 8 s. A receiver gives up after 30 s of silence."""
 
 
 class SnapshotTransfers:
-    """See the module. One per node; everything runs on the loop."""
+    """Sends this node's checkpoints to followers that need a snapshot, and receives, verifies and installs snapshots
+    from leaders.
+    """
 
     def __init__(
         self,
@@ -42,7 +45,9 @@ class SnapshotTransfers:
         *,
         on_messages: Callable[[NodeId, list[tuple[ShardId, Message]]], None],
     ) -> None:
-        """`on_messages` steps the message of a snapshot like any other."""
+        """`on_messages` delivers Raft messages to their replicas. The `InstallSnapshot` of a verified snapshot goes
+        through it.
+        """
         self._env = env
         self._observer = env.observer
         self._registry = registry
@@ -54,11 +59,13 @@ class SnapshotTransfers:
         self.received = 0
 
     def indexes_being_sent(self, replica: Replica) -> list[Index]:
-        """The indexes of the snapshots that the replica is sending."""
+        """Returns the log indexes of the snapshots that the replica is sending."""
         return [index for (own, _), index in self._sending.items() if own == replica.replica_id]
 
     def install(self, replica: Replica, ready: Ready) -> None:
-        """Makes a received snapshot the live state. Its file is durable already; the next sync records it in the log."""
+        """Makes the received snapshot in `ready` the replica's live state. Its file is already durable, and the next
+        sync records it in the log.
+        """
         snapshot = ready.snapshot
         assert snapshot is not None, "only called with a snapshot"
         replica.writes.fail_proposals(snapshot.index, "a snapshot replaced the log")
@@ -74,7 +81,9 @@ class SnapshotTransfers:
     # --- Out -----------------------------------------------------------------------------------------------------------
 
     def send(self, replica: Replica, message: InstallSnapshot) -> None:
-        """Streams the newest checkpoint to a follower; tells the core how it ended."""
+        """Streams the replica's newest checkpoint to the follower that `message` names, and reports success or failure
+        to the Raft core.
+        """
         pair = (replica.replica_id, message.to)
         node = self._registry.node_of(message.to)
         meta = replica.log.snapshot()
@@ -102,7 +111,9 @@ class SnapshotTransfers:
         )
 
     def _rate_limit(self, shard: ShardId, node: NodeId) -> int:
-        """All new replicas share `ops.bytes-per-second` equally. A member that has fallen behind is not held up."""
+        """Returns the bytes per second allowed for a snapshot of `shard` to `node`, or 0 for no limit. All new replicas
+        in the cluster share `jobs.bytes-per-second` equally. An existing member that has fallen behind is not limited.
+        """
         directory = self._registry.metadata
         limit, listed = directory.settings.ops_bytes_per_second, directory.shards.get(shard)
         if not limit or listed is None or listed.receiving_node() != node:
@@ -128,7 +139,10 @@ class SnapshotTransfers:
     def receive(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
     ) -> "IncomingSnapshot":
-        """Begins to receive. Raises: `Corruption`, `StorageFull`, `RaftCacheError` if the snapshot is not wanted here."""
+        """Begins to receive a snapshot, and returns the sink for its chunks.
+
+        Raises: `RaftCacheError` if the replica is not here or the snapshot is outdated; `StorageFull`; `Corruption`.
+        """
         replica = self._registry.replicas.get(message.to)
         if replica is None or replica.shard != shard or replica.stopped:
             self._observer.event("stranger_refused", from_node=from_node, shard=shard, replica=message.to)
@@ -148,6 +162,7 @@ class SnapshotTransfers:
     def _on_received(
         self, replica: Replica, message: InstallSnapshot, result: CheckpointResult, done: Callable[[bool], None]
     ) -> None:
+        """Passes a received snapshot to the Raft core if it was verified, and calls `done` with whether it was."""
         good = isinstance(result, CheckpointVerified)
         if isinstance(result, CheckpointFailed) and result.fatal:
             self._env.fatal(f"snapshot of shard {replica.shard}: {result.error}")
@@ -165,7 +180,7 @@ class SnapshotTransfers:
 
 
 class IncomingSnapshot:
-    """One snapshot that is being received; the transport feeds it."""
+    """One snapshot that is being received. It implements the transport's `SnapshotSink`."""
 
     def __init__(
         self, owner: SnapshotTransfers, replica: Replica, message: InstallSnapshot, incoming: IncomingCheckpoint
@@ -176,14 +191,16 @@ class IncomingSnapshot:
         self._incoming = incoming
 
     def add(self, chunk: bytes) -> None:
-        """Raises: `StorageFull`, `Corruption`; the transport then aborts."""
+        """Writes the next chunk of the snapshot. Raises: `StorageFull` or `Corruption`; the transport then aborts the
+        transfer.
+        """
         self._incoming.add(chunk)
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
         return self._incoming.is_behind(resume)
 
     def finish(self, done: Callable[[bool], None]) -> None:
-        """All chunks are there. `done` says whether the snapshot was verified and handed to the core."""
+        """Verifies the complete snapshot and passes it to the Raft core. `done` gets whether it was verified."""
         self._incoming.finish(lambda result: self._owner._on_received(self._replica, self._message, result, done))
 
     def abort(self) -> None:

@@ -1,14 +1,14 @@
-"""The changes of one shard on their way to this node's watchers.
+"""Delivers the changes of one shard to this node's watchers.
 
-    history here, or another node's ──► page ──► cohorts that stand within it ──► sinks
+    local history, or another node's ──► page ──► the cohorts whose revision lies in it ──► sinks
 
 Rules of this file:
-- watchers have no queues. One whose sink is full leaves its cohort, and later goes on from the history;
-- a cohort's revision moves only when the whole page is delivered, and cursors join only between pages. So a position never
-  claims what its watcher was not given;
-- cohorts that reach the same revision merge. The newest and the oldest take turns, so that those who catch up and those who are
-  level do not hold each other up;
-- work is a generator that yields after each watcher. Watchers may end at any `yield`.
+- watchers have no queues. One whose sink is full leaves its cohort, and later catches up from the history;
+- a cohort's revision advances only when the whole page is delivered, and cursors join only between pages. So a position
+  never covers an event that its watcher did not get;
+- cohorts that reach the same revision merge. The newest and the oldest are served alternately, so that watchers that
+  are catching up and those that are caught up do not block each other;
+- the work is a generator that yields after each watcher. Watchers may end at any `yield`.
 """
 
 from collections.abc import Callable, Iterator
@@ -23,13 +23,17 @@ from raftcache.shard.watch.watcher import CursorCohort, WatchCursor, Watcher, Wa
 from raftcache.statemachine.model.watch_position import SlotRanges
 
 FETCHES_MAX: Final = 4
-"""Pages of one shard that are asked for or wait for delivery: for the newest cohort, the oldest, and those that just were."""
+"""The most pages of one shard that are being fetched from other nodes or wait for delivery: for the newest and the
+oldest cohort, and for those that just were.
+"""
 WATCHER_COST: Final = 64
-"""Work is counted in changes that are looked at, some 2.5 us each. A message to one watcher counts as so many."""
+"""The cost of one message to one watcher. The unit of watch work is looking at one change, which takes some 2.5 us."""
 
 
 class ShardFeed:
-    """See the module. One per shard while somebody here watches it."""
+    """Reads the changes of one shard, from the local history or from another node, and delivers them to this node's
+    watchers. It exists while the shard has watchers here.
+    """
 
     def __init__(
         self,
@@ -40,14 +44,15 @@ class ShardFeed:
         fetcher: HistoryFetcher,
         wake: Callable[["ShardFeed"], None],
     ) -> None:
-        """`wake` has `work` run."""
+        """`wake(feed)` must schedule the feed's `work`."""
         self.shard = shard
         self.ranges = ranges
         self.watchers: dict[Watcher, None] = {}
         self.unconfirmed: dict[WatchCursor, None] = {}
-        """For the next question to the leader."""
+        """The new cursors that wait for the next read of the shard's current revision."""
         self.confirming = False
         self.joining: list[WatchCursor] = []
+        """The cursors that join a cohort before the next page is delivered."""
         self.working = False
         self.newest_revision = 0
         """The highest revision that the shard is known to have reached."""
@@ -56,19 +61,23 @@ class ShardFeed:
         self._fetcher = fetcher
         self._wake = wake
         self._caught_up_ns = clock.monotonic_ns()
-        """When its source last knew that it lacked no write."""
+        """The last time at which the feed's source of changes was known to have all committed writes."""
         self._cohorts: dict[int, CursorCohort] = {}
-        """By revision."""
+        """The groups of cursors that advance together, by the revision that they have reached."""
         self._fetches: dict[int, HistoryPage | RaftCacheError | None] = {}
-        """What other nodes have answered, by the revision that they were asked for; None: nothing yet."""
+        """The pages requested from other nodes, by the revision that they follow: the page, an error, or None while the
+        request is in flight.
+        """
 
     def tick(self, now_ns: int) -> bool:
-        """Asks again where nobody answered. Returns whether the feed can still vouch for its silence."""
+        """Retries failed fetches. Returns False if the feed's source has not been caught up with a leader for an
+        election timeout, so that changes may be going unreported.
+        """
         if self._histories.current(self.shard, self.ranges) is not None:
             self._caught_up_ns = max(self._caught_up_ns, now_ns - self._histories.age_ns(self.shard))
             self._fetcher.request_commit_push(self.shard)
         elif not (self._cohorts or self.working):
-            # Its watchers wait for their confirmation or for room, so it has asked nobody.
+            # All its watchers are starting or paused, so the feed has fetched nothing and cannot be behind.
             self._caught_up_ns = now_ns
         for after, answer in list(self._fetches.items()):
             if isinstance(answer, RaftCacheError) and not isinstance(answer, Compacted):
@@ -77,7 +86,9 @@ class ShardFeed:
         return now_ns - self._caught_up_ns <= self._histories.silence_ns
 
     def work(self, end: Callable[[Watcher, RaftCacheError], None]) -> Iterator[int]:
-        """Serves cohorts until there is nothing more for them. Yields what each step cost."""
+        """Delivers changes to the cursors until there are no more, and yields the cost of each step. It calls `end` for
+        watchers whose changes are no longer kept.
+        """
         while True:
             while self.joining:
                 cursor = self.joining.pop()
@@ -99,7 +110,9 @@ class ShardFeed:
                         yield WATCHER_COST
 
     def _ready_pages(self) -> dict[int, HistoryPage | Compacted]:
-        """What there is to deliver, by the revision that it follows."""
+        """Returns the pages that can be delivered now, or `Compacted` errors, by the revision that they follow. It
+        starts fetching pages that the local history lacks.
+        """
         found: dict[int, HistoryPage | Compacted] = {}
         history = self._histories.current(self.shard, self.ranges)
         if history is not None:
@@ -130,6 +143,9 @@ class ShardFeed:
         self._fetcher.fetch(self.shard, self.ranges, after, done, compacted_here=gone_here)
 
     def _deliver(self, page: HistoryPage) -> Iterator[int]:
+        """Sends the changes of `page` to all cohorts whose revision lies in it, and advances them to its end. Yields
+        the cost of each step.
+        """
         for revision in [revision for revision in self._cohorts if page.after <= revision < page.through]:
             cohort = self._cohorts.pop(revision)
             for groups, changes in cohort.group_by_prefix(page.changes):
@@ -147,6 +163,9 @@ class ShardFeed:
             yield WATCHER_COST + len(page.changes)
 
     def _send_events(self, cursor: WatchCursor, events: WatchEvents, through: int) -> None:
+        """Passes events to the cursor's sink and advances the cursor to `through`, or pauses the cursor if the sink is
+        full.
+        """
         watcher = cursor.watcher
         if not watcher.sink.accepts_events():
             cursor.leave_cohort()
@@ -158,6 +177,7 @@ class ShardFeed:
             watcher.sink.changed(events, watcher.position())
 
     def _merge(self, cohort: CursorCohort) -> None:
+        """Files the cohort under its new revision, and merges it with a cohort that is already there."""
         other = self._cohorts.get(cohort.revision)
         if other is not None:
             if other.size > cohort.size:

@@ -1,14 +1,14 @@
-"""The recent changes of each replica of a node, in memory, for watchers.
+"""The recent changes of each replica on a node, kept in memory for watchers.
 
-    apply ──► History: [chunk][chunk][chunk ...        `floor` < revisions <= `revision`
-                          └─ dropped first
+    apply ──► WatchHistory: [chunk][chunk][chunk ...        `floor` < revisions <= `revision`
+                               └─ dropped first
 
 Rules of this file:
-- every replica keeps one whether or not anybody watches, so that a watcher may resume on any node. It refers to the keys and records
-  that apply has made anyway, and copies none;
+- every replica keeps a history even without watchers, so that a watcher may resume on any node. It refers to the keys
+  and records that apply has made anyway, and copies none;
 - a history begins with its `StateMachine`: at a checkpoint, a snapshot, or the state that a clean stop left;
-- all histories together are cut to `watch_history_bytes` after each turn. The largest gives way, so a busy shard leaves a quiet one
-  its past.
+- after each event-loop iteration, all histories together are trimmed to `watch_history_bytes`. The largest is trimmed
+  first, so a busy shard does not displace a quiet one's changes.
 """
 
 from bisect import bisect_right
@@ -27,23 +27,29 @@ from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.tables.changes import Change, ChangeKind, ChangeList
 
 CHANGE_OVERHEAD_BYTES: Final = 200
-"""Six list items, the heads of three `bytes`, and an `int`."""
+"""The memory that a change takes besides its key and records: six list items, the headers of three `bytes`, and an
+`int`.
+"""
 CHUNK_BYTES: Final = 64 << 10
-"""What is dropped at once."""
+"""The size of the chunks in which a history is stored, and dropped."""
 PAGE_BYTES: Final = 128 << 10
-"""A page ends with the revision that fills it: some 300 small changes, which take about a millisecond to encode."""
+"""The size of a page of changes, which is exceeded only to complete a revision. It holds some 300 small changes, which
+take about a millisecond to encode.
+"""
 
 
 @dataclass(slots=True)
 class HistoryPage:
-    """All changes that watchers may see with `after` < revision <= `through`, in order. The same on every replica."""
+    """All changes of a shard that watchers may see with `after` < revision <= `through`, in order. They are the same on
+    every replica.
+    """
 
     after: int
     through: int
     changes: list[Change]
 
     def split(self) -> list["HistoryPage"]:
-        """The same in pages of `PAGE_BYTES`."""
+        """Returns the page split into consecutive pages of about `PAGE_BYTES`, without splitting a revision."""
         parts, size = [HistoryPage(self.after, self.through, [])], 0
         for change in self.changes:
             last = parts[-1]
@@ -56,17 +62,19 @@ class HistoryPage:
 
 
 class WatchHistory:
-    """See the module. One per replica."""
+    """The recent changes of one replica, in revision order, from which watchers are served."""
 
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
         self.floor: int = machine.revision
-        """All changes after this revision are here."""
+        """The revision after which the history has all changes."""
         self.revision: int = machine.revision
-        """The newest."""
+        """The revision of the newest change."""
         self.held_bytes = 0
         self._chunks: list[ChangeList] = []
-        """Invariant: none is empty, and the changes of one revision lie in one."""
+        """The changes, oldest first.
+        Invariant: no chunk is empty, and the changes of one revision lie in one chunk.
+        """
 
     def add(self, changes: ChangeList) -> int:
         """Appends the changes of one apply step to the watch history, and returns by how many bytes the history grew.
@@ -89,14 +97,17 @@ class WatchHistory:
         return _bytes_of(changes)
 
     def drop_oldest(self) -> int:
-        """Forgets one chunk; returns its bytes."""
+        """Drops the oldest chunk of changes, and returns the bytes that this frees."""
         chunk = self._chunks.pop(0)
         self.floor = chunk.revisions[-1]
         self.held_bytes -= _bytes_of(chunk)
         return _bytes_of(chunk)
 
     def page(self, after: int, *, through_max: int = 0, pages: int = 1) -> HistoryPage:
-        """The next whole revisions that fill so many pages, at most up to `through_max` if that is given."""
+        """Returns the changes after the revision `after`, in whole revisions, up to about `pages` times `PAGE_BYTES`.
+        If `through_max` is given, it stops at that revision. Changes of only a TTL, and those of internal namespaces,
+        are left out.
+        """
         assert after >= self.floor, f"changes after {after} are asked for, and those up to {self.floor} are gone"
         page, size = HistoryPage(after, after, []), 0
         for change in self._since(after):
@@ -113,7 +124,9 @@ class WatchHistory:
         return page
 
     def may_have_put(self, namespace: int, since: dict[bytes, int]) -> bool:
-        """Whether one of the keys was put after its revision, or the history is too short to tell."""
+        """Returns whether any key in `since` was put after the revision given for it. It also returns True if the
+        history does not reach back far enough to tell.
+        """
         after, keys = min(since.values()), set(since)
         if after < self.floor:
             return True
@@ -133,22 +146,26 @@ class WatchHistory:
 
 
 class WatchHistories:
-    """See the module. One per node."""
+    """The watch histories (recent changes) of all replicas on this node, which share one memory limit."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         settings = env.settings
         self.silence_ns = settings.tick_ns * settings.election_timeout_ticks
-        """After so long without a leader's word, another leader may take writes that nobody here knows of."""
+        """The election timeout. After this long without hearing from a leader, another leader may be accepting writes
+        that this node does not know of.
+        """
         self.held_bytes = 0
         self.grown: dict[ShardId, int] = {}
-        """How many new changes each shard has, plus one for each KiB of them. `WatchHub` empties it."""
+        """For each shard, the number of new changes plus one for each KiB of them. `WatchHub` empties it."""
         self._bytes_max = settings.watch_history_bytes
         self._clock = env.clock
         self._registry = registry
         self._by_shard: dict[ShardId, WatchHistory] = {}
 
     def track(self, replica: Replica) -> None:
-        """Begins a history if the replica has a new machine, or a restore has raised its revision. Called before it applies anything."""
+        """Starts a new history for the replica if it has a new state machine, or if a restore has raised its revision.
+        It must be called before the replica applies entries.
+        """
         shard, machine = replica.shard, replica.machine
         known = self._by_shard.get(shard)
         if known is not None and known.machine is machine and known.floor >= known.machine.table.compacted_revision:
@@ -168,7 +185,9 @@ class WatchHistories:
         machine.subscribe(on_changes)
 
     def current(self, shard: ShardId, ranges: SlotRanges) -> WatchHistory | None:
-        """The shard's history, if a replica here runs, owns exactly these slots, and keeps up with a leader."""
+        """Returns the shard's history if a replica runs here, owns exactly `ranges`, and has been caught up with a
+        leader within an election timeout; otherwise None.
+        """
         replica = self._registry.local(shard)
         if replica is None or replica.stopped or replica.machine is None or replica.machine.ranges != ranges:
             return None
@@ -176,22 +195,22 @@ class WatchHistories:
         return self._by_shard.get(shard) if self.age_ns(shard) <= self.silence_ns else None
 
     def of(self, shard: ShardId) -> WatchHistory | None:
-        """The shard's history, however far behind the replica here is."""
+        """Returns the shard's history, however far the local replica lags, or None if there is none."""
         return self._by_shard.get(shard)
 
     def age_ns(self, shard: ShardId) -> int:
-        """How long ago the replica here last knew that it lacked no write."""
+        """Returns how long ago the shard's local replica was last known to have all committed writes."""
         replica = self._registry.local(shard)
         assert replica is not None, f"shard {shard} has no replica here"
         return replica.staleness.age_ms(self._clock.monotonic_ns()) * MS
 
     def trim(self) -> None:
-        """Holds the bound."""
+        """Drops the oldest changes of the largest histories until all fit into `watch_history_bytes`."""
         while self.held_bytes > self._bytes_max:
             self.held_bytes -= max(self._by_shard.values(), key=lambda history: history.held_bytes).drop_oldest()
 
     def drop_stale(self) -> None:
-        """Lets go of machines that are gone."""
+        """Drops the histories of replicas that were removed or have a new state machine."""
         for shard, history in list(self._by_shard.items()):
             replica = self._registry.local(shard)
             if replica is None or replica.machine is not history.machine:

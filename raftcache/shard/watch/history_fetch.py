@@ -1,14 +1,15 @@
-"""Pages of history between nodes: for a shard that has no replica here, or whose history here begins too late.
+"""Fetches pages of watch history from other nodes, for a shard that has no replica here, or whose local history begins
+too late.
 
-    question   shard u32 | after u64 | through u64 | offset u64 | slot ranges: lo u16, hi u16
-    answer     through u64 | age in ns u64 | bytes of the page u64 | a piece of it
-               or, if the page is gone, the newest revision u64; or nothing: ask elsewhere
-    page       changes: kind u8 | namespace u32 | revision u64 | three lengths u32 | key | old | new
+    page      changes, each:  kind u8 | namespace u32 | revision u64 | three lengths u32 | key | old | new
 
 Rules of this file:
-- the asking node pulls, so the answering one queues nothing. A question without news waits for some, at most until the next tick;
-- one revision may be larger than a frame, so a page comes in pieces. Later questions name its `through`, and an offset;
-- an idle follower learns of a commit a heartbeat late. While its history is read, it asks its leader to say so at once.
+- the watching node pulls, so the serving node queues no events. A request that finds no new changes waits for some, at
+  most until the next tick;
+- one revision may be larger than a frame, so a page comes in pieces. The requests for later pieces name the page's last
+  revision and an offset;
+- an idle follower learns of a commit only with the next heartbeat. While its history is read, it asks its leader to
+  announce each commit at once.
 """
 
 import struct
@@ -27,9 +28,13 @@ from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 PUSH_COMMITS_TICKS: Final = 30
-"""For how long a leader pushes commits when asked to. It is asked three times as often."""
+"""For how many ticks a leader announces commits at once after a follower has requested it. The request is repeated
+three times as often.
+"""
 PAGES_PER_RESPONSE: Final = 8
-"""A node falls behind a shard that writes more than this in a round trip: some 2,000 overwrites of 100 bytes."""
+"""The size of a fetched page, in multiples of `PAGE_BYTES`. A node falls behind a shard that writes more than this per
+round trip: some 2,000 overwrites of 100 bytes.
+"""
 
 _QUESTION: Final = struct.Struct("<IQQQ")
 _RANGE: Final = struct.Struct("<HH")
@@ -39,29 +44,33 @@ _SHARD: Final = struct.Struct("<I")
 _GONE: Final = struct.Struct("<Q")
 
 OnPage = Callable[[HistoryPage | RaftCacheError, int], None]
-"""Takes a page and its replica's age in nanoseconds; or `Compacted`, or `Unavailable`."""
+"""The callback of a fetch. It gets the page, or `Compacted` or `Unavailable`, and the nanoseconds since the serving
+replica was last caught up.
+"""
 
 
 @dataclass(slots=True)
 class _PageFetch:
-    """One page on its way here."""
+    """The progress of fetching one page of a shard's changes from other nodes."""
 
     shard: ShardId
     ranges: SlotRanges
     after: int
     done: OnPage
     nodes: list[NodeId]
-    """Still to be asked, in this order."""
+    """The nodes that are still to be tried, in order. The first one is being used."""
     compacted: bool
     """Whether some replica no longer has the page."""
     newest_revision: int = 0
-    """The highest revision of those replicas."""
+    """The highest revision of the replicas that no longer have the page."""
     through: int = 0
     data: bytes = b""
 
 
 class HistoryFetcher:
-    """See the module. One per node."""
+    """Fetches a shard's recent changes from other nodes for this node's watchers, and serves such requests from the
+    local histories.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, histories: WatchHistories) -> None:
         self._settings, self._network, self._clock = env.settings, env.network, env.clock
@@ -69,16 +78,18 @@ class HistoryFetcher:
         self._histories = histories
         self._ticks = 0
         self._waiting: dict[ShardId, list[tuple[bytes, Respond]]] = {}
-        """Questions without news."""
+        """The requests of other nodes that wait for new changes, by shard."""
         self._failed_at_tick: dict[NodeId, int] = {}
-        """The tick at which a node last was of no help."""
+        """For each node, the tick at which a fetch from it last failed. Such nodes are tried later than others."""
         self._push_requested: dict[ShardId, tuple[NodeId | None, int]] = {}
-        """Which leader was asked to push commits, and at which tick."""
+        """For each shard, the leader that was last asked to announce commits at once, and the tick of that request."""
         self._push_until_tick: dict[ShardId, int] = {}
-        """Up to which tick the replica here pushes them."""
+        """For each shard, the tick until which the local replica announces commits at once."""
 
     def tick(self) -> None:
-        """Answers the questions that wait, and ends pushing for followers that no longer ask."""
+        """Responds to the requests that wait for changes, and stops announcing commits for followers that no longer ask
+        for it.
+        """
         self._ticks += 1
         for shard in list(self._waiting):
             self.respond_to_waiting(shard)
@@ -87,10 +98,12 @@ class HistoryFetcher:
                 del self._push_until_tick[shard]
                 self._push_commits(shard, self._settings.push_commits)
 
-    # --- Asking -------------------------------------------------------------------------------------------------------
+    # --- Fetching -----------------------------------------------------------------------------------------------------
 
     def fetch(self, shard: ShardId, ranges: SlotRanges, after: int, done: OnPage, *, compacted_here: bool) -> None:
-        """Asks the shard's other replicas for the page after a revision, one by one until one has it."""
+        """Requests the changes after the revision `after` from the shard's other replicas, one by one until one has
+        them, and calls `done`. `compacted_here` says that the local history no longer has them.
+        """
         listed = self._registry.metadata.shards.get(shard)
         nodes = [] if listed is None else [each.node for each in listed.replicas if each.node != self._registry.node]
         leader = self._registry.remote_leader(shard)
@@ -129,14 +142,14 @@ class HistoryFetcher:
                 return
         self._request_piece(fetch)
 
-    # --- Answering ----------------------------------------------------------------------------------------------------
+    # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
         """Answers `KIND_HISTORY`. Raises: `struct.error`."""
         self._respond(payload, respond, may_wait=True)
 
     def respond_to_waiting(self, shard: ShardId) -> None:
-        """Answers the questions that wait for news of this shard."""
+        """Responds to the requests of other nodes that wait for new changes of this shard."""
         if shard in self._waiting:
             for question, respond in self._waiting.pop(shard):
                 self._respond(question, respond, may_wait=False)
@@ -160,7 +173,9 @@ class HistoryFetcher:
     # --- Commits without delay ----------------------------------------------------------------------------------------
 
     def request_commit_push(self, shard: ShardId) -> None:
-        """Somebody waits for the changes of the replica here."""
+        """Asks the shard's leader to announce each commit at once, and not with the next heartbeat, because watchers
+        wait at this follower. Calls in quick succession send only one request.
+        """
         leader = self._registry.remote_leader(shard)
         told, at = self._push_requested.get(shard, (None, 0))
         if leader is not None and (leader != told or self._ticks - at >= PUSH_COMMITS_TICKS // 3):

@@ -1,12 +1,13 @@
-"""The watchers of a node, from their confirmation to their end.
+"""The watchers of a node, from their creation to their end.
 
-    open ──► each shard's leader tells its revision ──► created ──► events, progress marks ──► ended, with a position
+    open ──► each shard's revision is read ──► created ──► events, progress marks ──► ended, with a position
 
 Rules of this file:
-- "now" is the revision of a linearizable read, however far the replica here lags. All watchers that wait share one read;
-- silence means that nothing happened. Where that is not known for an election timeout, watchers end as `Unavailable`;
+- "now" is the revision that a linearizable read returns, however far the local replica lags. All waiting watchers of a
+  shard share one read;
+- no events must mean no changes. If that cannot be guaranteed for an election timeout, watchers end with `Unavailable`;
 - an exception in a sink ends that sink's watcher, and nothing else;
-- a turn does a bounded amount of work for watchers, after the replies to requests have left.
+- each event-loop iteration does a bounded amount of work for watchers, after the replies to requests have left.
 """
 
 from collections import deque
@@ -32,21 +33,31 @@ from raftcache.statemachine.operations import Scan, ScanResult
 from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
 CURSOR_BYTES: Final = 2_000
-"""The memory of a watcher of one key, with its cursor."""
+"""The memory that a watcher of one key takes, with its cursor."""
 COST_PER_TURN: Final = 32 * WATCHER_COST
-"""A write to one of many connections takes 160 us, so 32 hold the event loop for 5 ms."""
+"""The base budget of watch work per event-loop iteration, in the unit of `WATCHER_COST`. A write to one of many
+connections takes 160 us, so 32 of them block the loop for 5 ms.
+"""
 COST_PER_APPLIED: Final = 3
-"""More for each change that the turn has applied, or writers would outrun watchers: to sort it, to send it, and to catch up."""
+"""The extra budget for each change applied in the same event-loop iteration: to match it, to send it, and to catch up.
+Without it, writers would outrun watchers.
+"""
 BUDGET_NS: Final = 3 * TURN_BUDGET_NS
-"""The time of one turn, whatever the costs allow. It is three times that of applying, for the same reason."""
+"""The time limit of watch work per event-loop iteration. It is three times that of applying, so that writers do not
+outrun watchers.
+"""
 AT_ONCE_MAX: Final = 64
 """The number of watchers that `for_each` handles before it returns."""
 PAUSE_NS_MAX: Final = 10_000 * MS
-"""A watcher that takes nothing for so long is ended: well beyond the pauses of a garbage collector or a network."""
+"""A watcher whose sink accepts no events for this long is ended. It is well beyond the pauses of a garbage collector or
+a network.
+"""
 
 
 class WatchHub:
-    """See the module. One per node; everything runs on the loop."""
+    """Opens, serves and ends all watchers of this node. It runs their work in small steps, within a budget for each
+    event-loop iteration.
+    """
 
     def __init__(
         self,
@@ -59,7 +70,9 @@ class WatchHub:
         self.fetcher = HistoryFetcher(env, registry, self.histories)
         self.watchers: dict[Watcher, None] = {}
         self.too_slow = self.compacted = 0
-        """Watchers that were ended for these reasons."""
+        """The number of watchers that were ended for reading too slowly, and (`compacted`) because their changes were
+        no longer kept.
+        """
         self._clock = env.clock
         self._observer = env.observer
         self._timeout_ns = env.settings.leader_timeout_ns
@@ -71,12 +84,12 @@ class WatchHub:
         self._budget = TimeBudget(self._clock, BUDGET_NS)
         self._feeds: dict[ShardId, ShardFeed] = {}
         self._work: deque[Iterator[int]] = deque()
-        """Each yields what its steps cost."""
+        """The queue of unfinished work. Each generator yields the cost of every step that it takes."""
         self._checking = False
         self._namespaces_epoch = 0
-        """Of the list that the watchers were last compared with."""
+        """The epoch of the namespace list when watchers were last checked for dropped namespaces."""
 
-    # --- What a front asks --------------------------------------------------------------------------------------------
+    # --- Called by the gateways ---------------------------------------------------------------------------------------
 
     def open(
         self, selection: WatchFilter, sink: WatchSink, *, position: str = "", progress_ms: int = 0, held: int = 0
@@ -118,7 +131,9 @@ class WatchHub:
         return watcher
 
     def resume(self, watcher: Watcher) -> None:
-        """Its sink has room again."""
+        """Continues a watcher that was paused because its sink was full. The sink's owner calls it when the sink
+        accepts events again.
+        """
         while watcher.paused:
             self._join(watcher.paused.pop())
 
@@ -138,7 +153,9 @@ class WatchHub:
             self._queue_work(later())
 
     def end(self, watcher: Watcher, error: RaftCacheError | None = None) -> None:
-        """Tells the sink, and forgets the watcher. May be called again."""
+        """Ends a watcher, and gives its sink `error` and the position from which to resume. Calling it again does
+        nothing.
+        """
         if watcher.ended:
             return
         watcher.ended = True
@@ -151,7 +168,7 @@ class WatchHub:
             cursor.leave_cohort()
             feed.unconfirmed.pop(cursor, None)
             if isinstance(error, Compacted):
-                # A list that is read from now on includes everything up to here.
+                # The client lists the keys again, and that list includes everything up to this revision.
                 cursor.revision = feed.newest_revision
             del feed.watchers[watcher]
             if not feed.watchers:
@@ -172,10 +189,12 @@ class WatchHub:
             self.end(watcher, error)
             yield WATCHER_COST
 
-    # --- To the confirmation ------------------------------------------------------------------------------------------
+    # --- Starting a watcher -------------------------------------------------------------------------------------------
 
     def _slots_of(self, selection: WatchFilter) -> dict[ShardId, SlotRanges]:
-        """Where its keys may lie. Raises: `Unavailable`."""
+        """Returns the shards, each with its slot ranges, that may hold keys of the filter. Raises: `Unavailable` if
+        some of those slots have no shard.
+        """
         if selection.is_one_key():
             slot = slot_of(selection.lo)
             if self._registry.owner(slot) >= 0:
@@ -194,6 +213,9 @@ class WatchHub:
         return self._feeds[shard]
 
     def _read_revision(self, feed: ShardFeed) -> None:
+        """Starts one linearizable read of the shard's revision for all its new cursors, unless such a read is in
+        flight.
+        """
         if feed.confirming or not feed.unconfirmed:
             return
         cursors = list(feed.unconfirmed)
@@ -203,6 +225,9 @@ class WatchHub:
         self._submit([request], CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, reply))))
 
     def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
+        """Gives new cursors the shard revision in `reply`, and starts each watcher that now has the revisions of all
+        its shards. If the read failed, it ends the watchers. Yields the cost of each step.
+        """
         result = reply.result
         for cursor in cursors:
             watcher = cursor.watcher
@@ -237,7 +262,9 @@ class WatchHub:
     # --- Turns and ticks ----------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Passes on what was applied, as far as one turn may."""
+        """Delivers newly applied changes to watchers, as far as the budget of one event-loop iteration allows. It then
+        trims the histories.
+        """
         spent, budget = 0, COST_PER_TURN
         while self.histories.grown:
             shard, applied = self.histories.grown.popitem()
@@ -266,6 +293,9 @@ class WatchHub:
             self._queue_work(self._check_watchers())
 
     def _check_watchers(self) -> Iterator[int]:
+        """Ends the watchers that cannot be served any more or read too slowly, and sends the progress marks that are
+        due. Yields the cost of each step.
+        """
         if self._registry.removed:
             removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
             yield from self._end_all(list(self.watchers), removed)
@@ -296,6 +326,7 @@ class WatchHub:
         self._checking = False
 
     def _has_moved(self, feed: ShardFeed) -> bool:
+        """Returns whether the feed's shard is gone, or owns other slots than when the feed was created."""
         listed = self._registry.metadata.shards.get(feed.shard)
         return listed is None or listed.ranges != feed.ranges
 

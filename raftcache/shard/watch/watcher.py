@@ -1,9 +1,9 @@
-"""What a watcher wants, and how far it has come.
+"""A watcher: which changes it wants, and how far it has been served.
 
-    Watcher ── one Cursor for each shard ──► Cohort: all cursors of a shard that stand at the same revision
+    Watcher ── one WatchCursor per shard ──► CursorCohort: all cursors of a shard that are at the same revision
 
-A cohort moves as one. So a change costs nothing for the watchers that it does not concern, and those with equal selections share
-one list of events, which is encoded once.
+A cohort advances as a whole. So a change costs nothing for the watchers that it does not concern, and watchers with
+equal filters share one list of events, which is encoded once.
 """
 
 from __future__ import annotations
@@ -21,24 +21,26 @@ from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 @dataclass(slots=True, frozen=True)
 class WatchFilter:
-    """Which changes a watcher is told: those of the keys in `[lo, hi)`."""
+    """The changes that a watcher wants: those of the keys in `[lo, hi)` of one namespace. If `hi` is None, the range
+    has no upper end.
+    """
 
     lo: bytes
     hi: bytes | None
     namespace: int = DEFAULT_NAMESPACE
     kinds: tuple[ChangeKind, ...] = ()
-    """Empty: all."""
+    """The kinds of change to report; empty means all kinds."""
     with_previous: bool = False
-    """Whether events say what was there before."""
+    """Whether each event includes the key's previous entry."""
     all_namespaces: bool = False
-    """In all namespaces, also future ones."""
+    """Whether the filter covers all namespaces, including future ones."""
 
     def is_one_key(self) -> bool:
-        """Whether `lo` is the only key."""
+        """Returns whether the range holds only the key `lo`."""
         return self.hi is not None and self.hi == self.lo + b"\0"
 
     def common_prefix(self) -> bytes:
-        """What all its keys begin with."""
+        """Returns a prefix, possibly empty, with which every key in the range begins."""
         lo, hi = self.lo, self.hi or b""
         shared = 0
         while shared < min(len(lo), len(hi)) and lo[shared] == hi[shared]:
@@ -47,7 +49,7 @@ class WatchFilter:
         return lo[: shared + 1] if is_prefix else lo[:shared]
 
     def matches(self, change: Change) -> bool:
-        """Whether the watcher is told of it."""
+        """Returns whether the change is in the filter's namespace and key range, and of a wanted kind."""
         return (
             (change.namespace == self.namespace or self.all_namespaces)
             and self.lo <= change.key
@@ -58,33 +60,43 @@ class WatchFilter:
 
 @dataclass(slots=True)
 class WatchEvents:
-    """Whole revisions of one shard, for all watchers with one selection."""
+    """A batch of changes of one shard, in whole revisions. All watchers with the same filter share one such object."""
 
     shard: ShardId
     changes: list[Change]
     encoded: list[bytes] = field(default_factory=list)
-    """Fragments that a sink has encoded, and left here for the others."""
+    """The response fragments that the first sink has encoded from `changes`, cached for the other sinks."""
     encoded_changes: int = 0
-    """How many of `changes` those fragments hold."""
+    """The number of `changes` that the cached fragments hold."""
 
 
 class WatchSink(Protocol):
-    """Where one watcher's news go. Each comes with the position from which to resume after it."""
+    """The receiver of one watcher's events, such as a gRPC stream. Each call carries the position from which the watch
+    can be resumed after it.
+    """
 
     def accepts_events(self) -> bool:
-        """Whether it takes events. After a no, its owner calls `WatchHub.resume` when it does."""
+        """Returns whether the sink can take more events now. After returning False, its owner must call
+        `WatchHub.resume` once it can.
+        """
         ...
 
-    def created(self, position: str) -> None: ...
+    def created(self, position: str) -> None:
+        """Reports that the watch has started: every change after `position` will be delivered."""
+
     def changed(self, events: WatchEvents, position: str) -> None: ...
-    def progressed(self, position: str) -> None: ...
+    def progressed(self, position: str) -> None:
+        """Reports that all changes up to `position` have been delivered."""
+
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """The last call. Before `created` the position is empty."""
+        """Reports the end of the watch; no call follows. `position` is empty if the watch ended before `created`."""
         ...
 
 
 class Watcher:
-    """See the module."""
+    """One client's watch of a key or key range: its filter, the sink for its events, and one cursor for each shard that
+    may hold its keys.
+    """
 
     def __init__(self, selection: WatchFilter, sink: WatchSink, cluster: int, *, progress_ns: int) -> None:
         self.selection = selection
@@ -93,18 +105,22 @@ class Watcher:
         self.cluster = cluster
         self.cursors: list[WatchCursor] = []
         self.unconfirmed = 0
-        """Cursors that wait for their shard's present revision."""
+        """The number of cursors that still wait for their shard's current revision. The watch starts when it reaches
+        0.
+        """
         self.paused: list[WatchCursor] = []
-        """Cursors that wait for room in the sink."""
+        """The cursors that wait for the sink to accept events again."""
         self.paused_ns = 0
-        """Since when."""
+        """The time at which the first of the `paused` cursors was paused."""
         self.progress_ns = progress_ns
-        """Between two progress marks; 0: none."""
+        """The interval between two progress marks; 0 means none."""
         self.progress_due_ns = 0
         self.ended = False
 
     def position(self) -> str:
-        """The sink has been given everything up to here."""
+        """Returns the encoded position up to which the sink has got all events, for resuming the watch. It is empty
+        until the watch has started.
+        """
         if self.unconfirmed:
             return ""
         spans = [
@@ -114,25 +130,27 @@ class Watcher:
 
 
 class WatchCursor:
-    """One watcher's place in one shard."""
+    """How far one watcher has been served in one shard, as a revision."""
 
     def __init__(self, watcher: Watcher, shard: ShardId, spans: list[RevisionSpan], *, from_now: bool) -> None:
         self.watcher = watcher
         self.shard = shard
         self.spans = spans
-        """Where it began. Slots that were in different shards then have different revisions."""
+        """The slot ranges of the shard, each with the revision after which the watch began there. The revisions differ
+        if the slots were in different shards then.
+        """
         self.from_now = from_now
         self.start_max = max([start for _, _, start in spans])
         self.revision = min([start for _, _, start in spans])
-        """Up to which it has been served, unless its cohort is further."""
+        """The revision up to which the cursor has been served, unless its cohort is further."""
         self.cohort: CursorCohort | None = None
 
     def current_revision(self) -> int:
-        """The revision up to which it has been served."""
+        """Returns the revision up to which this cursor has been served."""
         return self.revision if self.cohort is None else max(self.revision, self.cohort.revision)
 
     def after_start(self, events: WatchEvents) -> WatchEvents:
-        """The events without those from before its beginning."""
+        """Returns `events` without the changes from before this cursor's starting position."""
         if events.changes[0].revision > self.start_max:
             return events
         changes = [
@@ -144,14 +162,14 @@ class WatchCursor:
         return WatchEvents(events.shard, changes)
 
     def leave_cohort(self) -> None:
-        """Stays where it is while its cohort moves on."""
+        """Takes the cursor out of its cohort, so that it stays at its current revision while the cohort advances."""
         if self.cohort is not None:
             self.revision = self.current_revision()
             self.cohort.remove(self)
 
 
 class FilterGroup:
-    """The cursors of a cohort that have one selection."""
+    """The cursors of one cohort that have the same filter, and so get the same events."""
 
     def __init__(self, selection: WatchFilter) -> None:
         self.selection = selection
@@ -159,17 +177,21 @@ class FilterGroup:
 
 
 class CursorCohort:
-    """See the module."""
+    """All watch cursors of one shard that have been served up to the same revision. They advance together, and are
+    indexed by key prefix, so that a change quickly finds the cursors that it concerns.
+    """
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self.size = 0
         self._by_prefix: dict[bytes, dict[WatchFilter, FilterGroup]] = {}
         self._prefix_lengths: list[int] = []
-        """Of all stems that it ever had: a key is looked up once for each."""
+        """The lengths of all key prefixes that the cohort has ever had. A changed key is looked up once for each
+        length.
+        """
 
     def add(self, cursor: WatchCursor) -> None:
-        """Takes a cursor that has reached its revision."""
+        """Adds a cursor that has been served up to the cohort's revision."""
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         self._by_prefix.setdefault(prefix, {}).setdefault(selection, FilterGroup(selection)).cursors[cursor] = None
         if len(prefix) not in self._prefix_lengths:
@@ -178,7 +200,7 @@ class CursorCohort:
         self.size += 1
 
     def remove(self, cursor: WatchCursor) -> None:
-        """See `WatchCursor.leave_cohort`."""
+        """Removes a cursor from the cohort. `WatchCursor.leave_cohort` also saves the cursor's revision."""
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         groups = self._by_prefix[prefix]
         del groups[selection].cursors[cursor]
@@ -190,11 +212,13 @@ class CursorCohort:
         self.size -= 1
 
     def cursors(self) -> list[WatchCursor]:
-        """All of them."""
+        """Returns all cursors in the cohort."""
         return [cursor for found in self._by_prefix.values() for group in found.values() for cursor in group.cursors]
 
     def group_by_prefix(self, changes: list[Change]) -> list[tuple[list[FilterGroup], list[Change]]]:
-        """For each stem: its audiences, and its changes after the cohort's revision."""
+        """Matches the changes after the cohort's revision to the watched key prefixes. For each prefix with changes, it
+        returns the filter groups that watch it and those changes.
+        """
         shares: dict[bytes, list[Change]] = {}
         for change in changes:
             if change.revision > self.revision:
