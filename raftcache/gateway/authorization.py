@@ -1,7 +1,7 @@
-"""May this caller do this? One hook, which every operation passes before anything of it reaches the node.
+"""The authorization hook, which every operation passes before it reaches the node.
 
-Users, roles and tokens are not in this release: `ALLOW_ALL` is the only implementation, and a port that is reachable
-from elsewhere is protected by mutual TLS alone. The hook exists so that they can be added in one place.
+This release has no users, roles or tokens. `ALLOW_ALL` is the only implementation, and only mutual TLS protects a port
+that other hosts can reach. The hook exists so that access control can be added in one place.
 """
 
 from collections.abc import Sequence
@@ -12,14 +12,17 @@ from raftcache.statemachine.operations import KeyAccess
 
 
 class Authorizer(Protocol):
-    """Decides. Called on the hot path, on the event loop: it neither blocks nor hashes passwords."""
+    """Decides whether a client may run an operation. It is called on the event loop for every operation, so it must not
+    block or hash passwords.
+    """
 
     def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
-        """Returns if `peer` may call `method`, which reads and writes what `accesses` say: keys, and the range of a scan.
+        """Returns normally if `peer` may call `method` on the keys and key ranges in `accesses`, each of which is read,
+        written or both.
 
-        `method` is a full name, as `/raftcache.v1.KvService/Put`. The operations of a batch or pipeline are asked for under
-        the methods that they are as single calls: one by one, or many puts at once. A transaction is asked for as a whole,
-        with the accesses of its conditions and of both branches.
+        `method` is a full name, such as `/raftcache.v1.KvService/Put` or `redis.set`. The operations of a batch or
+        pipeline are authorized under the methods that they would have as single calls, either one by one or many puts
+        at once. A transaction is authorized as a whole, with the accesses of its conditions and of both branches.
 
         Raises: `Unauthenticated`, `PermissionDenied`.
         """
@@ -27,7 +30,7 @@ class Authorizer(Protocol):
 
 
 class AllowAll:
-    """Everybody may do everything."""
+    """An `Authorizer` that permits every operation to every client."""
 
     __slots__ = ()
 

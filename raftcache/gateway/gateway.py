@@ -1,4 +1,6 @@
-"""What all services of a gateway share, and the checks that every operation passes on its way to the node."""
+"""Defines `Gateway`, which holds what the gRPC services and the Redis server of a node share, and the checks that every
+operation passes before it is submitted to the node.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -26,61 +28,87 @@ from raftcache.v1 import kv_pb2
 
 @dataclass(frozen=True, slots=True)
 class GatewaySettings:
-    """Limits of the gateway; those of single operations are `KvLimits`."""
+    """The limits and default deadlines that the gateway applies to client requests. The limits of a single operation,
+    such as the size of a key, are in `KvLimits`.
+    """
 
     batch_operations_max: int = 1_000
-    """`limits.batch_operations_max`."""
+    """The maximum number of operations in one batch (`limits.batch_operations_max`)."""
     batch_bytes_max: int = 4 << 20
-    """`limits.batch_bytes_max`, of any one request."""
+    """The maximum size of any one gRPC request, in bytes (`limits.batch_bytes_max`)."""
     batch_reply_bytes_max: int = 32 << 20
-    """`limits.batch_reply_bytes_max`: the values in the answer to one batch."""
+    """The maximum bytes of values in the response to one batch, or in one Redis reply
+    (`limits.batch_reply_bytes_max`).
+    """
     deadline_default_ms: int = 10_000
-    """For calls without a deadline. Twice `limits.patience_ms`: a call that found no leader still gets its error."""
+    """The timeout for calls that set no deadline. It is twice the time for which a node looks for a leader, so that a
+    call that found no leader still gets that error.
+    """
     deadline_max_ms: int = 60_000
-    """Later deadlines are cut to this, so that requests of clients that are gone end soon."""
+    """The longest timeout that a call may have. Later deadlines are shortened to it, so that the requests of clients
+    that are gone end soon.
+    """
     pipeline_batches_max: int = 64
-    """Batches of one stream that are read and not answered; with one operation each, a window of 64 outstanding."""
+    """The maximum number of batches of one pipeline stream that have been read and have no response yet. With one
+    operation per batch, this is a window of 64 outstanding operations.
+    """
     pipeline_operations_max: int = 4_000
-    """... and their operations: four full batches, one on its way through each of network, log, apply and reply."""
+    """The maximum number of operations of one pipeline stream that have no response yet. The default is four full
+    batches: one each in the network, the log, apply and the response.
+    """
     in_flight_bytes_max: int = 256 << 20
-    """`limits.in_flight_bytes_max`: values held in incomplete answers to batches and scans. Beyond it reads are refused as
-    `Overloaded`."""
+    """The maximum bytes that the unfinished batches, scans and Redis commands of all clients may hold
+    (`limits.in_flight_bytes_max`). Beyond it, reads are refused as `Overloaded`.
+    """
     pipeline_bytes_max: int = 16 << 20
-    """... and their bytes: four full batches. Answers that the transport has not taken may have as many."""
+    """The maximum request bytes of one pipeline stream that have no response yet; the default is four full batches. The
+    same limit applies to the stream's responses that are not sent yet.
+    """
 
 
 @dataclass(slots=True)
 class InFlightBytes:
-    """Counts the memory that the unanswered batches and scans of all callers hold."""
+    """Counts the memory that the unfinished batches, scans and Redis commands of all clients hold on this node."""
 
     bytes: int = 0
-    """The bytes of the values in incomplete answers."""
+    """The bytes of the values in incomplete responses, and of Redis commands that run here or wait for delivery."""
     request_bytes: int = 0
-    """Bytes of the operations of batches that have no result yet, parsed or not."""
+    """The bytes of the batch operations that have no result yet, whether they are parsed or not."""
 
 
 def _unlimited_budget() -> SharedBudget:
+    """Returns a time budget that is never spent, and therefore needs no event loop."""
     return SharedBudget(SystemClock(), lambda _: None, budget_ns=1 << 60)
 
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """The node and everything that the services need besides."""
+    """What the gRPC services and the Redis server need to serve clients: the node to which they submit requests, the
+    routing information, the limits and the authorization hook.
+    """
 
     node: Submitter
+    """Takes requests and routes each to the leader of its shard."""
     routes: Routes
     clock: Clock
     kv_limits: KvLimits
     settings: GatewaySettings
     authorizer: Authorizer = ALLOW_ALL
     in_flight: InFlightBytes = field(default_factory=InFlightBytes)
+    """The memory that unfinished requests of all clients hold."""
     tracing: bool = False
-    """Whether this node makes spans. If not, nobody looks for a caller's trace context."""
+    """Whether this node records trace spans. If not, the callers' trace context is not read."""
     budget: SharedBudget = field(default_factory=_unlimited_budget)
-    """The time of one turn of the event loop for reading batches and beginning admin calls. The default needs no event loop."""
+    """The time that one event-loop iteration may spend on reading batches and starting admin calls. The default is
+    unlimited and needs no event loop.
+    """
 
     def effective_deadline(self, deadline_ns: int, now_ns: int) -> int:
-        """The deadline that a caller's `deadline_ns` comes to. Raises: `DeadlineExpired`."""
+        """Returns the deadline to use for a call, in monotonic nanoseconds: the caller's `deadline_ns` capped at
+        `deadline_max_ms` from now, or the default if the caller set none.
+
+        Raises: `DeadlineExpired` if the deadline has already passed.
+        """
         if deadline_ns == NO_DEADLINE:
             return now_ns + self.settings.deadline_default_ms * NS_PER_MS
         if deadline_ns <= now_ns:
@@ -88,7 +116,11 @@ class Gateway:
         return min(deadline_ns, now_ns + self.settings.deadline_max_ms * NS_PER_MS)
 
     def check_cluster(self, cluster_id: str) -> None:
-        """Refuses a request for another cluster: its address belongs to this one now. Raises: `IdentityMismatch`."""
+        """Checks that a request which names a cluster has reached that cluster. It may not have, if the address now
+        belongs to a node of another one.
+
+        Raises: `IdentityMismatch` if `cluster_id` names another cluster than this node's.
+        """
         own = self.routes.cluster()
         # Nodes that belong to no cluster yet call theirs 0.
         if own and cluster_id not in ("", "0", own):
@@ -98,7 +130,8 @@ class Gateway:
             )
 
     def build_request(self, peer: Peer, method: str, decoded: Decoded, deadline_ns: int) -> Request:
-        """The request for one operation, which has passed all checks; its token is up to the caller.
+        """Validates and authorizes one decoded operation, and returns the `Request` to submit to the node. The caller
+        sets the request's `token`.
 
         Raises: `InvalidRequest`, `Unauthenticated`, `PermissionDenied`.
         """
@@ -116,18 +149,24 @@ class Gateway:
         return str(peer.metadata.get("traceparent", "")) if self.tracing else ""
 
     def authorize(self, peer: Peer, method: str, operation: Operation) -> None:
-        """Asks the authorization hook, unless it allows everything. Raises: `Unauthenticated`, `PermissionDenied`."""
+        """Checks with the authorization hook that `peer` may run `operation` through the gRPC `method`.
+
+        Raises: `Unauthenticated`, `PermissionDenied`.
+        """
         if self.authorizer is not ALLOW_ALL:
             self.authorizer.authorize(peer, method, operation.accesses())
 
     def check_request_size(self, method: str, message: bytes) -> None:
-        """Holds one request to `limits.batch_bytes_max`. Raises: `InvalidRequest`."""
+        """Raises `InvalidRequest` if the serialized request `message` is larger than `limits.batch_bytes_max`."""
         if len(message) > self.settings.batch_bytes_max:
             raise self.too_large_error(method, len(message))
 
     def too_large_error(self, method: str, size: int) -> InvalidRequest:
-        """The error for a request of at least `size` bytes. It names the limit to keep: that of the value or key if the request
-        has one, else that of a batch."""
+        """Returns the error for a request to `method` that is too large, with at least `size` bytes.
+
+        The error names the limit that the client should keep: that of the value or key if the request has one, and
+        otherwise that of a batch.
+        """
         error: type[InvalidRequest] = BatchTooLarge
         setting, bytes_max, advice = "batch_bytes_max", self.settings.batch_bytes_max, "split it"
         takes = _request_field_names(method)
@@ -147,7 +186,7 @@ class Gateway:
         )
 
     def check_batch_size(self, count: int) -> None:
-        """Holds one batch to `limits.batch_operations_max`. Raises: `BatchTooLarge`."""
+        """Raises `BatchTooLarge` if a batch of `count` operations exceeds `limits.batch_operations_max`."""
         operations_max = self.settings.batch_operations_max
         if count > operations_max:
             raise BatchTooLarge(
@@ -161,7 +200,7 @@ class Gateway:
 
 
 def _request_field_names(method: str) -> Collection[str]:
-    """Names of the fields in the requests of a method of `KvService`."""
+    """Returns the field names of the request message of a `KvService` method, or nothing for any other method."""
     methods = kv_pb2.DESCRIPTOR.services_by_name["KvService"].methods_by_name
     found = methods.get(method.rpartition("/")[2])
     return () if found is None else found.input_type.fields_by_name.keys()

@@ -1,13 +1,14 @@
-"""All clients of a node, whatever they speak: how many there may be, what they may hold, and how a port begins and ends.
+"""Listens on the client ports, and limits the connections, calls and memory of all clients of a node.
 
-    ClientPort.start ─► connect(port) for each client that comes ─► welcome ─► ... ─► farewell
-    ClientPort.stop  ─► leave, and abort for who takes too long
+    ClientListener.start ─► connect(listener) for each new client ─► register ─► ... ─► unregister
+    ClientListener.stop  ─► close_gracefully, then abort for connections that take too long
 
 Rules of this file:
-- it knows no protocol. A front adds one by its `ServedConnection`s, and gets limits, TLS, housekeeping and a clean end for them;
-- the limits hold for all ports together. Who meets one is told which;
-- nothing here trusts a client. When all connections together hold too much memory, the one that holds most is closed, and
-  the others do not notice (Redis evicts its clients in the same way).
+- It knows no protocol. The gRPC and Redis servers each provide a `ServedConnection`, and get limits, TLS, timeout
+  checks and a graceful stop from here.
+- The limits apply to all ports together. A client that meets a limit is told which one.
+- No client is trusted. When all connections together hold too much memory, the one that holds most is closed, and the
+  others are not affected. Redis evicts its clients in the same way.
 """
 
 import asyncio
@@ -26,78 +27,101 @@ from raftcache.net.tls import ClientPortTls
 from raftcache.net.tls_server import OnRefused, TlsServer
 
 TIMEOUT_CHECK_SECONDS: Final = 0.25
-"""Between two calls of `ServedConnection.check_timeouts`."""
+"""The interval at which a listener calls `ServedConnection.check_timeouts` on each of its connections."""
 BACKLOG: Final = 1_024
+"""The maximum number of connections that wait in the kernel to be accepted."""
 REFUSED_CONNECTIONS_MAX: Final = 32
-"""Connections beyond a limit that are told so, for a second each. The rest is cut off."""
+"""How many connections beyond the connection limit may stay open, for about a second each, to receive an error. Further
+ones are closed without a response.
+"""
 SMALL_CALL_BYTES: Final = 16 << 10
-"""A call of at most this size may use the last eighth of the request memory, which larger calls may not."""
+"""A call of at most this size may use the last eighth of the memory for requests, which larger calls may not."""
 AGE_JITTER_STEPS: Final = 16
-"""Connections that began together end in as many groups, over a tenth of their age."""
+"""Connections that reach their maximum age are closed in this many groups, spread over a further tenth of that age, so
+that their clients do not all reconnect at once.
+"""
 TLS_HANDSHAKES_MAX: Final = 48
-"""In progress at once, at one port. Each takes 1 to 2 ms of CPU time, and a round trip: more of them would mostly wait for each
-other."""
+"""The maximum number of TLS handshakes in progress on one port. Each takes 1 to 2 ms of CPU time and a round trip, so
+more of them would mostly wait for each other.
+"""
 TLS_HANDSHAKE_SECONDS: Final = 5.0
 KEEPALIVE_TIME_MS: Final = 60_000
+"""How long a connection may be idle before the node sends keepalive probes."""
 KEEPALIVE_TIMEOUT_MS: Final = 20_000
-"""An idle connection whose client vanished without a word is found and freed within this sum."""
+"""How long the node waits for a response to its keepalive probes before it closes the connection."""
 
 
 class ServedConnection(Protocol):
-    """One client's connection, as the rules for all of them see it."""
+    """The interface that a client connection of any protocol offers to its listener and to the `ClientLimiter`."""
 
     address: str
-    """The client's, as text."""
+    """The client's address, as `host:port`."""
     opened_ns: int
+    """The monotonic time at which the connection was accepted."""
     held_bytes: int
-    """Bytes of requests that have arrived in part, and of answers that the client does not take; see `ClientLimiter.charge`."""
+    """The bytes of buffered requests and unsent responses, as last reported to `ClientLimiter.charge`."""
 
     def refuse(self, error: RaftCacheError) -> None:
-        """It is new, and one too many: answer with `error`, then end."""
+        """Sends `error` to a new client that exceeds the connection limit, and then closes the connection."""
         ...
 
     def check_timeouts(self, now_ns: int) -> None:
-        """End what takes too long: requests, silence, the last answers. Called every `TIMEOUT_CHECK_SECONDS`."""
+        """Ends whatever has taken too long: requests, an unresponsive client, or the sending of the last responses. The
+        listener calls it every `TIMEOUT_CHECK_SECONDS`.
+        """
         ...
 
     def close_gracefully(self, now_ns: int) -> None:
-        """Take nothing new, finish what is in flight, then end. May be called again."""
+        """Stops taking new requests, finishes those in flight, and then closes the connection. It may be called
+        repeatedly.
+        """
         ...
 
     def evict(self) -> None:
-        """Drop everything that it holds, and end."""
+        """Frees the connection's buffers and closes it, because clients hold too much memory and this one holds
+        most.
+        """
         ...
 
     def abort(self) -> None:
-        """Cut it off."""
+        """Closes the connection at once, without sending pending responses."""
         ...
 
 
 class OnCallEnded(Protocol):
-    """See `ClientLimiter`. `count`: so many calls that were alike."""
+    """A callback that records finished client calls in the metrics: `count` calls of `method` that ended with the gRPC
+    status `code` after `took_ns` nanoseconds each.
+    """
 
     def __call__(self, method: str, code: str, took_ns: int, count: int = 1, /) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class ClientLimits:
-    """Of all ports together."""
+    """The limits on the clients of a node. They apply to all client ports together."""
 
     in_flight_max: int = 20_000
-    """Calls and open streams; `limits.in_flight_requests_max`."""
+    """The maximum number of calls in flight and open streams (`limits.in_flight_requests_max`)."""
     connections_max: int = 10_000
-    """`limits.connections_max`."""
+    """The maximum number of client connections (`limits.connections_max`)."""
     descriptors_max: int = 1 << 30
-    """A connection with this file descriptor or a higher one is refused as well. The kernel gives the lowest that is free, so
-    there are always some left for the node's own files, however many those have become."""
+    """A connection is refused if its file descriptor has this number or a higher one. The kernel assigns the lowest
+    free number, so some descriptors always remain for the node's own files, however many those are.
+    """
     held_bytes_max: int = 256 << 20
-    """Of `ServedConnection.held_bytes`; `limits.in_flight_bytes_max`."""
+    """The maximum bytes of buffered requests and unsent responses in all connections (`limits.in_flight_bytes_max`)."""
     connection_age_max_ms: int = 0
-    """A connection this old is asked to end, so that clients spread over nodes anew; 0: never. `front.connection_age_max_ms`."""
+    """The age at which a connection is closed gracefully, so that clients spread over the nodes again. 0 means
+    never.
+    """
 
 
 class ClientLimiter:
-    """What every front is given: the limits and what is used of them, a clock, and whom to tell."""
+    """Counts the connections, calls in flight and buffered bytes of all clients of a node, and enforces `ClientLimits`
+    on them.
+
+    The gRPC and Redis servers share one. It also holds their clock and their callbacks for metrics and logging.
+    """
 
     def __init__(
         self,
@@ -108,26 +132,32 @@ class ClientLimiter:
         on_refused: OnRefused,
         on_bug: Callable[[Exception], None],
     ) -> None:
-        """`on_ended(method, code, took_ns)`: a unary call that could be read has ended, also where the front answered by itself;
-        the code is gRPC's (CANCELLED: the client or its connection gave it up). `on_refused`: a connection was refused.
-        `on_bug(error)`: a handler raised; handlers must not."""
+        """Creates a limiter without connections.
+
+        `on_ended(method, code, took_ns)` is called for each finished unary call that could be read, also if the server
+        itself refused it. The code is gRPC's, and CANCELLED means that the client or its connection gave the call up.
+        `on_refused` is called when a connection is refused or evicted. `on_bug(error)` is called when a handler raised,
+        which handlers must not do.
+        """
         self.limits = limits
         self.clock = clock
         self.on_ended = on_ended
         self.on_refused = on_refused
         self.on_bug = on_bug
         self.in_flight = 0
-        """Calls and streams that are not answered; the fronts count them."""
+        """The number of calls and streams that have not ended. The protocol servers update it."""
         self.request_bytes = 0
-        """Bytes of the messages of unary calls that the handlers have not answered, also where the caller has given up."""
+        """The request bytes of the unary calls that the handlers have not finished, including calls that the client has
+        cancelled.
+        """
         self.listeners: list[ClientListener] = []
-        """Those that are open."""
+        """The listeners that are open."""
         self.held_bytes = 0
-        """The sum of `ServedConnection.held_bytes`."""
+        """The bytes of buffered requests and unsent responses in all connections."""
         self._evicting = False
 
     def overloaded_error(self) -> Overloaded:
-        """For a call or stream beyond `ClientLimits.in_flight_max`."""
+        """Returns the error for a call or stream that is refused because `ClientLimits.in_flight_max` are in flight."""
         limit = self.limits.in_flight_max
         return Overloaded(
             f"this node has {self.in_flight} calls in flight; limits.in_flight_requests_max is {limit}: retry later",
@@ -162,19 +192,22 @@ class ClientLimiter:
         call.counted_bytes = 0
 
     def charge(self, difference: int) -> None:
-        """A connection holds so many bytes more, or less."""
+        """Adds `difference`, which may be negative, to the bytes that all connections hold. If the total exceeds the
+        limit, the largest connections are evicted in the next event-loop iteration.
+        """
         self.held_bytes += difference
         if self.held_bytes > self.limits.held_bytes_max and not self._evicting:
             self._evicting = True
-            # Not now: the connection is in the middle of something.
+            # Evict later, because the calling connection is in the middle of an update.
             asyncio.get_running_loop().call_soon(self._evict)
 
     def release_connection(self, connection: ServedConnection) -> None:
-        """The connection holds nothing any more."""
+        """Subtracts all bytes that `connection` holds from the total, because it is closed or evicted."""
         self.charge(-connection.held_bytes)
         connection.held_bytes = 0
 
     def _evict(self) -> None:
+        """Closes the connections that hold most memory, until the total is within the limit."""
         self._evicting = False
         while self.held_bytes > self.limits.held_bytes_max:
             largest = max(
@@ -185,7 +218,11 @@ class ClientLimiter:
             self.release_connection(largest)
 
     def admit_connection(self, connection: ServedConnection, descriptor: int) -> bool:
-        """Holds a new connection to the limits. False: there is no room even to tell it so."""
+        """Checks a new connection against the limits on connections and file descriptors, and makes it send an error if
+        it exceeds one.
+
+        Returns False if the connection must be closed at once, because too many others are already being refused.
+        """
         limits = self.limits
         for count, limit, setting in (
             (sum(len(port.connections) for port in self.listeners), limits.connections_max, "limits.connections_max"),
@@ -204,7 +241,7 @@ class ClientLimiter:
 
 
 class ClientListener:
-    """One port, and its connections. Is the `Front` of every protocol that `connect` speaks."""
+    """Listens on one client port, with or without TLS, and tracks its connections. It works for any protocol."""
 
     def __init__(
         self,
@@ -213,10 +250,12 @@ class ClientListener:
         *,
         protocols: tuple[str, ...] = (),
     ) -> None:
-        """`connect` makes the `ServedConnection` of each client that comes. `protocols` are the names of what it speaks, for ALPN."""
+        """Creates a listener that is not started yet. `connect` creates the `ServedConnection` for each new client.
+        `protocols` are the protocol names that TLS offers through ALPN.
+        """
         self.limiter = clients
         self.connections: dict[ServedConnection, int] = {}
-        """In the order in which they came, with how many had come before."""
+        """The open connections, each with the number of connections that were accepted before it."""
         self.stopping = False
         self._connect = connect
         self._protocols = protocols
@@ -224,21 +263,25 @@ class ClientListener:
         self._accepted_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._all_closed = asyncio.Event()
-        """Set while there are no connections and the port is stopping."""
+        """An event that is set when the listener is stopping and its last connection has closed."""
 
     async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
-        """Listens. Returns the address; port 0 has become a free one. Raises: `OSError`; `ConfigError` for certificates."""
+        """Starts listening, and returns the bound `(host, port)`. Port 0 selects a free port. With `shared`, other
+        processes may listen on the same port (SO_REUSEPORT).
+
+        Raises: `OSError`; `ConfigError` if the certificates are invalid.
+        """
         loop = asyncio.get_running_loop()
         self.stopping = False
         self._all_closed.clear()
         context = None if tls is None else tls.context(*self._protocols)
-        # As compiled code holds it to its type: `sockets` is a tuple in asyncio, and a list in uvloop.
+        # The type is `Any` because compiled code checks types: `sockets` is a tuple in asyncio, and a list in uvloop.
         server: Any = await loop.create_server(
             self._make_connection,
             host,
             port,
             backlog=BACKLOG,
-            # Unless it is meant, a second process on the same port would silently take half of the connections.
+            # Only on request: otherwise a second process on the same port would silently take half of the connections.
             reuse_port=shared,
             start_serving=context is None,
         )
@@ -252,7 +295,9 @@ class ClientListener:
         return self._connect(self)
 
     def _with_tls(self, bound: Any, context: ssl.SSLContext) -> TlsServer:
-        """A server on the sockets of another, which has not begun to serve."""
+        """Returns a TLS server that takes over the sockets of the asyncio server `bound`, which must not have started
+        serving.
+        """
         sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in bound.sockets]
         bound.close()
         for listening in sockets:
@@ -267,12 +312,17 @@ class ClientListener:
         )
 
     def reload_tls(self, tls: ClientPortTls) -> None:
-        """New connections get the new certificates; connections that are up stay. Raises: `ConfigError`."""
+        """Uses the certificates in `tls` for new connections. Open connections are not affected.
+
+        Raises: `ConfigError` if the certificates are invalid.
+        """
         assert isinstance(self._server, TlsServer), "a port without TLS has no certificates"
         self._server.context = tls.context(*self._protocols)
 
     async def stop(self, grace_s: float) -> None:
-        """Takes no more clients, finishes what is in flight for up to `grace_s` seconds, cuts off the rest. May be called twice."""
+        """Stops accepting clients, lets requests in flight finish for up to `grace_s` seconds, and then aborts the
+        remaining connections. A second call does nothing.
+        """
         server, self._server = self._server, None
         if server is None:
             return
@@ -288,13 +338,14 @@ class ClientListener:
         for connection in list(self.connections):
             connection.abort()
         if self.connections:
-            # An aborted transport reports its end in the loop's next round.
+            # An aborted transport reports its end in the next event-loop iteration.
             await self._all_closed.wait()
         assert self._timer is not None, "a port that has started looks after its connections"
         self._timer.cancel()
         self.limiter.listeners.remove(self)
 
     def _on_timer(self) -> None:
+        """Checks the timeouts of every connection, and gracefully closes those that have reached their maximum age."""
         self._timer = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_SECONDS, self._on_timer)
         now_ns = self.limiter.clock.monotonic_ns()
         age_ns = self.limiter.limits.connection_age_max_ms * NS_PER_MS
@@ -308,7 +359,9 @@ class ClientListener:
     # --- Called by connections ----------------------------------------------------------------------------------------
 
     def register(self, connection: ServedConnection, descriptor: int) -> bool:
-        """The connection has begun. False: it must end at once."""
+        """Adds a newly accepted connection to this listener. Returns False if the connection must be closed at once,
+        because the listener is stopping or far beyond its limits.
+        """
         if self.stopping or not self.limiter.admit_connection(connection, descriptor):
             return False
         self.connections[connection] = self._accepted_count
@@ -316,7 +369,7 @@ class ClientListener:
         return True
 
     def unregister(self, connection: ServedConnection) -> None:
-        """The connection has ended."""
+        """Removes a closed connection from this listener, and releases the memory that was counted for it."""
         self.connections.pop(connection, None)
         self.limiter.release_connection(connection)
         if self.stopping and not self.connections:

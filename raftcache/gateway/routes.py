@@ -1,7 +1,8 @@
-"""What the gateway knows of the cluster's layout: a table for `ShardMap` and for scans, and hints for every reply.
+"""The gateway's view of the cluster's layout: which shard owns each slot, and which node leads each shard.
 
-The node implements `Routes` from its directory and from what its replicas know of their leaders. Both answers may be
-old: the truth is in each shard's own state machine and log, and a wrong route ends in a definite error.
+It provides the routing table for the `ShardMap` call and for scans, and the leader hint in each response. The
+information comes from the node's copy of the cluster metadata and from what its replicas know of their leaders. Both
+may be stale. That is safe: each shard's own state machine and log decide, and a wrong route ends in a definite error.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,33 +16,34 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 
 
 class LeaderHint(NamedTuple):
-    """Where a shard's leader is, if it is another node than this."""
+    """Tells a client that another node leads a shard, so that the client can send its next requests there."""
 
     leader_address: str
-    """The client address of that node."""
+    """The address at which clients reach the leader's node."""
     epoch: int
-    """Of the directory that the address is from."""
+    """The epoch of the cluster metadata from which the address was taken."""
 
 
 LeaderHints = Callable[[ShardId], LeaderHint | None]
-"""Where else a shard is led; None where it is led from here, or by nobody known."""
+"""A function that returns the leader hint for a shard, or None if this node leads it or no leader is known."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardRoute:
-    """One shard that owns slots."""
+    """One shard's entry in the routing table: its slots, its leader and the nodes of its replicas."""
 
     shard: ShardId
     ranges: tuple[tuple[int, int], ...]
-    """`[lo, hi)`."""
+    """The ranges of slots that the shard owns, each half-open: `[lo, hi)`."""
     leader_node: NodeId
-    """0 = not known."""
+    """The node that leads the shard, or 0 if no leader is known."""
     replica_nodes: tuple[NodeId, ...]
+    """The nodes that have a replica of the shard, without replicas that are still joining."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRoute:
-    """One node."""
+    """One node's entry in the routing table: its id, its name and the address that clients dial."""
 
     node: NodeId
     name: str
@@ -50,47 +52,63 @@ class NodeRoute:
 
 @dataclass(frozen=True, slots=True)
 class RoutingTable:
-    """The layout at one moment. Before `init` it is empty, with epoch and cluster 0."""
+    """A snapshot of the cluster's shards, leaders and node addresses, as this node knows them. Before the cluster is
+    initialised it is empty, and `epoch` and `cluster` are 0.
+    """
 
     epoch: int
     cluster: ClusterId
     this_node: NodeId
     shards: tuple[ShardRoute, ...] = ()
-    """In the order of their ids, without the catalog."""
+    """The shards that own slots, ordered by id. The catalog is not among them."""
     nodes: tuple[NodeRoute, ...] = ()
-    """In the order of their ids."""
+    """All nodes of the cluster, ordered by id."""
 
 
 class Routes(Protocol):
-    """The node's knowledge of the layout."""
+    """The interface through which the gateway looks up shards, leaders and namespaces. The results may be stale."""
 
     def cluster(self) -> str:
-        """The node's cluster, as clients name it; empty while it belongs to none. Cheap."""
+        """Returns the id of this node's cluster as clients write it, or "" while the node belongs to none. It is cheap
+        enough for every request.
+        """
         ...
 
     def table(self) -> RoutingTable:
-        """The same object as long as nothing has changed. Looks at all shards."""
+        """Returns the current routing table, which is the same object for as long as nothing has changed. Its cost
+        grows with the number of shards.
+        """
         ...
 
     def owns_slots(self, shard: ShardId) -> bool:
-        """Whether the shard stands in the table. Cheap."""
+        """Returns whether the shard owns any slots, and is therefore in the routing table. It is cheap enough for every
+        request.
+        """
         ...
 
     def slot_owners(self) -> Sequence[ShardId]:
-        """The owner of each of the 16384 slots; -1 where nobody owns it. As old as the directory that it is from. Cheap."""
+        """Returns the owning shard of each of the 16,384 slots, indexed by slot, with -1 for a slot without owner. It
+        is as stale as the node's cluster metadata, and cheap enough for every request.
+        """
         ...
 
     def leader_hint(self, shard: ShardId) -> LeaderHint | None:
-        """For the header of each reply: None where this node leads `shard`, or no leader is known. Cheap."""
+        """Returns where the leader of `shard` is, for the header of a response. Returns None if this node leads the
+        shard or no leader is known. It is cheap enough for every request.
+        """
         ...
 
     def namespace(self, name: str) -> int:
-        """The number of the namespace that a request names; empty: the default one. Cheap. Raises: `NamespaceNotFound`."""
+        """Returns the number of the namespace `name`; an empty name means the default namespace. It is cheap enough for
+        every request.
+
+        Raises: `NamespaceNotFound`.
+        """
         ...
 
 
 class MetadataRoutes:
-    """`Routes` from the node's copy of the directory and what it knows of leaders."""
+    """Implements `Routes` from the node's copy of the cluster metadata and from the leaders that the node knows."""
 
     def __init__(
         self,
@@ -106,15 +124,15 @@ class MetadataRoutes:
         self._leader_node = leader_node
         self._this_node = this_node
         self._table: tuple[ClusterMetadata, list[NodeId | None], RoutingTable] | None = None
-        """The last one, and what it was made of."""
+        """The last routing table, after the metadata and the leaders from which it was built."""
 
     def cluster(self) -> str:
-        """The cluster's id; `NO_CLUSTER` is 0."""
+        """Returns the id of this node's cluster as clients write it, or "" while the node belongs to none."""
         cluster = cluster_id_in_realm(self._metadata().cluster, self._realm)
         return str(cluster) if cluster else ""
 
     def table(self) -> RoutingTable:
-        """The table as of now."""
+        """Returns the current routing table. It is rebuilt only if the cluster metadata or a leader has changed."""
         metadata = self._metadata()
         leaders = list(map(self._leader_node, metadata.shards))
         if self._table is None or self._table[0] is not metadata or self._table[1] != leaders:
@@ -148,16 +166,18 @@ class MetadataRoutes:
         )
 
     def owns_slots(self, shard: ShardId) -> bool:
-        """By the directory, as this node has it."""
+        """Returns whether the shard owns any slots according to this node's cluster metadata."""
         found = self._metadata().shards.get(shard)
         return found is not None and bool(found.ranges)
 
     def slot_owners(self) -> Sequence[ShardId]:
-        """By the directory, as this node has it."""
+        """Returns the owning shard of each slot according to this node's cluster metadata, with -1 for a slot without
+        owner.
+        """
         return self._slot_owners()
 
     def leader_hint(self, shard: ShardId) -> LeaderHint | None:
-        """Where the leader is, if not here."""
+        """Returns the client address of the leader of `shard`, or None if this node leads it or no leader is known."""
         leader = self._leader_node(shard)
         if leader is None or leader == self._this_node:
             return None
@@ -166,7 +186,10 @@ class MetadataRoutes:
         return None if node is None else LeaderHint(node.client_address, metadata.epoch)
 
     def namespace(self, name: str) -> int:
-        """By the directory, as this node has it. Raises: `NamespaceNotFound`; `Unavailable` without a directory."""
+        """Returns the number of the namespace `name`; an empty name means the default namespace.
+
+        Raises: `NamespaceNotFound`; `Unavailable` if this node has no cluster metadata yet.
+        """
         if not name:
             return DEFAULT_NAMESPACE
         metadata = self._metadata()

@@ -1,13 +1,13 @@
-"""One connection to a Redis port: it reads commands, writes replies, accounts for their memory, and closes the
-socket.
+"""One connection to a Redis port: it reads commands, writes replies, accounts for their memory, and closes the socket.
 
 Rules of this file:
-- clients repeat what a closed connection left open. So a connection that is to end first answers all that it has received;
-- complete commands that have arrived are run, even if the client has gone. Until the last has begun, the connection stays under the
-  limits of its port;
-- many clients send a whole pipeline before they read. While a client takes no replies its commands wait, but are still received.
-  `ClientLimiter` evicts it when that takes too much memory;
-- an idle connection stays: pools keep theirs for hours. TCP keepalive finds clients that have vanished.
+- Clients resend the commands that a closed connection left without reply. So a connection that closes gracefully first
+  replies to everything that it has received.
+- Complete commands that have arrived are run even if the client has disconnected. The connection counts against the
+  limits of its listener until the last of them has started.
+- Many clients send a whole pipeline before they read. While a client reads no replies, its commands are received but
+  not started. `ClientLimiter` evicts the client if they take too much memory.
+- An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
 """
 
 from __future__ import annotations
@@ -31,21 +31,32 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.server import RedisServer
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
-"""Received while earlier commands run; the rest waits in the socket."""
+"""The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""
 TURN_BYTES_MAX: Final = 256 << 10
+"""The maximum bytes of input that one connection parses in one event-loop iteration."""
 TURN_COMMANDS_MAX: Final = 256
 """The maximum number of commands, empty ones included, that one connection parses in one event loop iteration."""
 KEEPALIVE_PROBES: Final = 4
 LAST_READS_MAX: Final = 128
-"""Reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed: 32 MiB, the largest receive buffer that Linux has by default."""
+"""The maximum number of reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed. That makes 32 MiB, the largest
+receive buffer that Linux has by default.
+"""
 DRAIN_TIMEOUT_NS: Final = 3_000 * NS_PER_MS
-"""When the node stops. A client that never pauses then gets the replies of what has begun, within the 5 s that fronts have."""
+"""How long a stopping node waits for a client to pause between commands. After that, the client gets only the replies
+of the commands that have started. It is below the 5 s after which the listener aborts its connections.
+"""
 LINGER_NS: Final = 500 * NS_PER_MS
-"""Silence after our last byte before the socket is closed. Closed with unread bytes, TCP would discard the last replies."""
+"""How long the client must be silent after the last reply before the socket is closed. If it were closed with unread
+input, TCP would discard the last replies.
+"""
 
 
 class RedisConnection(asyncio.Protocol):
-    """See the module. Is a `ServedConnection` and a `Peer`."""
+    """One client's connection to a Redis port. It parses commands, passes them to its `RedisClient`, and writes the
+    replies.
+
+    It implements `ServedConnection` for the listener and `Peer` for the authorization hook.
+    """
 
     def __init__(self, front: RedisServer, port: ClientListener, number: int) -> None:
         self.address = ""
@@ -55,38 +66,50 @@ class RedisConnection(asyncio.Protocol):
         self.cluster = ""
         self.opened_ns: int = port.limiter.clock.monotonic_ns()
         self.active_ns = self.opened_ns
+        """The monotonic time of the client's last command or, while the connection closes, of its last input."""
         self.held_bytes = 0
         self.identities: list[str] = []
         """The names in the verified client certificate."""
         self.lost = False
-        """Whether the socket has ended and no further command will begin. No limit counts its replies then, so they are dropped."""
+        """Whether the socket is closed and no further command will start. Replies are then dropped, because no limit
+        counts them any more.
+        """
         self._orphaned_bytes = 0
-        """What its commands still hold once it is lost. They count as `Gateway.in_flight`."""
+        """The bytes that the client's running commands still hold after it has disconnected. They are counted in
+        `Gateway.in_flight`.
+        """
         self._server = front
         self._listener = port
         self._transport: Any = None
-        """uvloop's transports are no subclasses of asyncio's."""
+        """The asyncio transport, or None while the socket is not open. Its type is `Any` because uvloop's transports
+        are not subclasses of asyncio's.
+        """
         self._tls = False
         self._parser = RespParser()
         self._turn_requested = False
         self._reading = True
         self._writable = True
         self._draining_since_ns = 0
-        """Since then it is to end at the client's next pause."""
+        """The time at which a graceful close was requested, or 0. The connection then closes at the client's next
+        pause.
+        """
         self._eof_received = False
-        """The client sends no more."""
+        """Whether the client has closed its sending side."""
         self._quitting = False
-        """It takes no further command."""
+        """Whether the connection accepts no further command."""
         self._closed_ns = 0
+        """The time at which the last reply was written and the closing of the socket began, or 0."""
         self.client: RedisClient = RedisClient(front, self, number)
 
     @property
     def metadata(self) -> dict[str, str | bytes]:
-        """Commands carry none."""
+        """Returns the caller's metadata for the authorization hook, which is empty because Redis commands carry
+        none.
+        """
         return {}
 
     def is_open(self) -> bool:
-        """Whether replies can still reach the client."""
+        """Returns whether the socket is open, so that replies can still reach the client."""
         return self._transport is not None
 
     def unparsed_bytes(self) -> int:
@@ -94,7 +117,7 @@ class RedisConnection(asyncio.Protocol):
         return self._parser.held_bytes()
 
     def buffered_bytes(self) -> int:
-        """Written, and not yet taken by the socket."""
+        """Returns the bytes of replies that wait in the transport's write buffer."""
         return int(self._transport.get_write_buffer_size()) if self.is_open() else 0
 
     # --- Called by the transport --------------------------------------------------------------------------------------
@@ -129,7 +152,7 @@ class RedisConnection(asyncio.Protocol):
     def eof_received(self) -> bool:
         self._eof_received = True
         self.request_turn()
-        # TLS knows no half-closed connection.
+        # TLS has no half-closed connections.
         return self.is_open() and not self._tls
 
     def pause_writing(self) -> None:
@@ -161,6 +184,9 @@ class RedisConnection(asyncio.Protocol):
                 self._parser.feed(data)
 
     def _unregister(self) -> None:
+        """Marks the connection as lost, drops its unparsed input, and removes it from its listener. A second call does
+        nothing.
+        """
         if not self.lost:
             self._parser, self._quitting, self.lost = RespParser(), True, True
             self._listener.unregister(self)
@@ -168,13 +194,15 @@ class RedisConnection(asyncio.Protocol):
     # --- The turn -----------------------------------------------------------------------------------------------------
 
     def request_turn(self) -> None:
-        """Asks for a call of `turn`."""
+        """Schedules a call of `turn` in the next event-loop iteration, unless one is already scheduled."""
         if not self._turn_requested:
             self._turn_requested = True
             self._server.mark_ready(self)
 
     def turn(self, now_ns: int) -> None:
-        """Begins the commands that can begin, and writes the replies that are due."""
+        """Does the connection's work for one event-loop iteration: starts the received commands that may start, writes
+        the replies that are ready, applies flow control, and closes the socket if that is due.
+        """
         client, transport = self.client, self._transport
         gone = transport is None or transport.is_closing()
         starved = self._start_commands(now_ns)
@@ -203,11 +231,17 @@ class RedisConnection(asyncio.Protocol):
             self._close(now_ns)
 
     def _is_drained(self) -> bool:
-        """Not after WATCH: a client that reconnects by itself would go on without it."""
+        """Returns whether a requested graceful close may happen now: no input is buffered, and no transaction has
+        begun.
+
+        It never closes after WATCH, because a client that reconnects by itself would continue without the watch.
+        """
         return self._draining_since_ns != 0 and not (self._parser.held_bytes() or self.client.transaction.is_pending())
 
     def _start_commands(self, now_ns: int) -> bool:
-        """Returns whether none is left."""
+        """Parses and starts as many received commands as the limits of one event-loop iteration allow. Returns True if
+        no complete command is left to start.
+        """
         parser, client = self._parser, self.client
         left_bytes_min = parser.waiting_bytes - TURN_BYTES_MAX
         for _ in range(TURN_COMMANDS_MAX):
@@ -230,6 +264,7 @@ class RedisConnection(asyncio.Protocol):
         return False
 
     def _report_memory(self) -> None:
+        """Reports the memory of this connection's buffers, commands and transaction to the `ClientLimiter`."""
         held = self.buffered_bytes() + self._parser.held_bytes()
         held += self.client.held_bytes + self.client.transaction.held_bytes
         self._listener.limiter.charge(held - self.held_bytes)
@@ -238,15 +273,19 @@ class RedisConnection(asyncio.Protocol):
     # --- The end; see `ServedConnection` ------------------------------------------------------------------------------
 
     def quit(self) -> None:
-        """Answers the commands that have begun, then ends."""
+        """Accepts no further command, and closes the connection after the replies of the commands that have started."""
         self._quitting = True
         self.request_turn()
 
     def _quit_with(self, error: CommandError) -> None:
+        """Sends `error` after the replies of the commands that have started, and then closes the connection."""
         self.client.push(encode(error, self.client.protocol))
         self.quit()
 
     def _close(self, now_ns: int) -> None:
+        """Closes the sending side of the socket, and the whole socket once the client has closed its side or has been
+        silent for `LINGER_NS`.
+        """
         if not self._closed_ns:
             self._closed_ns = self.active_ns = now_ns
             self._quitting = True
@@ -256,11 +295,15 @@ class RedisConnection(asyncio.Protocol):
             self._transport.write_eof()
 
     def refuse(self, error: RaftCacheError) -> None:
+        """Sends Redis' error for too many clients, and closes the connection."""
         self._server.stats.rejected_connections += 1
-        # Clients know it by these exact words. The log names the limit.
+        # Clients recognise this error by its exact words. The log names the limit.
         self._quit_with(CommandError("ERR max number of clients reached"))
 
     def check_timeouts(self, now_ns: int) -> None:
+        """Aborts a connection that has been closing for too long, and stops accepting commands once a stopping node has
+        waited `DRAIN_TIMEOUT_NS`.
+        """
         if self._closed_ns and now_ns - self._closed_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
             self.abort()
         elif self._listener.stopping and now_ns - self._draining_since_ns > DRAIN_TIMEOUT_NS:
@@ -270,10 +313,12 @@ class RedisConnection(asyncio.Protocol):
             self.request_turn()
 
     def close_gracefully(self, now_ns: int) -> None:
+        """Closes the connection at the client's next pause outside a transaction."""
         self._draining_since_ns = self._draining_since_ns or now_ns
         self.request_turn()
 
     def evict(self) -> None:
+        """Logs that the client holds too much memory, and closes the connection at once."""
         self._server.stats.evicted_clients += 1
         self._listener.limiter.on_refused(
             self.address, "", f"it holds {self.held_bytes} bytes of limits.in_flight_bytes_max"
@@ -281,6 +326,7 @@ class RedisConnection(asyncio.Protocol):
         self.abort()
 
     def abort(self) -> None:
+        """Closes the connection at once, and drops the replies that are not sent yet."""
         self._turn_requested = False  # A turn that raised has left it set.
         self._quitting = True
         if self._transport is not None:

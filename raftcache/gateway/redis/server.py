@@ -1,7 +1,8 @@
-"""What the connections of a node's Redis ports share: the commands, the courier, the executor, and the turn.
+"""Defines `RedisServer`, which builds the parts of a node's Redis service and drives them from the event loop.
 
-All that happens in one turn of the event loop is done at its end: one list of requests for the node, one write for each connection.
-Connections, courier, executor and `Pacer` each have a time budget in a turn, and leave what does not fit to the next one.
+Work is batched per event-loop iteration (a turn): at its end, the node gets one list of requests, and each connection
+one write. The connections, the dispatcher, the executor and the `Pacer` each have a time budget per turn, and leave
+what does not fit to the next turn.
 """
 
 from collections.abc import Callable
@@ -32,7 +33,7 @@ from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
 
 
 class CallbackLoop(Protocol):
-    """What the front needs of an event loop."""
+    """The two methods of an asyncio event loop that the Redis server uses. Tests provide them in simulated time."""
 
     def call_soon(self, callback: Callable[[], None], /) -> object: ...
     def call_later(self, seconds: float, callback: Callable[[], None], /) -> object: ...
@@ -40,7 +41,7 @@ class CallbackLoop(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class RedisSettings:
-    """The section `[redis]`."""
+    """The settings of the Redis server, from the section `[redis]` of the node's configuration."""
 
     deadline_ms: int = 4_000
     strict_multi: bool = False
@@ -50,11 +51,17 @@ class RedisSettings:
     keyspace_events: str = "AKE"
     strict_order: bool = False
     turn_ns: int = TURN_BUDGET_NS // 2
-    """The time budget that each part of the front has in a turn of the event loop. It is not in the configuration."""
+    """The time budget that each part of the Redis server has in one event-loop iteration. It is not in the
+    configuration file.
+    """
 
 
 class RedisServer:
-    """See the module. One per node."""
+    """Serves the Redis protocol on one node, for both the standalone port and the cluster port.
+
+    A node without a Redis port has one too, because it runs the transactions and scripts that other nodes send to the
+    shard leaders on it.
+    """
 
     def __init__(
         self,
@@ -75,7 +82,7 @@ class RedisServer:
         self.connected: dict[int, RedisClient] = {}
         self.stats: RedisStats = RedisStats()
         self.connections_total = 0
-        """Connections since the start."""
+        """The number of connections since the process started."""
         self.budget: TimeBudget = TimeBudget(gateway.clock, settings.turn_ns)
         """The time that all connections together may use in one event loop iteration."""
         self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, clients.on_bug, settings.turn_ns)
@@ -112,12 +119,14 @@ class RedisServer:
         relay.handlers[leader_call.TOPIC] = self._executor.on_call
 
     def connect(self, port: ClientListener) -> RedisConnection:
-        """The connection of a client that comes to the standalone port."""
+        """Creates the connection for a new client of the standalone port."""
         self.connections_total += 1
         return RedisConnection(self, port, self.connections_total)
 
     def connect_cluster(self, port: ClientListener) -> RedisConnection:
-        """The same for the cluster port, after `RedisTopology.advertise`."""
+        """Creates the connection for a new client of the cluster port, which imitates a Redis Cluster.
+        `RedisTopology.advertise` must have been called.
+        """
         connection = self.connect(port)
         client = connection.client
         client.mode, client.table, client.strict = "cluster", self._cluster_table, True
@@ -125,17 +134,22 @@ class RedisServer:
         return connection
 
     def mark_ready(self, connection: RedisConnection) -> None:
-        """The connection has something to do."""
+        """Schedules a call of `connection.turn`, because the connection has commands to start or replies to write."""
         self._ready.append(connection)
         self.schedule()
 
     def schedule(self) -> None:
-        """Something is to be done at the end of this turn."""
+        """Makes the Redis server process its pending work in the next event-loop iteration. Repeated calls have no
+        further effect.
+        """
         if not self._scheduled:
             self._scheduled = True
             self.loop.call_soon(self._on_turn)
 
     def _on_turn(self) -> None:
+        """Does the pending work of one event-loop iteration: first that of the connections, then that of the
+        dispatcher, the executor and the Lua interpreter.
+        """
         now_ns = self.gateway.clock.monotonic_ns()
         touched, self._ready = self._ready, []
         self.budget.restart()

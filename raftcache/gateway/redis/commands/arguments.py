@@ -1,4 +1,6 @@
-"""Arguments that a command's definition and its shortcut read alike. Everything here raises `CommandError` in Redis' words."""
+"""Parses the arguments that both a command's general implementation and its native operation read. All errors are
+`CommandError`s with Redis' own texts.
+"""
 
 from typing import Final
 
@@ -8,19 +10,24 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError,
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 
 UNITS_MS: Final = {b"EX": 1000, b"PX": 1, b"EXAT": 1000, b"PXAT": 1}
+"""The milliseconds per unit of each expiry option of SET and GETEX."""
 SET_FLAGS: Final = (b"NX", b"XX", b"GET", b"KEEPTTL")
 GETEX_FLAGS: Final = (b"PERSIST",)
 
 
 class SetOptions:
-    """Of SET and GETEX."""
+    """The parsed options of SET or GETEX, such as `NX`, `GET` and `EX 60`."""
 
     def __init__(self, words: list[bytes], allowed: tuple[bytes, ...]) -> None:
+        """Parses `words`. Besides the expiry options, only the flags in `allowed` are valid.
+
+        Raises: `CommandError` for an unknown option, or for options that exclude each other.
+        """
         self.condition = b""
-        """NX, XX or nothing."""
+        """The condition of the write: `NX`, `XX` or empty."""
         self.get = False
         self.timing = b""
-        """One of `UNITS_MS`, with `time`; KEEPTTL, PERSIST or nothing."""
+        """The expiry option: a key of `UNITS_MS`, whose argument is in `time`; or `KEEPTTL`, `PERSIST` or empty."""
         self.time = b""
         at = 0
         while at < len(words):
@@ -39,7 +46,10 @@ class SetOptions:
                 self.timing = _exclusive_option(word, before=self.timing)
 
     def expiry(self, name: bytes, now_ms: int) -> KeyExpiry | None:
-        """What the command `name` asks for; None: to keep the TTL."""
+        """Returns the expiry that the options ask for, or None to keep the key's TTL.
+
+        Raises: `CommandError`, which mentions the command `name`, if the time is invalid.
+        """
         if self.timing not in UNITS_MS:
             return {b"": DEFAULT_EXPIRY, b"PERSIST": NO_EXPIRY}.get(self.timing)
         number = parse_integer(self.time)
@@ -49,7 +59,7 @@ class SetOptions:
 
 
 def parse_set(arguments: list[bytes]) -> tuple[bytes, SetOptions]:
-    """Value and options of SET, or of one of its older forms."""
+    """Returns the value and the options of a SET, SETEX, PSETEX, SETNX or GETSET command."""
     name = keyword(arguments[0])
     if name == b"SET":
         return arguments[2], SetOptions(arguments[3:], SET_FLAGS)
@@ -59,19 +69,26 @@ def parse_set(arguments: list[bytes]) -> tuple[bytes, SetOptions]:
 
 
 def checked_expiry(name: bytes, time_ms: int, *, absolute: bool, now_ms: int) -> KeyExpiry:
-    """A time of day or a duration, as given to the command `name`."""
+    """Returns the expiry for `time_ms`, which is a Unix time if `absolute` and otherwise a duration.
+
+    Raises: `CommandError`, which mentions the command `name`, if the time overflows 64 bits.
+    """
     if not INTEGER_MIN <= time_ms <= INTEGER_MAX - (0 if absolute else now_ms):
         raise _invalid_time(name)
     return expiry_at(time_ms, now_ms=now_ms) if absolute else expiry_in(time_ms)
 
 
 def unit_ms(name: bytes) -> int:
-    """The unit of EXPIRE, TTL and their relatives."""
+    """Returns the milliseconds per time unit of the command `name`: 1 for PEXPIRE, PTTL and the like, and 1000 for
+    EXPIRE, TTL and the like.
+    """
     return 1 if name[:1] in b"pP" else 1000
 
 
 def increment_delta(arguments: list[bytes]) -> int:
-    """What INCR, DECR, INCRBY or DECRBY adds."""
+    """Returns the signed amount that an INCR, DECR, INCRBY or DECRBY command adds. Raises: `CommandError` if it is not
+    a valid integer.
+    """
     delta = parse_integer(arguments[2]) if len(arguments) > 2 else 1
     if arguments[0][:1] in b"iI":
         return delta
@@ -81,6 +98,7 @@ def increment_delta(arguments: list[bytes]) -> int:
 
 
 def _exclusive_option(word: bytes, *, before: bytes) -> bytes:
+    """Returns the option `word`. Raises: `CommandError` if a different option of the same group came `before`."""
     if before and before != word:
         raise CommandError(SYNTAX_ERROR)
     return word

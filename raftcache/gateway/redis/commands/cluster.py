@@ -1,7 +1,7 @@
-"""The cluster port: CLUSTER, MOVED and READONLY.
+"""What the cluster port adds: the commands CLUSTER, READONLY, READWRITE and ASKING, and the redirection MOVED.
 
-MOVED is advice that saves a hop. Where it could lead astray, the command is forwarded as on the standalone port: during an election,
-when the leader is out of reach, and in the middle of a transaction.
+MOVED is only advice that saves a hop. Where it could mislead the client, the command is forwarded as on the standalone
+port: during an election, when the leader is unreachable, and in the middle of a transaction.
 """
 
 from collections.abc import Callable
@@ -24,7 +24,11 @@ _DOWN: Final = "CLUSTERDOWN The cluster is down"
 
 
 def redirect(client: RedisClient, call: CommandCall) -> None:
-    """The gate of the port. Raises: `CommandError`."""
+    """Checks whether this node should serve a command that came to the cluster port.
+
+    Raises: `CommandError` with MOVED if another reachable node leads the key's shard, with CROSSSLOT if the keys are in
+    several slots, or with CLUSTERDOWN if this node is cut off.
+    """
     if not call.keys:
         return
     if len(call.keys) > 1 and len(slots_of([call])) > 1:
@@ -45,7 +49,11 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
 def _serve_with_topology(
     describe: Callable[[RedisClient, list[TopologyNode]], object], client: RedisClient, arguments: list[bytes]
 ) -> object:
-    """Clients ask when a node has failed them. After a refusal they ask another one."""
+    """Polls all nodes, and then replies with what `describe` builds from the fresh topology. Clients ask for it after a
+    node has failed, so a cached one would not help.
+
+    If the poll missed the majority, every subcommand but INFO gets CLUSTERDOWN, so that the client asks another node.
+    """
     topology = client.front.topology
 
     def on_refreshed(done: Callable[[object], None]) -> None:
@@ -58,6 +66,7 @@ def _serve_with_topology(
 
 
 def _with_replicas(master: TopologyNode, members: list[TopologyNode]) -> list[TopologyNode]:
+    """Returns `master`, followed by the members that are listed as its replicas."""
     return [master] + [each for each in members if each.master is master]
 
 
@@ -82,6 +91,7 @@ def _cluster_shards(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _node_attributes(member: TopologyNode) -> object:
+    """Returns the description of one node in the reply of CLUSTER SHARDS."""
     return {
         b"id": member.id.encode(),
         b"port": member.port,
@@ -132,11 +142,13 @@ def _my_id(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _set_consistency(consistency: Consistency, client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs READONLY or READWRITE, which set whether the client's reads may be stale."""
     client.consistency = consistency
     return "OK"
 
 
 def _disabled(client: RedisClient, arguments: list[bytes]) -> object:
+    """Raises the error with which a standalone Redis rejects the commands of a cluster."""
     raise CommandError("ERR This instance has cluster support disabled")
 
 
@@ -156,4 +168,6 @@ COMMANDS: Final[list[RedisCommand]] = [
 DISABLED: Final[list[RedisCommand]] = [
     RedisCommand(each.name, each.arity, " ".join(each.flags), serve=_disabled) for each in COMMANDS
 ]
-"""The same on the standalone port: by this error clients find out what they are talking to."""
+"""The cluster commands as the standalone port has them. They all fail, which tells clients that this is not a cluster
+port.
+"""

@@ -1,9 +1,8 @@
-"""Databases: SELECT, FLUSHDB, FLUSHALL and DBSIZE.
+"""The commands on whole databases: SELECT, FLUSHDB, FLUSHALL and DBSIZE.
 
-Rules of this file:
-- database n is the namespace `redis-n`, created at its first use. So no Redis client evicts or flushes other clients' keys;
-- a flush gives the namespace a new number, and is answered when every shard refuses the old one. A node that has not heard of it is
-  refused too, reads the catalog (`Databases.refresh`) and tries again: no node is waited for, and none can serve a flushed key.
+A flush gives the database's namespace a new number, and replies when every shard refuses the old number. A node that
+has not heard of the flush is refused too. It then reads the catalog (`Databases.refresh`) and retries. So the flush
+waits for no node, and no node can serve a flushed key.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.server import RedisServer
 
 DATABASES: Final = 16
-"""Redis' default, and a quarter of the namespaces that a cluster may have."""
+"""The number of Redis databases. It is Redis' default, and a quarter of the namespaces that a cluster may have."""
 _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.NONE: "noeviction",
     Eviction.LRU: "allkeys-lru",
@@ -50,22 +49,24 @@ _POLICIES: Final[dict[Eviction, str]] = {
 
 
 def namespace_of_database(database: int) -> str:
-    """Of its namespace."""
+    """Returns the name of the namespace that stores the Redis database with this number."""
     return f"redis-{database}"
 
 
 class Databases:
-    """See the module. One per node."""
+    """Maps the numbered Redis databases to namespaces, and creates the namespace of a database at its first use."""
 
     def __init__(self, catalog: NamespaceUpdater, bytes_max: int) -> None:
         self.catalog = catalog
         self._defaults = NamespaceChange(bytes_max, eviction=Eviction.LRU if bytes_max else Eviction.NONE)
         self._refreshing: set[str] = set()
         self._refresh_errors: dict[str, str] = {}
-        """Why the last refresh of a name failed."""
+        """The error message of the last refresh of each namespace, or "" if it succeeded."""
 
     def existing(self) -> dict[int, Namespace]:
-        """By database, as far as this node knows."""
+        """Returns the namespace of each database that exists, by database number, according to this node's cluster
+        metadata.
+        """
         try:
             listed = self.catalog.cached().by_name
         except Unavailable:
@@ -77,12 +78,18 @@ class Databases:
         }
 
     def memory_limit(self, database: int) -> tuple[int, str]:
-        """Redis' `maxmemory` and its policy."""
+        """Returns the database's size limit in bytes (0 for none) and its eviction policy, as Redis' `maxmemory` and
+        `maxmemory-policy`.
+        """
         namespace = self.existing().get(database) or self._defaults.apply_to(Namespace())
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
 
     def refresh(self, name: str) -> RaftCacheError:
-        """A namespace was not found: begins to look it up, or create it. Returns the error that stands until then."""
+        """Starts looking up the namespace `name` in the catalog, and creates it if it is missing. Call it after
+        `NamespaceNotFound`.
+
+        Returns the retryable error to report until that has finished.
+        """
 
         def ensure(old: NamespaceList) -> NamespaceList:
             return old if name in old.by_name else old.with_new(name, self._defaults)
@@ -103,7 +110,9 @@ class Databases:
 
 
 class _RunningFlush:
-    """A flush in progress."""
+    """One FLUSHDB or FLUSHALL in progress. It gives the namespaces new numbers in the catalog, and then polls the
+    shards until all refuse the old numbers.
+    """
 
     def __init__(self, front: RedisServer, names: list[str], done: Callable[[object], None]) -> None:
         self._front = front
@@ -111,20 +120,26 @@ class _RunningFlush:
         self._done = done
         self._replied = False
         self._old_numbers: list[int] | None = None
-        """The numbers that the names had at the first look. Every attempt replaces only these, so it flushes once."""
+        """The numbers that the namespaces had at the first attempt. Every attempt replaces only these, so a retry does
+        not flush twice.
+        """
         self._unconfirmed: set[tuple[ShardId, int]] = set()
-        """Shards that may still serve an old number."""
+        """The `(shard, old namespace number)` pairs for which the shard may still serve keys."""
         self._awaited = 0
         self._pause_seconds = 0.001
         front.loop.call_later(front.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:
+        """Asks the catalog to give the namespaces new numbers."""
         try:
             self._front.databases.catalog.update(self._renumber, self._on_renumbered)
         except RaftCacheError as error:
             self._on_renumbered(error)
 
     def _renumber(self, listed: NamespaceList) -> NamespaceList:
+        """Returns the list of namespaces with new numbers for those that are flushed. It changes nothing once the
+        client has its reply.
+        """
         if self._replied:
             return listed
         if self._old_numbers is None:
@@ -143,6 +158,7 @@ class _RunningFlush:
             self._front.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _poll_shards(self) -> None:
+        """Probes each shard that may still serve an old namespace number, or replies OK if none is left."""
         if not self._unconfirmed:
             self._reply("OK")
         elif not self._replied:
@@ -156,7 +172,9 @@ class _RunningFlush:
             gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """See `ReplySink`."""
+        """Notes which shards now refuse the old namespace numbers. It replies OK when all do, and otherwise polls again
+        after a backoff.
+        """
         self._unconfirmed -= {reply.token for reply in replies if isinstance(failure_of(reply), NamespaceNotFound)}
         self._awaited -= len(replies)
         if not self._unconfirmed:
@@ -169,6 +187,7 @@ class _RunningFlush:
         self._fail(DeadlineExpired("the catalog or a shard did not answer; see `raftcache status`"))
 
     def _fail(self, error: RaftCacheError) -> None:
+        """Replies with `error`, or with `OutcomeUnknown` if the flush may already have begun."""
         self._reply(OutcomeUnknown(error.message) if self._old_numbers else error)
 
     def _reply(self, reply: object) -> None:
@@ -207,6 +226,7 @@ def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _dbsize_rounds(client: RedisClient) -> FanoutRounds:
+    """Counts the keys of the client's database in one round of requests to the shards, and returns the total."""
     counts = KeyCounts(client.front.gateway.routes.namespace(client.namespace))
     replies = yield count_keys(client, counts.namespace)
     counts.add(replies)

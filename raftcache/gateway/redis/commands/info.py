@@ -1,6 +1,7 @@
-"""INFO, with the names and in the order of Redis 7.0. `redis-cli` takes the first field whose name contains the one that it looks for.
+"""The command INFO, with the field names and the order of Redis 7.0. The order matters, because `redis-cli` takes the
+first field whose name contains the one that it looks for.
 
-Keys, bytes, expiries and evictions are asked of the shards. Every other field describes this node.
+The numbers of keys, bytes, expiries and evictions come from the shards. Every other field describes this node.
 """
 
 from __future__ import annotations
@@ -25,9 +26,13 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.dispatch.client import RedisClient
 
 REDIS_VERSION: Final = "7.0.15"
-"""Clients choose their commands by the version that they are told, so it is the one whose replies the tests compare."""
+"""The Redis version that raftcache reports. Clients choose their commands by it, so it is the version with which the
+tests compare replies.
+"""
 COUNT_TIMEOUT_MS: Final = 500
-"""Clients send INFO to connect. Without leaders they get it after this time, without the fields that come from the shards."""
+"""How long INFO waits for the shards' key counts before it replies without them. It is short, because clients send INFO
+when they connect, also while shards have no leader.
+"""
 
 _DEFAULT_SECTIONS: Final[list[str]] = [
     "server",
@@ -54,9 +59,10 @@ class _RemovalTotals:
         self.expired = 0
         self.evicted = 0
         self._seen: dict[int, KeyCounts] = {}
-        """What each database's namespace had when it was last counted."""
+        """The counts that each database's namespace had when it was last counted."""
 
     def update(self, database: int, counts: KeyCounts) -> None:
+        """Adds the keys that have expired or were evicted in `database` since its last counts."""
         seen = self._seen.get(database)
         if seen is None or seen.namespace < counts.namespace:
             seen = self._seen[database] = KeyCounts(counts.namespace)
@@ -67,7 +73,7 @@ class _RemovalTotals:
 
 
 class InfoCommand:
-    """Answers INFO. There is one per node."""
+    """Implements the Redis command INFO for one node."""
 
     def __init__(self) -> None:
         self._run_id = secrets.token_hex(20)
@@ -82,6 +88,7 @@ class InfoCommand:
         return RedisCommand("info", -1, "loading stale", serve=self._serve)
 
     def _serve(self, client: RedisClient, arguments: list[bytes]) -> object:
+        """Returns the reply to INFO. It is deferred if a requested section needs key counts from the shards."""
         named = {text(argument).lower() for argument in arguments[1:]} or {"default"}
         wanted = named | set(_DEFAULT_SECTIONS) if named & {"default", "all", "everything"} else set(named)
         if named & {"all", "everything"}:
@@ -101,7 +108,7 @@ class InfoCommand:
 
     def _reply(self, client: RedisClient, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
         """Builds the reply to INFO with the `wanted` sections. `counts` has the key counts by database, or is None if
-        the shards were not asked or did not answer.
+        the shards were not asked or did not respond.
         """
         front, times = client.front, os.times()
         sections: dict[str, InfoFields] = {
@@ -198,6 +205,9 @@ class InfoCommand:
 
 
 def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> FanoutRounds:
+    """Fills `counts` with the key counts of every existing database, with one round of requests to the shards per
+    database.
+    """
     counts.clear()
     for database, namespace in list(client.front.databases.existing().items()):
         replies = yield count_keys(client, namespace.number)
@@ -225,6 +235,7 @@ def _size_fields(name: str, size: int) -> InfoFields:
 
 
 def _resident_bytes() -> int:
+    """Returns the resident memory of this process in bytes, or 0 if the system does not report it."""
     try:
         return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
     except OSError:

@@ -1,4 +1,4 @@
-"""The commands on keys as such: existence, expiry, names.
+"""The commands on keys regardless of their values: DEL, EXISTS, EXPIRE, TTL, RENAME, COPY and their relatives.
 
 Caveat: expiry is stored in shard time, so PEXPIRETIME may differ by some milliseconds from what PEXPIREAT was given.
 """
@@ -29,6 +29,7 @@ def _exists(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _sum_replies(replies: list[bytes]) -> bytes:
+    """Merges the encoded per-key replies of DEL, EXISTS or TOUCH, each 0 or 1, into their encoded sum."""
     return b":%d\r\n" % replies.count(b":1\r\n")
 
 
@@ -37,6 +38,9 @@ def _type(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _expire(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT on `view`. Returns 1 if the expiry was set, and 0 if the key is
+    absent or an option prevents it.
+    """
     name, flags = keyword(arguments[0]), _expire_flags(arguments[3:])
     expiry = checked_expiry(
         name, parse_integer(arguments[2]) * unit_ms(name), absolute=name.endswith(b"AT"), now_ms=view.now_ms
@@ -58,6 +62,9 @@ def _expire(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _expire_flags(words: list[bytes]) -> set[bytes]:
+    """Parses the options NX, XX, GT and LT of EXPIRE. Raises: `CommandError` if one is unknown, or if they exclude each
+    other.
+    """
     for word in words:
         if keyword(word) not in (b"NX", b"XX", b"GT", b"LT"):
             raise CommandError(f"ERR Unsupported option {text(word)}")
@@ -70,6 +77,9 @@ def _expire_flags(words: list[bytes]) -> set[bytes]:
 
 
 def _ttl(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs TTL, PTTL, EXPIRETIME or PEXPIRETIME on `view`. Returns -2 for an absent key, and -1 for a key without
+    TTL.
+    """
     name, item = keyword(arguments[0]), view.look_up(arguments[1])
     if item is None:
         return -2
@@ -105,6 +115,7 @@ def _renamenx(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _check_copy(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `InvalidRequest` if COPY has the option DB, which raftcache does not support."""
     for at in range(3, len(arguments) - 1):
         if keyword(arguments[at]) == b"DB":
             parse_integer(arguments[at + 1])
@@ -125,6 +136,7 @@ def _copy(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _put_copy(view: SlotView, key: bytes, item: ViewEntry) -> None:
+    """Writes the value and the remaining TTL of `item` to `key`."""
     view.put(key, item.value, expiry_in(item.expiry.left_ms) if item.expiry.left_ms else NO_EXPIRY)
 
 

@@ -1,7 +1,8 @@
-"""The common commands as single native operations: no read before the write, and no conflict.
+"""Maps the common Redis commands to single native operations of the state machine, which need no read before the write
+and cannot conflict.
 
-A shortcut only saves time. Where it declines, or the shard finds its operation invalid, the command's definition runs and words the
-error. The tests compare both ways with Redis.
+A native operation only saves time. If a command's arguments have none, or the shard finds the operation invalid, the
+command's general implementation runs and produces the error text. The tests compare both paths with Redis.
 """
 
 from typing import Final
@@ -31,11 +32,12 @@ _DURATIONS_MS: Final[dict[bytes, int]] = {b"EX": 1000, b"PX": 1}
 
 
 def _set_operation(arguments: list[bytes]) -> KeyOperation | None:
+    """Returns the `Put` for SET or one of its variants, or None if the expiry is absolute or out of range."""
     key = arguments[1]
     if len(arguments) == 3 and len(arguments[0]) == len(b"SET"):
         return Put(key, arguments[2])
     if len(arguments) == 5 and (unit := _DURATIONS_MS.get(arguments[3])):
-        # What caches send most.
+        # This is the form that caches send most.
         ttl_ms = parse_integer(arguments[4]) * unit
         return Put(key, arguments[2], ttl_ms=ttl_ms) if 0 < ttl_ms < TTL_MS_MAX else None
     value, options = parse_set(arguments)
@@ -53,6 +55,7 @@ def _set_operation(arguments: list[bytes]) -> KeyOperation | None:
 
 
 def _expire_operation(arguments: list[bytes]) -> KeyOperation | None:
+    """Returns the `Touch` for EXPIRE or PEXPIRE, or None if the command has options or its TTL is out of range."""
     if len(arguments) > 3:
         return None
     ttl_ms = parse_integer(arguments[2]) * unit_ms(arguments[0])
@@ -60,6 +63,7 @@ def _expire_operation(arguments: list[bytes]) -> KeyOperation | None:
 
 
 def _ttl_operation(arguments: list[bytes]) -> KeyOperation | None:
+    """Returns an operation that reads whether the command's key exists and its TTL, without its value."""
     return TimeToLive(arguments[1])
 
 
@@ -69,32 +73,42 @@ def _as_write_result(result: Result) -> WriteResult:
 
 
 def _entry_of(result: Result) -> KeyEntry | None:
+    """Returns the stored key that a read or write has found, or None if the key was absent."""
     if isinstance(result, GetResult):
         return result.entry
     return _as_write_result(result).previous or _as_write_result(result).current
 
 
 def _value_reply(operation: KeyOperation, result: Result) -> object:
+    """Returns the value that the operation has found as a Redis reply, or nil if the key was absent."""
     entry = _entry_of(result)
     return None if entry is None else entry.value
 
 
 def _set_reply(operation: KeyOperation, result: Result) -> object:
+    """Returns the reply of SET: the previous value with the option GET, and otherwise OK, or nil if its condition
+    failed.
+    """
     if isinstance(operation, Put) and operation.return_previous:
         return _value_reply(operation, result)
     return "OK" if _as_write_result(result).succeeded else None
 
 
 def _success_reply(operation: KeyOperation, result: Result) -> object:
+    """Returns the Redis reply 1 if the write took effect, and 0 if not."""
     return int(_as_write_result(result).succeeded)
 
 
 def _number_reply(operation: KeyOperation, result: Result) -> object:
+    """Returns the number that an increment or an append has produced: the new value or the new length."""
     assert isinstance(result, IncrementResult), f"{type(result).__name__} is no number"
     return result.value
 
 
 def _ttl_reply(result: Result, unit: int) -> int:
+    """Returns the reply of TTL or PTTL: the time left in units of `unit` milliseconds, -1 for a key without TTL, or -2
+    for an absent key.
+    """
     entry = _entry_of(result)
     if entry is None:
         return -2

@@ -1,4 +1,6 @@
-"""SUBSCRIBE, PUBLISH and their relatives."""
+"""The pub/sub commands: SUBSCRIBE, PUBLISH, PUBSUB and their relatives. CONFIG SET is here too, because it changes only
+`notify-keyspace-events`.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -18,10 +20,13 @@ from raftcache.statemachine.model.limits import KvLimits, check_value
 from raftcache.statemachine.operations import KeyAccess
 
 NAME_BYTES_MAX: Final = 1024
-"""Of a channel or pattern: room for the longest key behind a prefix. It bounds the time of a match."""
+"""The maximum length of a channel name or pattern, which bounds the time of a match. It is enough for the longest key
+after a keyspace prefix.
+"""
 
 
 def _check_names(names: list[bytes]) -> None:
+    """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`."""
     if max(map(len, names), default=0) > NAME_BYTES_MAX:
         raise refusal(f"ERR a channel or pattern may have {NAME_BYTES_MAX} bytes")
 
@@ -30,12 +35,15 @@ def _check_names(names: list[bytes]) -> None:
 
 
 def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. A subscription to keyspace events is confirmed
+    only once the node watches all keys.
+    """
     front, names = client.front, arguments[1:]
     _refuse_in_multi(client)
     _check_names(names)
     if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
         return front.pacer.deferred_reply(_add_subscriptions(client, kind, names))
-    # It learns what a scan would.
+    # Keyspace events reveal all keys, so they need the permission of a scan.
     front.gateway.authorizer.authorize(client.connection, "redis.subscribe", [KeyAccess(b"", None, True, False)])
 
     def entered(done: Callable[[object], None], reply: object) -> None:
@@ -46,7 +54,7 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
         if error is not None:
             done(error)
             return
-        # The watcher must stay while other names are entered first.
+        # Keep the watcher open while the names before the keyspace channel are subscribed.
         front.pubsub.keyspace_subscriptions += 1
         front.pacer.run(_add_subscriptions(client, kind, names), partial(entered, done))
 
@@ -54,6 +62,7 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
 
 
 def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> Steps:
+    """Subscribes the client to each of `names`, yielding after each, and returns the encoded confirmations."""
     if _subscriber_filter not in client.filters:
         client.filters.insert(0, _subscriber_filter)
     replies = BytesIO()
@@ -67,6 +76,9 @@ def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> 
 
 
 def _unsubscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs UNSUBSCRIBE, PUNSUBSCRIBE or SUNSUBSCRIBE, depending on `kind`. Without names, it ends all subscriptions of
+    that kind.
+    """
     _refuse_in_multi(client)
     _check_names(arguments[1:])
     return client.front.pacer.deferred_reply(
@@ -75,6 +87,7 @@ def _unsubscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> ob
 
 
 def _remove_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> Steps:
+    """Unsubscribes the client from each of `names`, yielding after each, and returns the encoded confirmations."""
     replies = BytesIO()
     for name in names:
         client.front.pubsub.unsubscribe(client, kind, name)
@@ -84,19 +97,25 @@ def _remove_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) 
 
 
 def _confirmation(client: RedisClient, kind: bytes, verb: bytes, name: bytes | None) -> bytes:
+    """Encodes the message that confirms one subscription or its end, with the number of subscriptions that the client
+    now has.
+    """
     counted = [SHARDED] if kind == SHARDED else [PLAIN, PATTERN]
     count = sum([len(client.subscriptions.get(each, {})) for each in counted])
     return encode_push([kind + verb, name, count], client.protocol)
 
 
 def _refuse_in_multi(client: RedisClient) -> None:
-    """Several confirmations would not fit into one place of EXEC's reply."""
+    """Raises `CommandError`, and makes EXEC fail, if the client is inside MULTI. The several confirmations of a
+    subscription command would not fit into one element of EXEC's reply.
+    """
     if client.transaction.open:
         client.transaction.refused = True
         raise CommandError("ERR Command not allowed inside a transaction")
 
 
 def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
+    """Raises `CommandError` for a command that a RESP2 client may not send while it has subscriptions."""
     name = call.command.name
     if client.is_resp2_subscriber() and not name.endswith("subscribe") and name not in ("ping", "quit", "reset"):
         raise CommandError(
@@ -118,12 +137,15 @@ def _pack_message(kind: bytes, arguments: list[bytes]) -> bytes:
 
 
 def _publish(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs PUBLISH or SPUBLISH outside a script. The deferred reply is the number of receivers on all nodes."""
     message = _pack_message(kind, arguments)
     return DeferredReply(partial(client.front.pubsub.publish, [message]))
 
 
 def _publish_after_commit(kind: bytes, view: SlotView, arguments: list[bytes]) -> object:
-    """In a script. Nobody has received the message yet."""
+    """Runs PUBLISH or SPUBLISH inside a script. The message is kept until the script has committed, so the reply is 0
+    receivers.
+    """
     view.publish(_pack_message(kind, arguments))
     return 0
 
@@ -138,7 +160,12 @@ def _check_pubsub_names(arguments: list[bytes], limits: KvLimits) -> None:
 def _query_subscribers(
     client: RedisClient, request: list[bytes], reply: Callable[[dict[bytes, int]], object]
 ) -> object:
-    """Of all nodes. On the cluster port of this one alone: there clients add the nodes up."""
+    """Counts subscribers for a PUBSUB subcommand, and returns a deferred reply that `reply` builds from the counts by
+    name.
+
+    On the standalone port it counts on all nodes. On the cluster port it counts only on this node, because cluster
+    clients add the nodes up.
+    """
     front = client.front
 
     def add_up(done: Callable[[object], None], responses: list[bytes | RaftCacheError]) -> None:
@@ -154,6 +181,9 @@ def _query_subscribers(
 
 
 def _sum_subscribers(responses: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]) -> Steps:
+    """Adds up the nodes' subscriber counts by name, yielding after each page, and returns what `reply` builds from the
+    totals.
+    """
     totals: dict[bytes, int] = {}
     for response in responses:
         if isinstance(response, RaftCacheError):
@@ -169,6 +199,7 @@ def _sum_subscribers(responses: list[bytes | RaftCacheError], reply: Callable[[d
 
 
 def _pubsub_channels(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs PUBSUB CHANNELS or SHARDCHANNELS, which lists the channels that have subscribers."""
     if len(arguments) > 3:
         raise CommandError(
             f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try PUBSUB HELP."
@@ -177,6 +208,7 @@ def _pubsub_channels(kind: bytes, client: RedisClient, arguments: list[bytes]) -
 
 
 def _pubsub_numsub(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs PUBSUB NUMSUB or SHARDNUMSUB, which gives the number of subscribers of each named channel."""
     names = arguments[2:]
     return _query_subscribers(
         client, [kind, b"", *names], lambda totals: [part for name in names for part in (name, totals[name])]
@@ -198,11 +230,14 @@ def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _no_keys(arguments: list[bytes]) -> list[bytes]:
-    """Clients route a shard channel by its position, as a key. For us it is none: every node serves it."""
+    """Returns no keys for a pub/sub command. Cluster clients route a shard channel like a key, but in raftcache every
+    node serves every channel.
+    """
     return []
 
 
 def _subscription_commands(kind: bytes) -> list[RedisCommand]:
+    """Returns the definitions of the subscribe and unsubscribe commands for one kind of subscription."""
     flags, positions = "pubsub noscript loading stale", ALL_KEYS if kind == SHARDED else NO_KEYS
     return [
         RedisCommand(
@@ -220,6 +255,7 @@ def _subscription_commands(kind: bytes) -> list[RedisCommand]:
 
 
 def _publish_command(kind: bytes) -> RedisCommand:
+    """Returns the definition of PUBLISH or SPUBLISH, depending on `kind`."""
     flags, positions = "pubsub loading stale fast may_replicate", ONE_KEY if kind == SHARDED else NO_KEYS
     run, serve = partial(_publish_after_commit, kind), partial(_publish, kind)
     return RedisCommand(

@@ -1,9 +1,10 @@
-"""The commands that find keys: SCAN, KEYS, RANDOMKEY, and those of CLUSTER on one slot.
+"""The commands that list keys: SCAN, KEYS, RANDOMKEY, CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT.
 
-A cursor is the place (`statemachine.indexes.slot_index`) of the next key. KEYS reads in key order instead, and only the keys that begin as its pattern
-does. Every page is a linearizable read; pages have no common snapshot.
+A SCAN cursor is the position of the next key in slot order, which sorts keys by slot and then by hash. KEYS reads in
+key order instead, and only the keys that begin with its pattern's literal prefix. Every page is a linearizable read,
+but the pages have no common snapshot.
 
-Caveat: as in `gateway/grpc/kv/scan.py`, the shards are those of this node's shard map.
+Caveat: as in the gRPC scan, the shards are those of this node's routing table, which may be stale.
 """
 
 from __future__ import annotations
@@ -31,11 +32,13 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.dispatch.client import RedisClient
 
 SCAN_PAGES_MAX: Final = 32
-"""Of one SCAN, whatever its COUNT. It then returns what it has, be it nothing."""
+"""The maximum number of pages that one SCAN reads, whatever its COUNT. It then returns the keys that it has found, even
+if there are none.
+"""
 
 
 class _FoundKeys:
-    """Keys for one reply. They count as the client's memory until `release`."""
+    """Collects the keys for one reply of SCAN or KEYS. They count as the client's memory until `release` is called."""
 
     def __init__(self, client: RedisClient) -> None:
         self.keys: list[bytes] = []
@@ -43,7 +46,7 @@ class _FoundKeys:
         self._size = 0
 
     def add(self, keys: list[bytes]) -> None:
-        """Raises: `BatchTooLarge`."""
+        """Appends `keys`. Raises: `BatchTooLarge` if the reply would exceed `limits.batch_reply_bytes_max`."""
         size, bytes_max = command_memory(keys), self._client.front.gateway.settings.batch_reply_bytes_max
         if self._size + size > bytes_max:
             raise BatchTooLarge(
@@ -58,11 +61,14 @@ class _FoundKeys:
 
 
 def _namespace(client: RedisClient) -> int:
+    """Returns the number of the namespace of the client's selected database. Raises: `NamespaceNotFound`."""
     return client.front.gateway.routes.namespace(client.namespace)
 
 
 def _keys_per_page(pattern: GlobPattern) -> int:
-    """A page is matched in one turn of the event loop."""
+    """Returns how many keys to read per page, so that matching a page against `pattern` fits into one event-loop
+    iteration.
+    """
     return max(1, PAGE_KEYS_MAX // pattern.match_cost)
 
 
@@ -93,6 +99,9 @@ def _scan(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: int) -> FanoutRounds:
+    """Reads about `count` keys from `cursor` on, one page per round, and returns the reply of SCAN: the next cursor and
+    the keys that match `pattern`.
+    """
     namespace, ranges, found = _namespace(client), _remaining_ranges(client, cursor), _FoundKeys(client)
     try:
         for _ in range(SCAN_PAGES_MAX):
@@ -111,7 +120,9 @@ def _scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: 
 
 
 def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, ShardId]]:
-    """The places `[lo, hi)` that are left to scan, and their shards; the next one last."""
+    """Returns the cursor ranges that a SCAN from `cursor` has still to read, as `(lo, hi, shard)` with `hi` excluded.
+    The next range to read is last.
+    """
     shards = set(shards_served(client))
     ranges = [
         (max(1, cursor, lo << HASH_BITS), hi << HASH_BITS, route.shard)
@@ -129,6 +140,9 @@ def _keys(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _keys_rounds(client: RedisClient, prefix: bytes, pattern: GlobPattern) -> FanoutRounds:
+    """Reads the keys that begin with `prefix` from each shard, one page per round, and returns those that match
+    `pattern`.
+    """
     namespace, found, stem = _namespace(client), _FoundKeys(client), prefix.rstrip(b"\xff")
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
     try:
@@ -151,6 +165,9 @@ def _random_key(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _random_key_rounds(client: RedisClient) -> FanoutRounds:
+    """Draws a random key of the client's database in several rounds of requests, and returns it, or None if the
+    database is empty.
+    """
     random = Random(client.front.gateway.clock.monotonic_ns())
     rounds = draw_key(shards_served(client), PickKey(random.getrandbits(64), _namespace(client)), random)
     operations = next(rounds)
@@ -177,7 +194,9 @@ def _keys_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> FanoutRounds:
-    """So many keys of a slot; None: the number of all."""
+    """Reads one slot page by page. Returns up to `keys_max` of its keys or, if `keys_max` is None, the number of all
+    its keys.
+    """
     namespace, shard, found = _namespace(client), client.front.gateway.routes.slot_owners()[slot], _FoundKeys(client)
     lo, hi, count = slot << HASH_BITS, (slot + 1) << HASH_BITS, 0
     try:
@@ -203,4 +222,4 @@ SLOT_COMMANDS: Final[list[RedisCommand]] = [
     RedisCommand("cluster|countkeysinslot", 3, _FLAGS, serve=_count_in_slot, in_multi="between"),
     RedisCommand("cluster|getkeysinslot", 4, _FLAGS, serve=_keys_in_slot, in_multi="between"),
 ]
-"""Of the cluster port."""
+"""The commands on the keys of one slot, which only the cluster port has."""

@@ -1,11 +1,13 @@
-"""EVAL, EVALSHA and SCRIPT.
+"""The scripting commands: EVAL, EVALSHA and SCRIPT.
 
-The client's node keeps the texts and turns EVALSHA into EVAL, so a new leader needs no cache. At the slot's leader a script is one
-command of a job: the `interpreter` runs it, and its calls go to the job's view. Only their effect enters the log.
+The client's node caches the scripts and turns EVALSHA into EVAL, so a new leader needs no cache. At the slot's leader,
+a script is one command of a `LeaderCall`: the `LuaInterpreter` runs it, and its `redis.call`s run on the call's
+`SlotView`. Only their effect enters the log.
 
 A refusal that Redis does not have ends the script without effect, even inside `redis.pcall`.
 
-SCRIPT LOAD and FLUSH go to all nodes: behind a load balancer the EVALSHA that follows may come to any of them.
+SCRIPT LOAD and SCRIPT FLUSH go to all nodes, because behind a load balancer the following EVALSHA may reach any of
+them.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.dispatch.client import RedisClient
 
 SCRIPT_CACHE_BYTES_MAX: Final = 32 << 20
-"""Some 25,000 scripts of 1 KiB. The least recently used go first; clients answer NOSCRIPT by sending the text."""
+"""The size of a node's script cache, enough for about 25,000 scripts of 1 KiB. The least recently used are evicted
+first; after NOSCRIPT, clients send the source again.
+"""
 SCRIPT_OVERHEAD_BYTES: Final = 256
 
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
@@ -40,10 +44,12 @@ _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b
 
 
 class _ScriptBridge:
-    """Answers what a running script asks."""
+    """Serves the requests of one running Lua script, above all its `redis.call`s, which it runs on a `SlotView`."""
 
     def __init__(self, view: SlotView, source: bytes, allowed: set[bytes] | None, *, writes: bool) -> None:
-        """`allowed`: the keys that it may use; None: all of the slot."""
+        """Creates the bridge for one run of the script `source`. `allowed` holds the keys that it may use, or is None
+        for all keys of the slot. `writes` says whether it may write.
+        """
         self._view = view
         self._source = source
         self._allowed = allowed
@@ -57,7 +63,11 @@ class _ScriptBridge:
         done(self._refusal or outcome)
 
     def respond(self, request: list[bytes]) -> list[bytes]:
-        """See `ScriptRun.respond`."""
+        """Returns the response to one request of the Lua process: to run a command (`call`), to hash a string (`sha1`)
+        or the script (`name`), or to note an unsupported feature (`missing`).
+
+        An empty response makes the script abort.
+        """
         if request[0] == b"missing":
             self._refusal = self._refusal or refusal(f"ERR raftcache does not support {text(request[1])} in a script")
             return []
@@ -74,6 +84,7 @@ class _ScriptBridge:
             return []
 
     def _call(self, arguments: list[bytes]) -> object:
+        """Runs one `redis.call` of the script, and returns its reply or its `CommandError`."""
         self._view.require_loaded([])
         try:
             self._check(arguments)
@@ -82,6 +93,10 @@ class _ScriptBridge:
         return self._view.call(arguments)
 
     def _check(self, arguments: list[bytes]) -> None:
+        """Checks that the script may call this command on these keys.
+
+        Raises: `CommandError` where Redis would reject the call too; `InvalidRequest` where only raftcache does.
+        """
         try:
             command = self._view.table.find(arguments)
         except CommandError as error:
@@ -103,19 +118,19 @@ class _ScriptBridge:
 
 
 class ScriptCommands:
-    """See the module. One per node."""
+    """Implements EVAL, EVALSHA and SCRIPT for one node, and keeps the node's cache of script sources."""
 
     def __init__(self, gateway: Gateway, relay: Relay, interpreter: LuaInterpreter) -> None:
         self._gateway = gateway
         self._interpreter = interpreter
         self._cache: OrderedDict[bytes, bytes] = OrderedDict()
-        """By their SHA-1, the least recently used first."""
+        """The cached script sources by their SHA-1, the least recently used first."""
         self._cache_bytes = 0
         self._loads = Broadcast(gateway, relay, b"redis.script_load", sync_handler(self._add_to_cache))
         self._flushes = Broadcast(gateway, relay, b"redis.script_flush", sync_handler(self._clear_cache))
 
     def commands(self) -> list[RedisCommand]:
-        """For the front's table."""
+        """Returns the definitions of the scripting commands for the command table."""
         writing, reading = "noscript stale may_replicate movablekeys", "readonly noscript stale movablekeys"
         return [
             RedisCommand("eval", -3, writing, run=self._eval, find_keys=_eval_keys, rewrite=self._cache_eval),
@@ -129,6 +144,9 @@ class ScriptCommands:
         ]
 
     def _eval(self, view: SlotView, arguments: list[bytes]) -> object:
+        """Runs EVAL or EVAL_RO at the slot's leader. Returns a deferred reply that runs the script in the Lua process,
+        on the keys of `view`.
+        """
         keys = _eval_keys(arguments)
         code, flags = _split_shebang(arguments[1])
         view.require_loaded(keys)
@@ -146,9 +164,12 @@ class ScriptCommands:
 
         return DeferredReply(start)
 
-    # --- The texts ----------------------------------------------------------------------------------------------------
+    # --- The script cache ---------------------------------------------------------------------------------------------
 
     def _add_to_cache(self, source: bytes) -> bytes:
+        """Caches a script's source as the most recently used, evicts old ones beyond the limit, and returns its
+        SHA-1.
+        """
         name = _sha1(source)
         if name not in self._cache:
             self._cache[name] = source
@@ -167,11 +188,17 @@ class ScriptCommands:
             raise BatchTooLarge(f"the script has {len(source)} bytes; limits.transaction_bytes_max allows {bytes_max}")
 
     def _cache_eval(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
+        """Checks the size of an EVAL's script, and caches it on the client's node for later EVALSHAs. Returns the
+        arguments unchanged.
+        """
         self._check_size(arguments[1])
         self._add_to_cache(arguments[1])
         return arguments
 
     def _cache_load(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
+        """Checks the size of a SCRIPT LOAD's script and, inside MULTI, caches it at once. Returns the arguments
+        unchanged.
+        """
         self._check_size(arguments[2])
         if client.transaction.open:
             # An EVALSHA in the same MULTI needs the text when it is queued.
@@ -179,6 +206,11 @@ class ScriptCommands:
         return arguments
 
     def _evalsha_to_eval(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
+        """Returns the arguments of the EVAL that an EVALSHA stands for, with the source from the cache.
+
+        Raises: `CommandError` (NOSCRIPT) if the script is not cached. Inside MULTI it returns the arguments unchanged
+        instead, so that EXEC reports the error.
+        """
         name = keyword(arguments[1]).lower()
         if name in self._cache:
             self._cache.move_to_end(name)
@@ -191,6 +223,7 @@ class ScriptCommands:
         raise CommandError(_NOSCRIPT)
 
     def _load(self, client: RedisClient, arguments: list[bytes]) -> object:
+        """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
         source = arguments[2]
         request = [_split_shebang(source)[0]]
         deadline_ns = self._gateway.clock.monotonic_ns() + client.front.settings.deadline_ms * NS_PER_MS
@@ -219,14 +252,17 @@ class ScriptCommands:
 
 
 def _noscript(view: SlotView, arguments: list[bytes]) -> object:
+    """Raises NOSCRIPT. An EVALSHA reaches the leader only if the client's node did not have its script."""
     raise CommandError(_NOSCRIPT)
 
 
 def _kill(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs SCRIPT KILL, which always fails with NOTBUSY, because scripts are stopped by their CPU limit instead."""
     raise CommandError("NOTBUSY No scripts in execution right now.")
 
 
 def _eval_keys(arguments: list[bytes]) -> list[bytes]:
+    """Returns the keys that an EVAL or EVALSHA declares. Raises: `CommandError` if their number is invalid."""
     count = parse_integer(arguments[2])
     if count < 0:
         raise CommandError("ERR Number of keys can't be negative")
@@ -236,7 +272,10 @@ def _eval_keys(arguments: list[bytes]) -> list[bytes]:
 
 
 def _split_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
-    """The code, and the flags of a first line `#!lua flags=a,b`."""
+    """Returns a script's code without a first line such as `#!lua flags=a,b`, and the flags of that line.
+
+    Raises: `CommandError` if the line is invalid.
+    """
     if not source.startswith(b"#!"):
         return source, []
     line, newline, code = source.partition(b"\n")

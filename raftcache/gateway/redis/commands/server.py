@@ -1,4 +1,6 @@
-"""The commands about the connection and the server: what clients send when they connect, and what tools ask. INFO is in `info`."""
+"""The commands about the connection and the server, which clients send when they connect and which tools use: HELLO,
+PING, CLIENT, CONFIG GET, COMMAND and others. INFO is in `info`.
+"""
 
 from typing import Final
 
@@ -50,7 +52,7 @@ def _hello(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _auth(client: RedisClient, arguments: list[bytes]) -> object:
-    """As a Redis without a password: its one user, `default`, takes any."""
+    """Runs AUTH like a Redis without a password, whose only user, `default`, accepts any password."""
     if len(arguments) > 3:
         raise CommandError(SYNTAX_ERROR)
     if len(arguments) == 2:
@@ -64,12 +66,14 @@ def _auth(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _ping(caller: object, arguments: list[bytes]) -> object:
+    """Returns the reply of PING or ECHO: the argument if there is one, and otherwise PONG."""
     if len(arguments) > 2:
         raise wrong_arity("ping")
     return arguments[1] if len(arguments) == 2 else "PONG"
 
 
 def _ping_client(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs PING outside a script. A RESP2 subscriber gets the reply in the form of a pub/sub message."""
     reply = _ping(client, arguments)
     return [b"pong", b"".join(arguments[1:])] if client.is_resp2_subscriber() else reply
 
@@ -98,24 +102,29 @@ def _set_info(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _check_names(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `InvalidRequest` if a client name or attribute among the arguments is longer than 1,024 bytes."""
     if len(max(arguments, key=len)) > 1024:
         raise refusal("ERR Client names and attributes cannot be longer than 1024 bytes.")
 
 
 def _check_printable(name: bytes, what: str) -> bytes:
+    """Returns `name` if it has only printable ASCII characters and no spaces. Raises: `CommandError`, which calls it
+    `what`, otherwise.
+    """
     if name.translate(None, _PRINTABLE):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
     return name
 
 
 def _no_evict(client: RedisClient, arguments: list[bytes]) -> object:
-    """Accepted without effect: no client may take a node's memory."""
+    """Runs CLIENT NO-EVICT, which is accepted but has no effect, because no client may exhaust a node's memory."""
     if keyword(arguments[2]) not in (b"ON", b"OFF"):
         raise CommandError(SYNTAX_ERROR)
     return "OK"
 
 
 def _describe_client(client: RedisClient) -> str:
+    """Returns the line that describes one client in CLIENT INFO and CLIENT LIST."""
     connection, transaction, now_ns = client.connection, client.transaction, client.front.gateway.clock.monotonic_ns()
     fields = {
         "id": client.id,
@@ -167,6 +176,7 @@ def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _describe_all(clients: list[RedisClient], protocol: int) -> Steps:
+    """Builds the reply of CLIENT LIST, and yields after each client."""
     lines = []
     for each in clients:
         lines.append(_describe_client(each))
@@ -196,6 +206,9 @@ def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
+    """Returns the reply of CONFIG GET: the settings whose names match one of the glob patterns. It yields after each
+    pattern.
+    """
     found: set[str] = set()
     for glob in globs:
         pattern = GlobPattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())
@@ -205,11 +218,14 @@ def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
 
 
 def _time(now_ms: int) -> object:
+    """Returns the reply of TIME for a Unix time in milliseconds: seconds and microseconds."""
     return [b"%d" % (now_ms // 1000), b"%d" % (now_ms % 1000 * 1000)]
 
 
 def _wait(client: RedisClient, arguments: list[bytes]) -> object:
-    """The followers that certainly have each answered write: with the leader, a majority."""
+    """Runs WAIT, which replies at once. It returns the number of followers that certainly have every acknowledged
+    write, which is a majority less the leader.
+    """
     parse_integer(arguments[1])
     if parse_integer(arguments[2], "ERR timeout is not an integer or out of range") < 0:
         raise CommandError("ERR timeout is negative")
@@ -217,6 +233,7 @@ def _wait(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _command_row(command: RedisCommand) -> object:
+    """Returns the entry for one command in the reply of COMMAND INFO."""
     first, last, step = command.key_positions
     subcommands = [_command_row(each) for each in command.subcommands.values()]
     return [command.name.encode(), command.arity, command.flags, first, last, step, [], [], [], subcommands]
@@ -234,6 +251,7 @@ def _command_list(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs COMMAND GETKEYS, which returns the keys of the command in its arguments."""
     try:
         command = client.table.find(arguments[2:])
     except CommandError as error:

@@ -1,6 +1,7 @@
-"""The commands on values.
+"""The commands on string values: GET, SET, MGET, INCR, APPEND and their relatives.
 
-Caveat: INCRBYFLOAT adds decimals, where Redis adds the platform's `long double`: it lacks Redis' noise in the last digits.
+Caveat: INCRBYFLOAT adds decimal numbers, whereas Redis adds the platform's `long double`. So its last digits lack
+Redis' rounding noise.
 """
 
 import re
@@ -30,6 +31,7 @@ def _get(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _set(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs SET, SETEX, PSETEX or GETSET on `view`, and returns the reply."""
     key = arguments[1]
     value, options = parse_set(arguments)
     expiry = options.expiry(arguments[0], view.now_ms)
@@ -76,6 +78,7 @@ def _msetnx(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _incr(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs INCR, DECR, INCRBY or DECRBY on `view`, and returns the new number."""
     delta, value = increment_delta(arguments), view.value(arguments[1])
     number = delta + (0 if value is None else parse_integer(value))
     if not INTEGER_MIN <= number <= INTEGER_MAX:
@@ -132,14 +135,17 @@ def _setrange(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _check_value(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `ValueTooLarge` if the value of a command like `SET key value` exceeds the limit."""
     check_value(arguments[2], limits)
 
 
 def _check_setex(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `ValueTooLarge` if the value of SETEX or PSETEX exceeds the limit."""
     check_value(arguments[3], limits)
 
 
 def _check_pairs(arguments: list[bytes], limits: KvLimits) -> None:
+    """Checks that the arguments of MSET or MSETNX are pairs of key and value, and that no value exceeds the limit."""
     if len(arguments) % 2 == 0:
         raise wrong_arity(arguments[0].decode().lower())
     for value in arguments[2::2]:
@@ -147,6 +153,7 @@ def _check_pairs(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def _check_setrange(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `InvalidRequest` if SETRANGE would make the value longer than the limit."""
     try:
         offset = parse_integer(arguments[2])
     except CommandError:

@@ -1,15 +1,19 @@
-"""MULTI, EXEC and WATCH.
+"""The transaction commands: MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
 Rules of this file:
-- EXEC is atomic in each slot. After WATCH, or if the client is `strict`, it is atomic as a whole or refused;
-- as in Redis, a command that fails inside EXEC undoes nothing. A refusal that Redis does not have undoes all of its slot;
-- what the arguments alone decide is refused before any slot is written: when the command is queued, or at the start of EXEC;
-- WATCH notes a mark of each key, and EXEC compares it. An absent key has nothing to mark, so its mark is the shard's revision,
-  and the leader looks for the key in the history since then. If that is too short, EXEC aborts;
-- after a WATCH that failed where Redis' would not, EXEC does nothing: the client may not have waited for the error. If another attempt
-  may succeed, EXEC answers nil, as for a changed key. Otherwise it answers EXECABORT, so that the client does not retry for ever.
+- EXEC is atomic in each slot. After WATCH, or if the client is `strict`, it is atomic as a whole or refused.
+- As in Redis, a command that fails inside EXEC undoes nothing. A refusal that Redis does not have undoes all commands
+  of its slot.
+- An error that follows from the arguments alone is reported before any slot is written: when the command is queued, or
+  at the start of EXEC.
+- WATCH notes a version tag of each key, and EXEC compares it. For an absent key the tag is the shard's revision, and
+  the leader searches the shard's history for the key from that revision on. If the history is too short, EXEC aborts.
+- After a WATCH that failed where Redis' would not, EXEC does nothing, because the client may not have waited for the
+  error. If a retry may succeed, EXEC replies nil, as for a changed key. Otherwise it replies EXECABORT, so that the
+  client does not retry for ever.
 
-Caveat: WATCH misses a TTL that was changed and changed back, and a key whose creation and deletion are both in flight beside the EXEC.
+Caveat: WATCH misses a TTL that was changed and changed back, and a key whose creation and deletion are both concurrent
+with the EXEC.
 """
 
 from __future__ import annotations
@@ -43,30 +47,35 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.dispatch.client import RedisClient
 
 QUEUED_BYTES_MAX: Final = 64 << 20
-"""As much as one command may have: 200,000 SETs of 100 bytes."""
+"""The maximum memory of the commands that one MULTI queues. It is as much as one command may have, and enough for
+200,000 SETs of 100 bytes.
+"""
 
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
 
 
 class MultiState:
-    """What a client has watched and queued."""
+    """One client's transaction before EXEC: the keys that it has watched, and the commands that it has queued since
+    MULTI.
+    """
 
     def __init__(self) -> None:
         self.open = False
-        """MULTI was called."""
+        """Whether the client has sent MULTI, so that its commands are queued."""
         self.queued: list[CommandCall] = []
         self.refused = False
-        """A command could not be queued."""
+        """Whether a command was rejected instead of queued. EXEC then discards the transaction."""
         self.watched: dict[bytes, bytes] = {}
-        """Marks by key, all in `namespace`."""
+        """The version tag that each watched key had at WATCH. All keys are in `namespace`, and in one slot."""
         self.namespace = ""
         self.watch_failure: RaftCacheError | None = None
-        """Why a WATCH has failed."""
+        """The error of a WATCH that has failed, or None. After one, EXEC runs nothing."""
         self.sizes = SlotSizes()
         """The estimated size of the queued commands in each slot."""
         self.divider = ""
         """The name of the first queued command that divides EXEC into phases, such as a SELECT with commands behind it."""
         self.held_bytes = 0
+        """The memory of the queued commands and the watched keys."""
 
     def is_pending(self) -> bool:
         """Returns whether the client has begun a transaction with WATCH or MULTI."""
@@ -113,17 +122,22 @@ def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCach
 
 
 def _execabort_error(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:
+    """Returns the EXECABORT error which says that the transaction was discarded because of `error`."""
     reason = error_text(error) if isinstance(error, RaftCacheError) else str(error)
     return CommandError(f"EXECABORT Transaction discarded because of: {prefix}{reason.removeprefix('ERR ')}")
 
 
 def watch_calls(keys: list[bytes]) -> list[CommandCall]:
-    """Calls whose replies are the marks of the keys."""
+    """Returns one WATCH command per key. Run at the slot's leader, each returns the current version tag of its key."""
     return [CommandCall(_WATCH, [b"WATCH", key], [key]) for key in keys]
 
 
 class _RunningExec:
-    """An EXEC in progress. It runs in phases: commands on keys, then the others. Only a command like SELECT begins a second one."""
+    """One EXEC in progress.
+
+    It runs in phases. A phase first sends its commands on keys to their slots, and then runs its other commands on this
+    node. Most transactions have one phase; only a command like SELECT starts another.
+    """
 
     def __init__(self, client: RedisClient, transaction: MultiState, done: Callable[[object], None]) -> None:
         self._client = client
@@ -135,15 +149,19 @@ class _RunningExec:
         self._held_bytes = transaction.held_bytes
         self._replies = [b""] * len(self._calls)
         self._next = 0
-        """The first call of the next phase."""
+        """The index of the first queued command of the next phase."""
         self._local_commands: deque[int] = deque()
+        """The indexes of the current phase's commands that run on this node and have not run yet."""
         client.charge(self._held_bytes)
 
     def proceed(self) -> None:
-        """Goes on until something must be waited for."""
+        """Continues the transaction until it must wait for a reply or has finished."""
         self._client.front.pacer.start(self._proceed())
 
     def _proceed(self) -> Steps:
+        """Starts the transaction's next local command or next phase, or builds the reply of EXEC if nothing is left. It
+        yields between steps.
+        """
         while self._local_commands or self._watched or self._next < len(self._calls):
             if self._local_commands:
                 position = self._local_commands.popleft()
@@ -165,7 +183,8 @@ class _RunningExec:
     def _next_phase(self, positions: list[int]) -> Steps:
         """Sorts the next queued commands, up to and including one that divides the transaction into phases.
 
-        The indexes of commands on keys are appended to `positions`, and those of all other commands to `_local_commands`.
+        The indexes of commands on keys are appended to `positions`, and those of all other commands to
+        `_local_commands`.
         """
         while self._next < len(self._calls):
             command = self._calls[self._next].command
@@ -180,6 +199,9 @@ class _RunningExec:
         return None
 
     def _on_keys_done(self, positions: list[int], multi_slot: MultiSlotRequest) -> None:
+        """Handles the replies of one phase's commands on keys. It ends EXEC if a watched key has changed or an atomic
+        transaction has failed, and otherwise stores the replies and continues.
+        """
         versions, replies = list(self._watched.values()), multi_slot.replies
         self._watched = {}
         if multi_slot.failure is not None and self._atomic:
@@ -190,6 +212,9 @@ class _RunningExec:
             self._client.front.pacer.start(self._store_replies(positions, replies[len(versions) :]))
 
     def _store_replies(self, positions: list[int], replies: list[bytes]) -> Steps:
+        """Stores the replies of the queued commands at `positions`, yielding after each, and then continues the
+        transaction.
+        """
         for position, reply in zip(positions, replies, strict=True):
             self._store_reply(position, reply)
             yield
@@ -197,11 +222,15 @@ class _RunningExec:
         return None
 
     def _on_served(self, position: int, reply: object) -> None:
+        """Stores the reply of a command that ran on this node, and continues in the next event-loop iteration."""
         self._store_reply(position, encode(reply, self._client.protocol))
-        # Not at once: thousands of such commands would overflow the stack.
+        # Continue later, because thousands of such commands in a row would overflow the stack.
         self._client.front.loop.call_soon(self.proceed)
 
     def _store_reply(self, position: int, reply: bytes) -> None:
+        """Stores the encoded reply of the queued command at `position`, or an error if the reply of EXEC would become
+        too large.
+        """
         if not self._client.connection.lost:
             reply = self._replies[position] = self._reply_limit.fit(reply, wrote=self._calls[position].command.writes)
             self._held_bytes += len(reply)
@@ -220,6 +249,7 @@ def _free_commands(client: RedisClient, queued: list[CommandCall]) -> None:
 
 
 def _watch_aborted_reply(client: RedisClient) -> object:
+    """Returns the reply of an EXEC that was aborted because a watched key has changed: a null array."""
     return None if client.protocol == 3 else EncodedReply(b"*-1\r\n")
 
 
@@ -245,6 +275,11 @@ def _exec(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
+    """Checks whether the transaction may run. Returns the deferred reply that runs it, or nil after a WATCH that failed
+    temporarily.
+
+    Raises: `CommandError` if the transaction is discarded.
+    """
     if transaction.refused:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     failure = transaction.watch_failure
@@ -278,6 +313,9 @@ def _unwatch(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _watch(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs WATCH on the client's node: fetches the version tags of the keys from their leader, and notes them in the
+    client's transaction.
+    """
     transaction, keys = client.transaction, arguments[1:]
     if transaction.open:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
@@ -293,7 +331,7 @@ def _watch(client: RedisClient, arguments: list[bytes]) -> object:
     def note(done: Callable[[object], None], multi_slot: MultiSlotRequest) -> None:
         if multi_slot.failure is None:
             transaction.namespace = client.namespace
-            transaction.held_bytes += 3 * command_memory(keys)  # with marks and their table
+            transaction.held_bytes += 3 * command_memory(keys)  # This includes the version tags and their dictionary.
             for key, version in zip(keys, multi_slot.replies, strict=True):
                 transaction.watched.setdefault(key, version)
         else:
@@ -306,6 +344,9 @@ def _watch(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _key_version(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs WATCH of one key at the leader. Returns the key's version tag, or the shard's revision if the key is
+    absent.
+    """
     entry = view.stored(arguments[1])
     return view.revision if entry is None else version_tag_of(entry)
 

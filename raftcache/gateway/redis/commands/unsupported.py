@@ -1,6 +1,7 @@
-"""The commands of Redis 7.0 that raftcache does not have.
+"""The names of the commands of Redis 7.0 that raftcache does not have.
 
-A script that calls one is refused as a whole. Any other unknown name is an error in Redis too, and the script's earlier writes stay.
+A script that calls one of them is refused as a whole. Any other unknown name is an error in Redis too, so the script's
+earlier writes stay.
 """
 
 from typing import Final

@@ -1,11 +1,11 @@
-"""Tracks the requests that the Redis ports have in flight to shard leaders (attempts), and gives up those that will get
-no answer.
+"""Tracks the requests that the Redis server has in flight to shard leaders (attempts), and abandons those that will get
+no response.
 
-An attempt that only waits at a living leader is left alone, however long it waits: a second copy would make the leader's queue
-longer. An attempt is given up, and may then be sent again, in two cases:
+An attempt that only waits at a live leader is left alone, however long it waits, because a second copy would make the
+leader's queue longer. An attempt is abandoned, and may then be sent again, in two cases:
 
-- another node leads its shard now;
-- its leader is silent: that node has answered none of this node's attempts for `SILENCE_TIMEOUT_NS`.
+- Another node now leads its shard.
+- Its leader is silent: that node has responded to none of this node's attempts for `SILENCE_TIMEOUT_NS`.
 """
 
 from __future__ import annotations
@@ -24,45 +24,50 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_NS: Final = 100 * NS_PER_MS
 """The time between two checks of the attempts: one Raft tick."""
 SILENCE_TIMEOUT_NS: Final = 1_000 * NS_PER_MS
-"""How long a leader may answer nothing before attempts are given up: about an election timeout. It is counted in
-checks, so a pause of this node itself does not count as silence."""
+"""How long a leader may respond to nothing before the attempts to it are abandoned: about an election timeout. It is
+counted in checks, so a pause of this node itself does not count as silence.
+"""
 
 
 class Attempt:
-    """One unanswered request to a shard's leader. It carries either one operation or a job (commands that the leader
-    runs atomically).
+    """One request to a shard's leader that has no response yet. It carries either one native operation or a
+    `LeaderCall`, which is a list of Redis commands.
     """
 
     def __init__(self, owner: object, shard: ShardId, leader: NodeId | None, silence_ns: int) -> None:
         self.owner = owner
-        """The courier's object to which the answer belongs."""
+        """The dispatcher's object to which the response belongs: a slot request, a group of puts, or a write queue that
+        opens a session.
+        """
         self.shard = shard
         self.leader = leader
         """The node that led the shard when the attempt left; None while no leader is known."""
         self.silence_timeout_ns = silence_ns
-        """How long the leader may be silent."""
+        """How long the leader may respond to nothing before this attempt is abandoned."""
         self.silent_ns = 0
-        """How long the leader has been silent."""
+        """How long the leader has responded to nothing."""
         self.request: Request | None = None
-        """The request that was submitted to this node. It is None for a job, which goes through the relay instead."""
+        """The request that was submitted to this node. It is None for a `LeaderCall`, which goes through the relay
+        instead.
+        """
 
 
 class AttemptTracker:
-    """Tracks the unanswered requests from this node's Redis ports to shard leaders, and gives one up if its leader
-    changes or falls silent.
+    """Tracks the requests in flight from this node's Redis server to shard leaders, and abandons one if its leader
+    changes or stops responding.
     """
 
     def __init__(self, front: RedisServer, on_call_lost: Callable[[Attempt], None]) -> None:
-        """Creates an empty tracker. `on_call_lost` is called when an attempt without a `request` is given up; the node
+        """Creates an empty tracker. `on_call_lost` is called when an attempt without a `request` is abandoned; the node
         fails the other attempts itself.
         """
         self._front = front
         self._on_call_lost = on_call_lost
         self._in_flight: dict[Attempt, None] = {}
         self._leaders: dict[ShardId, NodeId | None] = {}
-        """The leaders that were looked up in this turn."""
+        """A cache of the shard leaders that were looked up in this event-loop iteration."""
         self._responsive: set[NodeId | None] = set()
-        """The leaders that have answered since the last check."""
+        """The leaders that have responded since the last check."""
         self._checking = False
 
     def begin_turn(self) -> None:
@@ -101,6 +106,9 @@ class AttemptTracker:
         return self._leaders[shard]
 
     def _check(self) -> None:
+        """Abandons the attempts whose leader has changed or is silent. It runs every `CHECK_INTERVAL_NS` while attempts
+        are in flight.
+        """
         self.begin_turn()
         responsive, self._responsive = self._responsive, set()
         # If this node leads, then nothing can be lost on the way.
@@ -116,10 +124,13 @@ class AttemptTracker:
         self._checking = bool(self._in_flight)
         if self._checking:
             self._front.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
-        # Writes that wait for room in a session have deadlines too.
+        # Writes that wait for a sequence number have deadlines too, which the dispatcher checks in its turn.
         self._front.schedule()
 
     def _is_lost(self, attempt: Attempt, responsive: set[NodeId | None]) -> bool:
+        """Updates how long the attempt's leader has been silent, and returns whether to abandon the attempt.
+        `responsive` holds the leaders that have responded since the last check.
+        """
         leader = self._leader_of(attempt.shard)
         if attempt.leader is None or (attempt.request is not None and not attempt.request.started):
             # It has not left yet. The node sends it to whichever leader there will be.

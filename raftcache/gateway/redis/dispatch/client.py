@@ -1,9 +1,10 @@
-"""The state of one Redis client: it dispatches the client's commands and returns their replies in order.
+"""Starts the commands of one Redis client, and returns their replies in the order of the commands.
 
-Commands on keys run side by side, as far as `slot_queues` allows. Every other command runs alone: it waits for the replies before it, and
-the commands behind it wait for its reply. So it may change the client's state, and it sees the effect of all that came before.
+Commands on keys run concurrently, as far as `slot_queues` allows. Every other command runs exclusively: it waits for
+the replies of the earlier commands, and later commands wait for its reply. So it may change the client's state, and it
+sees the effect of every earlier command.
 
-A command with many arguments is begun in steps, and the commands behind it wait for its reply too.
+A command with many arguments is started in steps, and later commands wait for its reply too.
 """
 
 from __future__ import annotations
@@ -41,24 +42,31 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.server import RedisServer
 
 PIPELINE_BYTES_MAX: Final = 4 << 20
-"""A client that holds more begins no command beside those in flight. A full batch of the gRPC front."""
+"""A client that holds more bytes than this starts no further command until those in flight have finished. It is the
+size of a full gRPC batch.
+"""
 WRITE_BYTES_MAX: Final = 1 << 20
 """Replies are joined into one write to the socket only up to this size, because joining copies them."""
 
 
 class PendingReply:
-    """A place in the order of replies."""
+    """The reply to one Redis command, from the start of the command until the reply is written. A client keeps these in
+    the order of its commands.
+    """
 
     def __init__(self, begun_ns: int, request_bytes: int) -> None:
         self.method = "redis.unknown"
-        """Empty for what no command asked for."""
+        """The command's name for metrics, such as `redis.get`. It is empty for a pushed message, which no command asked
+        for.
+        """
         self.begun_ns = begun_ns
         self.request_bytes = request_bytes
         self.reply: bytes | None = None
+        """The encoded reply, or None while the command runs."""
 
 
 class _SingleKeyRequest(SlotRequest):
-    """A command on one key."""
+    """A `SlotRequest` for one command on one key. Its reply goes straight to the client."""
 
     def __init__(self, client: RedisClient, call: CommandCall, pending: PendingReply) -> None:
         command = call.command
@@ -73,7 +81,9 @@ class _SingleKeyRequest(SlotRequest):
 
 
 class RedisClient:
-    """See the module."""
+    """The server's side of one Redis client. It validates each command, queues it in a transaction, runs it on this
+    node or sends it to the leaders of its slots.
+    """
 
     def __init__(self, front: RedisServer, connection: RedisConnection, number: int) -> None:
         self.front: RedisServer = front
@@ -81,58 +91,74 @@ class RedisClient:
         self.id = number
         self.slot_queues = SlotQueues(front.dispatcher)
 
-        # By its port.
+        # These depend on the port to which the client is connected.
         self.mode = "standalone"
         self.table: CommandTable = front.table
         self.strict: bool = front.settings.strict_multi
+        """Whether EXEC refuses a transaction that cannot be atomic as a whole, such as one over several slots."""
         self.filters: list[Callable[[RedisClient, CommandCall], None]] = []
-        """Each sees a command before it is queued or run, and may raise `CommandError`."""
+        """Functions that see each command before it is queued or run, and may reject it by raising `CommandError`."""
 
-        # By its commands.
+        # The client's commands change these.
         self.protocol: int = 2
         self.name: bytes = b""
         self.last_command = "NULL"
         self.library: dict[bytes, bytes] = {}
+        """The `lib-name` and `lib-ver` that CLIENT SETINFO has set."""
         self.database = 0
         self.namespace: str = namespace_of_database(0)
-        """The name of that database's namespace."""
+        """The name of the namespace that stores the selected database."""
         self.consistency = Consistency.LINEARIZABLE
         self.transaction = MultiState()
         self.subscriptions: dict[bytes, dict[bytes, None]] = {}
-        """Names by kind; `Channels` keeps them. Invariant: no kind is empty."""
+        """The subscribed channels and patterns, by kind of subscription. `PubSub` changes it. Invariant: no kind maps
+        to an empty dictionary.
+        """
         self.subscriptions_bytes = 0
-        """Their part of `held_bytes`."""
+        """The part of `held_bytes` that the subscriptions take."""
 
         self.held_bytes = 0
-        """Of commands in flight, and of replies that wait for earlier ones."""
+        """The bytes of the client's running commands, its unwritten replies and its subscriptions."""
         self._pending: list[PendingReply] = []
         self._running_count = 0
+        """The number of started commands that have no reply yet."""
         self._throttle_calls: int = 0 if front.settings.strict_order else front.limiter.limits.in_flight_max // 2
-        """With so many calls in flight at the node it runs one command at a time: pipelines slow down, and are not refused."""
+        """While the node has this many calls in flight, the client runs one command at a time. So pipelines slow down
+        instead of being refused.
+        """
         self._throttle_bytes: int = front.limiter.limits.held_bytes_max // 4
-        """It does the same while all connections together hold so many bytes: pipelines slow down, and are not disconnected."""
+        """While all connections together hold this many bytes, the client runs one command at a time. So pipelines slow
+        down instead of being disconnected.
+        """
         self._exclusive: PendingReply | None = None
-        """Of the command that runs alone, or is `_blocked_call` until it can."""
+        """The pending reply of the command that runs exclusively, or waits to do so. No later command starts
+        meanwhile.
+        """
         self._blocked_call: CommandCall | None = None
+        """The exclusive command that waits for the earlier commands to finish."""
 
     def reset(self) -> None:
-        """Makes it like a new client."""
+        """Restores the state of a new connection, as the command RESET does."""
         self.protocol, self.name, self.database, self.namespace = 2, b"", 0, namespace_of_database(0)
         self.consistency, self.transaction = Consistency.LINEARIZABLE, MultiState()
         self.unsubscribe_all()
 
     def unsubscribe_all(self) -> None:
-        """Ends what others keep for it."""
+        """Ends all pub/sub subscriptions of this client."""
         self.front.pubsub.unsubscribe_all(self)
 
     def is_resp2_subscriber(self) -> bool:
-        """Whether it is a subscriber in RESP2, which cannot tell replies from messages."""
+        """Returns whether the client has subscriptions and speaks RESP2. It then cannot tell replies from messages, and
+        may send only a few commands.
+        """
         return self.protocol == 2 and bool(self.subscriptions)
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Whether it takes another command now."""
+        """Returns whether the client may start another command now. It may not while a command runs exclusively, or
+        while too many commands or bytes are in flight.
+        """
         clients = self.front.limiter
         if self._running_count and (
             clients.in_flight >= self._throttle_calls
@@ -143,7 +169,7 @@ class RedisClient:
         return self._exclusive is None and len(self._pending) < IN_FLIGHT_MAX
 
     def is_idle(self) -> bool:
-        """Whether all replies have been taken."""
+        """Returns whether no command is running and every reply has been taken by `take_replies`."""
         return not self._pending
 
     def has_reply(self) -> bool:
@@ -151,7 +177,9 @@ class RedisClient:
         return bool(self._pending) and self._pending[0].reply is not None
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> None:
-        """Begins the next command."""
+        """Starts the client's next command, whose name is `arguments[0]`. Its reply or error comes from `take_replies`
+        later.
+        """
         pending = self._add_pending(now_ns, command_memory(arguments))
         if len(arguments) > AT_ONCE_MAX:
             self._exclusive = pending
@@ -167,6 +195,7 @@ class RedisClient:
             self._on_begun(arguments[0], pending, error)
 
     def _begin_in_steps(self, arguments: list[bytes], pending: PendingReply) -> Steps:
+        """Validates and starts a command with many arguments, and yields after each group of arguments."""
         command = self.table.find(arguments)
         if command.paced:
             call = CommandCall(command, arguments, [])
@@ -174,7 +203,7 @@ class RedisClient:
                 part = self._validate([arguments[0], *arguments[at : at + AT_ONCE_MAX]], pending)
                 call.keys += part.keys
                 for command_filter in self.filters:
-                    # The gate has seen the part alone. It must also see it together with the first part.
+                    # The filter has seen this part alone. It must also see it together with the first part.
                     command_filter(self, CommandCall(command, arguments, call.keys[:1] + part.keys[:1]))
                 yield
         else:
@@ -186,6 +215,7 @@ class RedisClient:
         return None
 
     def _on_begun(self, name: bytes, pending: PendingReply, error: object) -> None:
+        """Replies with `error` if starting the command `name` has failed. Any other value means that it has started."""
         if isinstance(error, (CommandError, RaftCacheError)):
             self.complete(pending, encode(on_rejected(self, name, error), self.protocol))
 
@@ -206,17 +236,26 @@ class RedisClient:
         return None
 
     def _queue(self, call: CommandCall, pending: PendingReply) -> Steps:
+        """Adds a command to the open transaction, and replies QUEUED."""
         yield from self.transaction.queue(call)
         self.complete(pending, b"+QUEUED\r\n")
         return None
 
     def _start_multi_slot(self, call: CommandCall, pending: PendingReply) -> Steps:
+        """Starts a command whose keys may be in several slots, such as MGET, or a script without keys. It yields
+        between keys.
+        """
         if call.command.writes:
             yield from check_multi_slot_write(call, self.front.gateway.kv_limits)
         yield from MultiSlotRequest(self, [call], partial(self._on_multi_slot_done, pending)).start()
         return None
 
     def _validate(self, arguments: list[bytes], pending: PendingReply) -> CommandCall:
+        """Looks up the command, checks its arguments, the client's permission and the node's load, and returns it with
+        its keys.
+
+        Raises: `CommandError` or `RaftCacheError` if the command is rejected.
+        """
         gateway, clients = self.front.gateway, self.front.limiter
         command = self.table.find(arguments)
         pending.method, self.last_command = command.method, command.name
@@ -231,7 +270,8 @@ class RedisClient:
             gateway.authorizer.authorize(self.connection, command.method, accesses)
         for command_filter in self.filters:
             command_filter(self, call)
-        # Never MULTI or EXEC: the commands between them would run singly, or stay queued.
+        # Only commands on keys are refused. If MULTI or EXEC were, the commands between them would run singly or stay
+        # queued.
         if command.serve is None and clients.in_flight > clients.limits.in_flight_max:
             raise clients.overloaded_error()
         if command.serve is None and gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
@@ -242,18 +282,22 @@ class RedisClient:
         self.complete(pending, multi_slot.replies[0])
 
     def _maybe_run_blocked(self) -> None:
+        """Runs the waiting exclusive command if all earlier commands have finished."""
         call, pending = self._blocked_call, self._exclusive
         if call is not None and pending is not None and self._running_count == 1:
             self._blocked_call = None
             self.serve(call, partial(self._complete_with_value, pending))
 
     def serve(self, call: CommandCall, done: Callable[[object], None]) -> None:
-        """Runs a command that is not on keys. `done` gets its reply, now or later."""
+        """Runs a command that this node serves itself, such as PING or SCAN. It calls `done` with the unencoded reply
+        or error, now or later.
+        """
         assert call.command.serve is not None, f"{call.command.name} is a command on keys"
         try:
             reply = call.command.serve(self, call.arguments)
             if isinstance(reply, DeferredReply):
-                # Never in this turn: such commands are costly, and a pipeline of them would stall the event loop.
+                # Reply in a later event-loop iteration: such commands are costly, and a pipeline of them would stall
+                # the loop.
                 reply.start(partial(self._reply_soon, done))
                 return
         except (CommandError, RaftCacheError) as refused:
@@ -267,12 +311,18 @@ class RedisClient:
         self.front.loop.call_soon(partial(self._reply, done, reply))
 
     def _reply(self, done: Callable[[object], None], reply: object) -> None:
+        """Calls `done` with `reply`. A long array is first encoded in steps, over several event-loop iterations if
+        necessary.
+        """
         if isinstance(reply, list) and len(reply) > AT_ONCE_MAX:
             self.front.pacer.run(self._encode_in_steps(reply), done)
         else:
             done(reply)
 
     def _encode_in_steps(self, reply: list[object]) -> Steps:
+        """Encodes an array reply, yields after each element, and returns the `EncodedReply`. Raises: `BatchTooLarge` if
+        it is too large.
+        """
         parts, size = [], 0
         for each in reply:
             parts.append(encode(each, self.protocol))
@@ -284,6 +334,9 @@ class RedisClient:
     # --- Replies ------------------------------------------------------------------------------------------------------
 
     def _add_pending(self, now_ns: int, request_bytes: int) -> PendingReply:
+        """Reserves the next position in the order of replies, counts the command as in flight, and returns the pending
+        reply.
+        """
         pending = PendingReply(now_ns, request_bytes)
         self._pending.append(pending)
         self._running_count += 1
@@ -295,7 +348,7 @@ class RedisClient:
         self.complete(pending, encode(reply, self.protocol))
 
     def complete(self, pending: PendingReply, reply: bytes) -> None:
-        """A command has its reply."""
+        """Stores the encoded `reply` of a finished command. It is written once all earlier commands have theirs."""
         assert pending.reply is None, f"{pending.method} is answered twice"
         if self.connection.lost and not is_error(reply):
             reply = b""
@@ -309,13 +362,15 @@ class RedisClient:
             self._maybe_run_blocked()
 
     def push(self, data: bytes) -> None:
-        """Sends bytes that no command asked for, behind the replies of the commands so far."""
+        """Sends encoded data that no command asked for, such as a pub/sub message. It follows the replies of the
+        commands that have started.
+        """
         pending = self._add_pending(0, 0)
         pending.method = ""
         self.complete(pending, data)
 
     def charge(self, size: int) -> None:
-        """So many bytes more are kept for it, or fewer."""
+        """Adds `size` bytes, which may be negative, to the memory that is counted for this client."""
         self.held_bytes += size
         self.connection.request_turn()
 
@@ -364,6 +419,8 @@ class RedisClient:
 
 
 def _grpc_code(error: bytes) -> str:
-    """gRPC's name for it: the fronts share their metrics."""
+    """Returns the gRPC status name for an encoded Redis error, because the Redis and gRPC servers share their
+    metrics.
+    """
     codes = {b"-UNCERTAIN": "UNKNOWN", b"-TRYAGAIN": "UNAVAILABLE", b"-OOM": "RESOURCE_EXHAUSTED"}
     return codes.get(error.partition(b" ")[0], "INVALID_ARGUMENT")

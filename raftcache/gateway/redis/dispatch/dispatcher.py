@@ -2,12 +2,15 @@
 most once.
 
 Rules of this file:
-- the work of one turn of the event loop is one list for the node; successive plain puts of a shard are one `PutMany`;
-- each write has a number in the front's session. Once an attempt's outcome is unknown the write is *in doubt*: it keeps its number,
-  and only an answer from the log ends the doubt. If none comes by the deadline, the client is told UNCERTAIN;
-- a refused write that is not in doubt gives its number back, so that it does not block the session's window;
-- work is sent again only after a refusal without effect, or if its leader has changed or is silent (`attempts`);
-- overload is reported to the client at once. More attempts would add to it.
+- The requests of one event-loop iteration are submitted to the node as one list. Consecutive plain puts to a shard
+  become one `PutMany`.
+- Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
+  *in doubt*: it keeps its number, and only a result from the log ends the doubt. If none comes by the deadline, the
+  client gets UNCERTAIN.
+- A refused write that is not in doubt releases its number, so that it does not block the session's window.
+- A request is sent again only after a refusal without effect, or if its leader has changed or is silent (see
+  `attempts`).
+- Overload is reported to the client at once, because retries would add to it.
 """
 
 from __future__ import annotations
@@ -63,11 +66,13 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.server import RedisServer
 
 RETRY_DELAY_SECONDS: Final = 0.02
-"""Before another attempt."""
+"""The backoff before a failed request is sent again."""
 
 
 class _PutGroup:
-    """Plain puts with successive numbers, and the same TTL and namespace."""
+    """Unconditional puts with consecutive sequence numbers and the same TTL and namespace, which are sent as one
+    `PutMany`.
+    """
 
     def __init__(self, first: Put) -> None:
         self.slot_requests: list[SlotRequest] = []
@@ -76,7 +81,9 @@ class _PutGroup:
 
 
 class Dispatcher:
-    """See the module. One per node."""
+    """Sends the slot requests of all Redis connections of a node to the shards' leaders, and retries them until their
+    deadline. Sessions ensure that each write applies at most once.
+    """
 
     def __init__(self, front: RedisServer, gateway: Gateway, deadline_ms: int) -> None:
         self._front = front
@@ -84,18 +91,22 @@ class Dispatcher:
         self._timeout_ns = deadline_ms * NS_PER_MS
         self._budget = TimeBudget(gateway.clock, front.settings.turn_ns)
         self._now_ns = 0
-        """Of this turn."""
+        """The monotonic time at the start of the current event-loop iteration."""
         self._due: list[SlotRequest] = []
+        """The requests to route in the next call of `turn`."""
         self._backing_off: list[SlotRequest] = []
+        """The requests that wait `RETRY_DELAY_SECONDS` for their next attempt."""
         self._write_queues: dict[tuple[ShardId, bool], WriteQueue] = {}
         """The queues of writes, by shard and by whether their replies are always small (`SlotRequest.small_reply`)."""
         self._nonempty_queues: dict[WriteQueue, None] = {}
-        """Those at which writes wait."""
+        """The write queues in which writes wait, in the order in which they are served."""
         self._attempts = AttemptTracker(front, self._on_call_lost)
         self._requests: list[Request] = []
 
     def send(self, slot_request: SlotRequest) -> None:
-        """The work succeeds or fails in a later turn, by the deadline."""
+        """Queues a request for sending. Its `succeed` or `fail` is called in a later event-loop iteration, by the
+        deadline.
+        """
         self._due.append(slot_request)
         self._front.schedule()
 
@@ -131,11 +142,14 @@ class Dispatcher:
             self._gateway.node.submit(requests, self)
 
     def _route(self, slot_requests: list[SlotRequest]) -> None:
+        """Finds the shard and namespace of each request, and then sends it or, for a write without a sequence number,
+        queues it for one.
+        """
         owners = self._gateway.routes.slot_owners()
         name, namespace = "", 0
         for place, slot_request in enumerate(slot_requests):
             if place and slot_request.native_op is None and self._budget.spent():
-                # Only jobs take long here.
+                # Only leader calls take long here, because they are encoded.
                 self._due = slot_requests[place:] + self._due
                 self._front.schedule()
                 return
@@ -167,7 +181,10 @@ class Dispatcher:
                     self._send_attempt(slot_request, shard)
 
     def _prepare(self, slot_request: SlotRequest) -> None:
-        """Takes the shortcut if there is one. Raises: `CommandError`, `RaftCacheError`."""
+        """Builds the request's native operation if its command has one, and checks the request's size.
+
+        Raises: `CommandError` or `RaftCacheError` if the command is invalid or too large.
+        """
         if slot_request.native_op is None:
             # Each command has at least one argument. This refuses a huge job before anything walks through it.
             check_call_size(arguments=len(slot_request.commands))
@@ -181,6 +198,9 @@ class Dispatcher:
             slot_request.operation = operation
 
     def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
+        """Adds a write to the queue of `shard` that suits the size of its reply. It waits there for a sequence
+        number.
+        """
         operation, limits = slot_request.operation, self._gateway.kv_limits
         if operation is None:
             slot_request.size, slot_request.small_reply = commands_memory(slot_request.commands), False
@@ -194,8 +214,8 @@ class Dispatcher:
         self._nonempty_queues[queue] = None
 
     def _refuse_overdue(self, queue: WriteQueue) -> None:
-        """Fails the writes that have waited in `queue` for three quarters of their timeout. If they were sent now,
-        they would probably end as UNCERTAIN.
+        """Fails the writes that have waited in `queue` for three quarters of their timeout. If they were sent now, they
+        would probably end as UNCERTAIN.
         """
         while queue.waiting and self._now_ns - queue.waiting[0].begun_ns > self._timeout_ns * 3 // 4:
             slot_request = queue.waiting.popleft()
@@ -230,6 +250,9 @@ class Dispatcher:
         self._send_puts(puts, session.shard)
 
     def _send_puts(self, puts: _PutGroup | None, shard: ShardId) -> None:
+        """Sends a group of puts to `shard` as one `PutMany`, or as a plain `Put` if there is only one. Does nothing for
+        None.
+        """
         if puts is None:
             return
         first = puts.slot_requests[0]
@@ -253,9 +276,13 @@ class Dispatcher:
         self._requests.append(request)
 
     def _waited_ns(self, deadline_ns: int) -> int:
+        """Returns how long a request with this deadline has been in progress."""
         return self._now_ns - (deadline_ns - self._timeout_ns)
 
     def _send_attempt(self, slot_request: SlotRequest, shard: ShardId) -> None:
+        """Sends one attempt of a request to `shard`: its native operation through the node, or else its commands as a
+        `LeaderCall` through the relay.
+        """
         deadline_ns, stamp, client = (
             slot_request.begun_ns + self._timeout_ns,
             _session_stamp(slot_request),
@@ -296,7 +323,9 @@ class Dispatcher:
     # --- Back ---------------------------------------------------------------------------------------------------------
 
     def deliver(self, replies: list[Reply]) -> None:
-        """See `ReplySink`."""
+        """Receives the node's replies to native operations and to requests for sessions, and completes or retries the
+        requests that they belong to. It implements `ReplySink`.
+        """
         for reply in replies:
             attempt: Attempt = reply.token
             token, result = attempt.owner, reply.result
@@ -311,6 +340,7 @@ class Dispatcher:
         self._front.schedule()
 
     def _on_native_reply(self, slot_request: SlotRequest, reply: Reply) -> None:
+        """Turns the result of a native operation into the Redis reply of its command, or handles its error."""
         result = reply.result
         if isinstance(result, (Failure, RaftCacheError)):
             self._on_error(slot_request, _error_of(reply))
@@ -326,10 +356,14 @@ class Dispatcher:
         )
 
     def _record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
+        """Tells a write's queue that its reply had `size` bytes, so that the queue can adapt how many writes it has in
+        flight.
+        """
         if slot_request.session is not None:
             self._write_queues[slot_request.session.shard, slot_request.small_reply].record_reply_size(size)
 
     def _on_puts_reply(self, slot_requests: list[SlotRequest], reply: Reply) -> None:
+        """Replies OK to each put of a `PutMany` that has succeeded. Otherwise it handles the error for each put."""
         if isinstance(reply.result, PutManyResult) and not reply.result.refused:
             replies = [OK]
             for slot_request in slot_requests:
@@ -342,6 +376,7 @@ class Dispatcher:
             self._on_error(slot_request, error)
 
     def _on_session_reply(self, queue: WriteQueue, reply: Reply) -> None:
+        """Gives `queue` its newly opened session, or passes the error to every write that waits in it."""
         queue.opening = False
         if isinstance(reply.result, SessionResult):
             queue.session = GatewaySession(queue.shard, reply.result.session)
@@ -353,11 +388,15 @@ class Dispatcher:
             self._on_error(queue.waiting.popleft(), error)
 
     def _on_call_lost(self, attempt: Attempt) -> None:
+        """Treats a leader call as having an unknown outcome, because its leader has changed or is silent."""
         self._on_call_response(
             attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not answer")
         )
 
     def _on_call_response(self, attempt: Attempt, response: bytes | RaftCacheError) -> None:
+        """Handles the leader's response to the commands that it was sent: completes the request, and publishes its
+        scripts' messages, or handles the error. A response to an abandoned attempt is ignored.
+        """
         slot_request = attempt.owner
         assert isinstance(slot_request, SlotRequest), f"{type(slot_request).__name__} is no job"
         if not self._attempts.end(attempt, answered=isinstance(response, bytes)):
@@ -379,6 +418,12 @@ class Dispatcher:
         self._succeed(slot_request, result.replies)
 
     def _on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        """Handles a failed attempt: updates the session and whether the write is in doubt, and then retries the request
+        or fails it.
+
+        A native operation that the shard found invalid is sent again as a `LeaderCall`, which produces Redis' own error
+        text.
+        """
         session, native = slot_request.session, slot_request.operation is not None
         if session is not None:
             queue = self._write_queues[session.shard, slot_request.small_reply]
@@ -389,10 +434,11 @@ class Dispatcher:
             if not error.definite:
                 slot_request.in_doubt = True
             elif native and isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound)):
-                # The session keeps these: every attempt is refused alike.
+                # The session stores these errors as results, so every attempt is refused alike.
                 slot_request.in_doubt = False
             elif isinstance(error, SessionWindow) and slot_request.oldest_unacked:
-                # Later replies have filled the session. Only an acknowledgement beyond this number makes room, and bars it for good.
+                # Later replies have filled the session. Only an acknowledgement beyond this number frees space, and
+                # that also bars the number for good.
                 slot_request.in_doubt = False
             if not slot_request.in_doubt:
                 _release_sequence(slot_request)
@@ -407,7 +453,7 @@ class Dispatcher:
             slot_request.client.slot_queues.time_out_overflow()
             self._fail(slot_request, DeadlineExpired(error.message))
         elif isinstance(error, SessionWindow) and not (slot_request.in_doubt or slot_request.small_reply):
-            # No pause: the outlet holds it back until the session has room.
+            # No delay is needed: the write queue holds the request back until the session has space.
             self.send(slot_request)
         else:
             if not self._backing_off:
@@ -415,6 +461,7 @@ class Dispatcher:
             self._backing_off.append(slot_request)
 
     def _end_backoff(self) -> None:
+        """Makes the requests whose retry delay is over due for their next attempt."""
         self._due += self._backing_off
         self._backing_off = []
         self._front.schedule()
@@ -425,13 +472,14 @@ class Dispatcher:
         slot_request.client.slot_queues.on_finished(slot_request.slot)
 
     def _fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        """Ends a request with `error`, or with `OutcomeUnknown` if one of its attempts may have taken effect."""
         _release_sequence(slot_request)
         slot_request.fail(OutcomeUnknown(error.message) if slot_request.in_doubt else error)
         slot_request.client.slot_queues.on_finished(slot_request.slot)
 
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
-    """Whether another attempt is worth it."""
+    """Returns whether a request whose attempt failed with `error` should be sent again."""
     if isinstance(error, SessionExpired):
         return not slot_request.in_doubt
     if error.metadata == CONTENDED:
@@ -442,6 +490,9 @@ def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
 
 
 def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
+    """Returns the session id and sequence number by which the shard deduplicates a write, or None if the request has no
+    session.
+    """
     session = slot_request.session
     return None if session is None else SessionStamp(session.id, slot_request.sequence, session.first_unacked)
 

@@ -1,9 +1,11 @@
-"""Commands that read from whole shards. Each is a generator: it yields what to ask of which shards, is sent the results, and returns
-the reply.
+"""Runs the commands that read from whole shards, such as SCAN, KEYS and DBSIZE.
+
+Each such command is a generator. It yields a round of operations for shards, is sent their replies, and finally returns
+the Redis reply.
 
 Rules of this file:
-- a round that fails is repeated until its own deadline, so a long command lasts as long as it makes progress;
-- if a namespace turns out to be flushed, the command begins anew.
+- A round that fails is retried until its own deadline, so a long command lasts as long as it makes progress.
+- If the namespace turns out to have been flushed, the command starts again.
 """
 
 from __future__ import annotations
@@ -28,17 +30,29 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.dispatch.client import RedisClient
 
 ShardOperations = list[tuple[ShardId, Operation]]
+"""One round of reads: each operation with the shard that is to run it."""
 FanoutRounds = Generator[ShardOperations, list[Reply], object]
+"""A command that reads from shards: it yields rounds of operations, is sent the replies in the same order, and returns
+the Redis reply.
+"""
 
 
 def fan_out(client: RedisClient, method: str, begin: Callable[[], FanoutRounds]) -> DeferredReply:
-    """The reply of a command that reads the client's database. Raises: `PermissionDenied`."""
+    """Authorizes the client to read its whole database, and returns a deferred reply that runs the generator which
+    `begin` creates.
+
+    Raises: `PermissionDenied`.
+    """
     client.front.gateway.authorizer.authorize(client.connection, method, [KeyAccess(b"", None, True, False)])
     return DeferredReply(lambda done: RedisFanout(client, begin, done, client.front.settings.deadline_ms).attempt())
 
 
 def shards_served(client: RedisClient) -> list[ShardId]:
-    """All shards. On the cluster port this node's own: its clients ask each master, and add up. Raises: `Unavailable`."""
+    """Returns the shards that a command on the whole database covers. On the standalone port that is all shards. On the
+    cluster port it is those of which this node is the master, because cluster clients ask every master and add up.
+
+    Raises: `Unavailable` if this node does not know its shards yet.
+    """
     shards, topology = all_shards(client.front.gateway), client.front.topology
     if client.mode != "cluster":
         return shards
@@ -48,12 +62,18 @@ def shards_served(client: RedisClient) -> list[ShardId]:
 
 
 def is_transient(error: RaftCacheError) -> bool:
-    """Whether another attempt is worth it."""
+    """Returns whether a request that failed with `error` may succeed if it is retried. The request must be safe to
+    repeat.
+    """
     return error.retryable or not error.definite or isinstance(error, (DeadlineExpired, NamespaceNotFound))
 
 
 class RedisFanout:
-    """One such command in progress. `done` gets its reply or error."""
+    """Runs one Redis command that reads from several shards in rounds, such as SCAN or DBSIZE, and retries the rounds
+    that fail.
+
+    `begin` creates the command's generator. `done` gets the reply or the error.
+    """
 
     def __init__(
         self, client: RedisClient, begin: Callable[[], FanoutRounds], done: Callable[[object], None], timeout_ms: int
@@ -69,7 +89,9 @@ class RedisFanout:
         self._replies: dict[int, Reply] = {}
 
     def attempt(self) -> None:
-        """Asks the present round, or the first."""
+        """Submits the current round of operations to the shards, or starts the command if it has not started. It stops
+        if the client has disconnected.
+        """
         if not self._client.connection.is_open():
             self._finish(None)
         elif self._rounds is None:
@@ -84,7 +106,9 @@ class RedisFanout:
             self._gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """See `ReplySink`."""
+        """Collects the shards' replies to the current round. When all are there, it continues the command or retries
+        the round. It implements `ReplySink`.
+        """
         self._replies.update({reply.token: reply for reply in replies})
         if len(self._replies) < len(self._operations):
             return
@@ -96,6 +120,9 @@ class RedisFanout:
         self._client.front.pacer.call(partial(self._advance, [reply for _, reply in sorted(self._replies.items())]))
 
     def _advance(self, replies: list[Reply]) -> None:
+        """Sends the last round's replies to the command's generator, and then submits its next round or passes on its
+        result.
+        """
         try:
             if self._rounds is None:
                 self._client.front.relay.require_cluster()
@@ -126,6 +153,7 @@ class RedisFanout:
             front.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _abandon(self) -> None:
+        """Closes the command's generator, so that the next attempt starts the command again."""
         if self._rounds is not None:
             self._rounds.close()
             self._rounds = None

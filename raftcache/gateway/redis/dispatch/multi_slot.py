@@ -1,4 +1,7 @@
-"""Commands on the keys of several slots: one work for each slot, atomic there, and the replies put together again."""
+"""Runs commands whose keys lie in several slots, such as MGET, MSET and the commands of a transaction.
+
+Each slot gets one request, which is atomic in that slot. The replies are then merged again.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +26,18 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.dispatch.client import RedisClient
 
 SLOT_OVERHEAD_BYTES: Final = 512
+"""The memory that is counted for each slot of a multi-slot request."""
 PIECE_OVERHEAD_BYTES: Final = 128
-"""Memory for each slot, and for each key or command."""
+"""The memory that is counted for each command of a multi-slot request, or for each key of a command that is split."""
 AT_ONCE_BYTES_MAX: Final = 1 << 20
 """Larger replies are put together within the time budget of the `Pacer`."""
 
 
 @dataclass(slots=True)
 class CommandCall:
-    """A command with its checked arguments."""
+    """One invocation of a Redis command: its definition, its validated arguments with the name first, and the keys
+    among them.
+    """
 
     command: RedisCommand
     arguments: list[bytes]
@@ -39,7 +45,7 @@ class CommandCall:
 
 
 def slots_of(calls: list[CommandCall]) -> set[Slot]:
-    """Where their keys lie."""
+    """Returns the slots of all keys of the commands."""
     return {slot_of(key) for call in calls for key in call.keys}
 
 
@@ -117,13 +123,13 @@ def check_multi_slot_write(call: CommandCall, limits: KvLimits) -> Steps:
 
 
 class _SlotPart(SlotRequest):
-    """What one slot gets."""
+    """The commands of a `MultiSlotRequest` that belong to one slot."""
 
     def __init__(self, parent: MultiSlotRequest, client: RedisClient, slot: Slot) -> None:
         super().__init__(client, slot, [], None, writes=False)
         self.parent = parent
         self.positions: list[int] = []
-        """Of its commands among all pieces."""
+        """The position of each of this part's commands among the commands of all parts."""
 
     def succeed(self, replies: list[bytes]) -> None:
         self.parent.on_part_done(self, replies)
@@ -134,11 +140,15 @@ class _SlotPart(SlotRequest):
 
 
 class MultiSlotRequest:
-    """See the module. `done` is called when all slots have answered."""
+    """Runs Redis commands whose keys may lie in several slots. It sends one atomic request to each slot, and puts the
+    replies back into the order of the commands.
+
+    It calls `done` with itself when all slots have replied or failed.
+    """
 
     def __init__(self, client: RedisClient, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None]) -> None:
         self.failure: RaftCacheError | None = None
-        """Of one of the slots."""
+        """The error of the last slot that has failed as a whole, or None."""
         self.replies: list[bytes] = []
         """The encoded reply of each command. The list is complete when `done` is called."""
         self._reply_limit = RedisReplyLimit(client.front.gateway.settings.batch_reply_bytes_max)
@@ -146,14 +156,16 @@ class MultiSlotRequest:
         self._calls = calls
         self._done = done
         self._pieces: list[bytes] = []
-        """The reply of each call; of one that is split, of each key."""
+        """The encoded reply of each command. A command that is split, such as MGET, has one for each key."""
         self._held_bytes = 0
         self._awaited = 0
+        """The number of slots that have not replied yet."""
 
     def start(self, watch_versions: list[bytes] | None = None) -> Steps:
         """Groups the commands by slot and sends each group to its leader, yielding between steps.
 
-        `watch_versions` is passed on as `Job.expected`, and may be given only if all commands use one slot.
+        `watch_versions` is passed on as `LeaderCall.watch_versions`, and may be given only if all commands use one
+        slot.
         """
         parts: dict[Slot, _SlotPart] = {}
         # A script without keys goes where the first key goes.
@@ -180,6 +192,7 @@ class MultiSlotRequest:
         self._client.charge(size)
 
     def _add(self, parts: dict[Slot, _SlotPart], key: bytes, command: RedisCommand, arguments: list[bytes]) -> None:
+        """Appends a command to the part for the slot of `key`, and creates that part if necessary."""
         slot = slot_of(key)
         part = parts.get(slot)
         if part is None:
@@ -193,7 +206,9 @@ class MultiSlotRequest:
         self._pieces.append(b"")
 
     def on_part_done(self, part: _SlotPart, replies: list[bytes]) -> None:
-        """Notes the replies of one slot. Those for a client that is gone are dropped: no limit counts them."""
+        """Stores the replies of one slot, and finishes the whole request after the last slot. Replies for a
+        disconnected client are dropped, because no limit counts them.
+        """
         if not self._client.connection.lost:
             size = 0
             for place, reply in zip(part.positions, replies, strict=False):
@@ -209,6 +224,7 @@ class MultiSlotRequest:
             self._client.front.pacer.start(self._finish())
 
     def _finish(self) -> Steps:
+        """Builds one reply per command from the slots' replies, yielding between steps, and then calls `done`."""
         at = 0
         for call in self._calls:
             count = 1 if call.command.split is None else len(call.keys)
@@ -226,6 +242,9 @@ class MultiSlotRequest:
 
 
 def _merge_replies(command: RedisCommand, pieces: list[bytes], errors: list[bytes]) -> bytes:
+    """Returns the reply of one command from the replies for its keys (`pieces`), of which `errors` have failed. A write
+    that succeeded only for some keys gets an UNCERTAIN error.
+    """
     if command.split is None:
         return pieces[0]
     if not errors:

@@ -1,12 +1,14 @@
-"""The order of one connection's work: within a slot it takes effect in the order in which it came.
+"""Keeps the order of one connection's commands: within a slot, they take effect in the order in which they were sent.
 
 Rules of this file:
-- a slot has one work in flight. So no retry is overtaken, whatever happens to leaders; nor does a read see less than the one before;
-- what has queued up behind goes as one job: a pipeline on one key costs a log entry per `IN_FLIGHT_MAX` commands. If that job is
-  refused, its parts run one by one, and each gets the reply that it would have got alone.
+- Each slot has at most one request in flight. So no later command overtakes a retry, whatever happens to leaders, and
+  no read sees older data than the read before it.
+- The requests that have queued up meanwhile are merged and sent as one. A pipeline on one key therefore costs one log
+  entry per `IN_FLIGHT_MAX` commands. If the merged request is refused, its parts run one by one, and each gets the
+  reply that it would have got alone.
 
-Caveat: different slots run side by side, as in a Redis Cluster. Others may see a pipeline's writes to them in another order.
-`redis.strict_order` avoids that, at a round trip per command.
+Caveat: different slots run concurrently, as in a Redis Cluster. Other clients may see a pipeline's writes to different
+slots in another order. `redis.strict_order` prevents that, at the cost of a round trip per command.
 """
 
 from __future__ import annotations
@@ -23,11 +25,15 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 
 IN_FLIGHT_MAX: Final = 128
-"""Of one connection. Replies of 1 MiB each then take half of the default `limits.in_flight_bytes_max`."""
+"""The maximum number of commands, and of slot requests, that one connection has in flight. With replies of 1 MiB each,
+they take half of the default `limits.in_flight_bytes_max`.
+"""
 
 
 class _MergedRequest(SlotRequest):
-    """Successive works of one slot."""
+    """Several consecutive requests of one client for one slot, combined so that they need only one round trip and one
+    log entry.
+    """
 
     def __init__(self, parts: list[SlotRequest]) -> None:
         commands = [command for part in parts for command in part.commands]
@@ -42,6 +48,9 @@ class _MergedRequest(SlotRequest):
             at += len(part.commands)
 
     def fail(self, error: RaftCacheError) -> None:
+        """Requeues the parts to run one by one if the merged request was refused without effect. Otherwise it fails
+        each part.
+        """
         if error.definite and not isinstance(error, DeadlineExpired):
             self.client.slot_queues.requeue_unmerged(self.parts)
             return
@@ -50,19 +59,23 @@ class _MergedRequest(SlotRequest):
 
 
 class SlotQueues:
-    """See the module."""
+    """The per-slot queues of one Redis connection. They pass one request per slot at a time to the dispatcher, so that
+    the commands on a slot take effect in order.
+    """
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self._busy: set[Slot] = set()
-        """A work has its turn there. Those beyond `IN_FLIGHT_MAX` are in `_overflow`."""
+        """The slots that have a current request. It is in flight or, beyond `IN_FLIGHT_MAX` slots, in `_overflow`."""
         self._waiting: dict[Slot, deque[SlotRequest]] = {}
+        """The requests that wait behind the current request of their slot, oldest first."""
         self._overflow: deque[SlotRequest] = deque()
+        """The current requests that are not sent yet, because `IN_FLIGHT_MAX` others are in flight."""
 
     def add(self, request: SlotRequest) -> None:
-        """Takes the connection's next work."""
+        """Sends the connection's next request, or queues it if an earlier request for its slot has not finished."""
         if request.slot in self._busy:
-            # A job would go to the leader.
+            # A merged request would go to the leader, but a stale read may be served by a local replica.
             request.unmergeable = request.unmergeable or (
                 request.client.consistency is Consistency.STALE and not request.writes
             )
@@ -71,20 +84,26 @@ class SlotQueues:
             self._start(request)
 
     def requeue_unmerged(self, requests: list[SlotRequest]) -> None:
-        """These are next in their slot, one by one."""
+        """Puts `requests` at the head of their slot's queue, to be sent one by one. They are the parts of a merged
+        request that was refused.
+        """
         for request in reversed(requests):
             request.unmergeable = True
             self._waiting.setdefault(request.slot, deque()).appendleft(request)
 
     def time_out_overflow(self) -> None:
-        """A work has met its deadline, so the surplus fails too. Else a command on many slots would take many deadlines."""
+        """Marks the requests that wait because too many are in flight as timed out. It is called when another request
+        has reached its deadline; otherwise a command on many slots would wait for many deadlines in a row.
+        """
         for request in reversed(self._overflow):
             if request.timed_out:
                 break
             request.timed_out = True
 
     def on_finished(self, slot: Slot) -> None:
-        """A work of the slot has succeeded or failed."""
+        """Notes that the current request of `slot` has succeeded or failed, and sends the requests that waited behind
+        it, merged if possible.
+        """
         if len(self._busy) > IN_FLIGHT_MAX:
             self._dispatcher.send(self._overflow.popleft())
         self._busy.remove(slot)

@@ -1,4 +1,9 @@
-"""Work: commands of one client on one slot that take effect together. It passes through `slot_queues` and `dispatcher`."""
+"""Defines `SlotRequest`, the unit in which Redis commands travel to a shard, and `GatewaySession`, which numbers the
+writes among them.
+
+A slot request holds commands of one client on one slot that take effect together. It waits in the client's
+`SlotQueues`, and the `Dispatcher` then sends it.
+"""
 
 from __future__ import annotations
 
@@ -15,20 +20,23 @@ if TYPE_CHECKING:
 
 
 class GatewaySession:
-    """The front's session in one shard; see `statemachine.tables.sessions`."""
+    """The Redis server's side of a write session in one shard. It gives each write a sequence number, by which the
+    shard recognises a retry and applies the write only once.
+    """
 
     def __init__(self, shard: ShardId, number: int) -> None:
         self.shard = shard
         self.id = number
         self.next_sequence = 1
         self.first_unacked = 1
+        """The lowest sequence number whose result is still needed. The shard may forget the results of lower ones."""
         self.in_flight_bytes = 0
-        """The `SlotRequest.size` of all writes that have a number."""
+        """The total `SlotRequest.size` of the writes that hold a sequence number."""
         self._released: set[int] = set()
-        """Sequence numbers above `first_unacked` that were given back."""
+        """The sequence numbers above `first_unacked` that have been released."""
 
     def assign_sequence(self, request: SlotRequest) -> None:
-        """Gives a write the next sequence number."""
+        """Gives the write `request` the session's next sequence number, and counts its bytes as in flight."""
         request.session, request.sequence = self, self.next_sequence
         self.next_sequence += 1
         self.in_flight_bytes += request.size
@@ -49,7 +57,12 @@ class GatewaySession:
 
 
 class SlotRequest:
-    """See the module. Subclasses say where the replies go. The client's namespace and protocol stay as they are meanwhile."""
+    """One or more Redis commands of one client on one slot, which take effect atomically, with the state of their
+    delivery.
+
+    Subclasses define where the replies go. The client's namespace and protocol do not change while the request is in
+    flight.
+    """
 
     def __init__(
         self, client: RedisClient, slot: Slot, commands: list[list[bytes]], native_op: NativeOp | None, *, writes: bool
@@ -57,45 +70,52 @@ class SlotRequest:
         self.client = client
         self.slot = slot
         self.commands = commands
+        """The arguments of each command, with its name first."""
         self.native_op = native_op
-        """Only of a single command."""
+        """How to run the request as one native operation. Only a request with a single command can have this."""
         self.writes = writes
         self.watch_versions: list[bytes] | None = None
-        """See `Job.expected`."""
+        """The version tags of the keys that the transaction has watched, if any. They become
+        `LeaderCall.watch_versions`.
+        """
         self.unmergeable = False
-        """It must not be merged with other work."""
+        """Whether the request must be sent by itself, and not merged with other requests for its slot."""
         self.merged = False
-        """It consists of works that could as well run one by one."""
+        """Whether the request consists of several queued requests, which could also run one by one."""
         self.timed_out = False
-        """It is to fail without an attempt."""
+        """Whether the request must fail without being sent, because another request of its client has reached its
+        deadline.
+        """
 
-        # The courier's.
+        # The dispatcher sets these.
         self.begun_ns = 0
         self.namespace = 0
         self.operation: KeyOperation | None = None
-        """What the shortcut made of it."""
+        """The native operation that `native_op` has built, or None if the commands are sent to the leader as a
+        `LeaderCall`.
+        """
         self.size = 0
-        """The bytes that a write takes on its way to the leader, roughly."""
+        """The approximate bytes that a write takes on its way to the leader."""
         self.small_reply = False
-        """Whether the reply of a write is small whatever is stored; see `write_queue`."""
+        """Whether the reply of this write is small whatever data is stored. It selects the write's `WriteQueue`."""
         self.session: GatewaySession | None = None
         self.sequence = 0
         self.oldest_unacked = False
-        """Its last attempt acknowledged all lower numbers."""
+        """Whether the last attempt had the session's lowest unacknowledged sequence number."""
         self.in_doubt = False
-        """An attempt under `sequence` may have taken effect, or may still."""
+        """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
 
     def succeed(self, replies: list[bytes]) -> None:
-        """Takes the encoded replies of its commands."""
+        """Receives the encoded reply of each of the request's commands, in order."""
         raise NotImplementedError
 
     def fail(self, error: RaftCacheError) -> None:
-        """There will be no replies."""
+        """Receives the error with which the whole request has failed. There will be no replies."""
         raise NotImplementedError
 
 
 def command_memory(arguments: list[bytes]) -> int:
-    """Memory that a command holds, roughly."""
+    """Estimates the bytes of memory that one command with these arguments holds."""
     size = 64
     for argument in arguments:
         size += 48 + len(argument)

@@ -1,12 +1,14 @@
 """The queues in which writes wait for a sequence number of a session.
 
-All Redis clients of a node share its sessions, so no client may fill one. A session keeps each reply until a later write acknowledges
-it, and refuses writes while it keeps `limits.session_reply_bytes_max`. Therefore each shard has two outlets, each with a session:
+All Redis clients of a node share its sessions, so no client may fill one. A session keeps each reply until a later
+write acknowledges it, and refuses writes while it keeps `limits.session_reply_bytes_max`. Therefore each shard has two
+write queues, each with its own session:
 
-- one for writes whose replies are always small, such as SET and INCR. Its session never fills;
-- one for all other writes. The larger their recent replies were, the fewer of them are in flight at once, down to one.
+- One is for writes whose replies are always small, such as SET and INCR. Its session never fills.
+- One is for all other writes. The larger their recent replies were, the fewer of them are in flight at once, down to
+  one.
 
-In both, writes leave in the order in which they began.
+In both, writes leave in the order in which they started.
 """
 
 from bisect import insort
@@ -18,10 +20,11 @@ from raftcache.ids import ShardId
 from raftcache.statemachine.model.limits import KvLimits
 
 SMALL_REPLY_BYTES_MAX: Final = 64
-"""The largest value in a reply that counts as small: room for any number."""
+"""The largest value with which a reply counts as small. Any integer fits."""
 IN_FLIGHT_BYTES_MAX: Final = 4 << 20
-"""No further write leaves an outlet that has so many bytes in flight. That is enough for several full log entries. The rest of a
-deep queue waits in the outlet, where it can still be refused without effect."""
+"""No further write leaves a queue that has this many bytes in flight, which is enough for several full log entries. The
+other writes wait in the queue, where they can still be refused without effect.
+"""
 
 
 class WriteQueue:

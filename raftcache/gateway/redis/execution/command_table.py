@@ -1,10 +1,11 @@
-"""What a command is, and how it is found by its name.
+"""Defines `RedisCommand`, the definition of a command, and `CommandTable`, which finds it by name.
 
-A command on keys has `run`: its one definition, which serves it alone, in MULTI and in a script. Any other command has `serve`, and
-runs on the node that the client is connected to. Both get the arguments with the command's name first, and return a reply (`replies`).
+A command on keys has a function `run`. It is the command's only implementation, and is used alone, in MULTI and in
+scripts. Any other command has a function `serve`, which runs on the node to which the client is connected. Both get the
+arguments with the command's name first, and return a reply (see `replies`).
 
-A call of `run` or `serve` is one step of the event loop, and must take a few microseconds for each argument at most. A `serve` that
-takes longer returns `Pacer.deferred_reply`. `limits` limits the rest.
+A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `serve` that
+takes longer returns `Pacer.deferred_reply`. The module `limits` bounds all other costs.
 """
 
 from __future__ import annotations
@@ -23,29 +24,39 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.execution.slot_view import SlotView
 
 NO_KEYS: Final = (0, 0, 0)
+"""The key positions of a command without keys. Like the constants below it is `(first, last, step)`, as in COMMAND
+INFO, and a last position of -1 means the last argument.
+"""
 ONE_KEY: Final = (1, 1, 1)
 TWO_KEYS: Final = (1, 2, 1)
 ALL_KEYS: Final = (1, -1, 1)
 PAIRS: Final = (1, -1, 2)
 
 STEP_ARGUMENTS_MAX: Final = 10_000
-"""The arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a function."""
+"""The maximum number of arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a
+function.
+"""
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 
 
 @dataclass(slots=True)
 class NativeOp:
-    """A native operation with the same effect as `run`, for a command that is alone in its slot."""
+    """The fast path of a Redis command: how to run it as one native operation of the state machine, such as `Put`, with
+    the same effect as its `run`. It is used when the command is alone in its request.
+    """
 
     operation: Callable[[list[bytes]], KeyOperation | None]
-    """None: not with these arguments."""
+    """Builds the operation from the command's arguments, or returns None if these arguments need the general path."""
     reply: Callable[[KeyOperation, Result], object]
+    """Builds the Redis reply from the operation and its result."""
 
 
 @dataclass(slots=True)
 class SplitRule:
-    """How a command is served over several slots: as the command `per_key_command` for each key, whose replies are merged."""
+    """How a command such as MGET runs over several slots: `per_key_command` runs once for each key, and `merge`
+    combines the encoded replies into one.
+    """
 
     per_key_command: bytes
     merge: Callable[[list[bytes]], bytes]
@@ -53,13 +64,21 @@ class SplitRule:
 
 @dataclass(slots=True)
 class DeferredReply:
-    """What a command returns if it must wait. `start` gets a function to call once with the reply; connection or job wait until then."""
+    """What a Redis command returns when its reply is not ready yet.
+
+    The caller passes a callback to `start`, which calls it once with the reply. Later commands of the connection or
+    transaction wait until then.
+    """
 
     start: Callable[[Callable[[object], None]], None]
 
 
 class RedisCommand:
-    """See the module. Name, arity, flags and positions of keys are as `COMMAND INFO` shows them."""
+    """The definition of one Redis command: how to validate it, find its keys and run it.
+
+    Name, arity, flags and key positions are as COMMAND INFO shows them. A command on keys has `run`, which executes at
+    the leader of its slot. Any other command has `serve`, which executes on the client's node.
+    """
 
     def __init__(
         self,
@@ -79,31 +98,44 @@ class RedisCommand:
         paced: bool = False,
     ) -> None:
         self.name = name
-        """In lower case; of a subcommand `client|id`."""
+        """The name in lower case. A subcommand is written as `client|id`."""
         self.method = f"redis.{name}"
-        """For metrics and authorization."""
+        """The name under which metrics and the authorization hook see the command, such as `redis.get`."""
         self.arity = arity
+        """The number of arguments including the name. A negative arity `-n` means at least `n`."""
         self.flags = flags.split()
         self.writes = "write" in self.flags or "may_replicate" in self.flags
         self.key_positions = positions
         self.run = run
+        """Executes the command on the keys of one slot, and returns its reply."""
         self.native_op = native_op
         self.split = split
         self.check = check
-        """Raises `InvalidRequest` for arguments that Redis takes and raftcache does not. MULTI calls it when it queues the command."""
+        """Raises `InvalidRequest` for arguments that Redis accepts and raftcache does not. Inside MULTI it is called
+        when the command is queued.
+        """
         self.find_keys = find_keys
-        """For keys without fixed positions."""
+        """Returns the keys of a command whose keys have no fixed positions, such as EVAL."""
         self.rewrite = rewrite
-        """Turns it into the command that is run, with what only the client's node knows."""
+        """Returns the arguments to run instead, using what only the client's node knows. For example, it turns EVALSHA
+        into EVAL.
+        """
         self.serve = serve
+        """Executes the command on the client's node, and returns its reply."""
         self.in_multi = in_multi
-        """When `serve` is called: `now`, unqueued; `after` the commands on keys; `between` those before it and those behind it."""
+        """When `serve` is called inside MULTI: `now`, without queueing; `after` the transaction's commands on keys; or
+        `between` the commands queued before it and those queued after it.
+        """
         self.paced = paced or split is not None
-        """Whether it is checked and run a few arguments at a time, so that it may have more than `STEP_ARGUMENTS_MAX`."""
+        """Whether the command is checked and run a few arguments at a time, so that it may have more than
+        `STEP_ARGUMENTS_MAX`.
+        """
         self.subcommands: dict[bytes, RedisCommand] = {}
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
-        """The keys among the arguments. Raises: `CommandError`."""
+        """Returns the keys among the command's arguments. Raises: `CommandError` if the arguments that locate them are
+        invalid.
+        """
         if self.find_keys is not None:
             return self.find_keys(arguments)
         first, last, step = self.key_positions
@@ -114,7 +146,11 @@ class RedisCommand:
         return arguments[first : last + 1] if first else []
 
     def checked_keys(self, arguments: list[bytes], limits: KvLimits) -> list[bytes]:
-        """The same, held to the limits, so that no command fails half done. Raises: `CommandError`, `InvalidRequest`."""
+        """Checks the arguments against the limits, and returns the keys among them. Checking first ensures that no
+        command fails half done.
+
+        Raises: `CommandError`, `InvalidRequest`.
+        """
         if len(arguments) > STEP_ARGUMENTS_MAX:
             raise refusal(f"ERR '{self.name}' may have {STEP_ARGUMENTS_MAX} arguments: split it")
         keys = self.keys(arguments)
@@ -126,11 +162,11 @@ class RedisCommand:
 
 
 class CommandTable:
-    """The commands of a port. A later one replaces an earlier one of its name."""
+    """The Redis commands of one port, by name. If two given commands have the same name, the later one is used."""
 
     def __init__(self, commands: list[RedisCommand]) -> None:
         self.commands: dict[bytes, RedisCommand] = {}
-        """By their names in upper case, as most clients send them."""
+        """The commands by their names in upper case, which is how most clients send them."""
         for command in commands:
             name, _, subcommand = command.name.upper().encode().partition(b"|")
             if subcommand:
@@ -141,7 +177,10 @@ class CommandTable:
                 self.commands[name] = command
 
     def find(self, arguments: list[bytes]) -> RedisCommand:
-        """The command that the arguments call. Raises: `CommandError` if it is unknown, or their number is wrong."""
+        """Returns the command or subcommand that `arguments` name.
+
+        Raises: `CommandError` if it is unknown or the number of arguments is wrong.
+        """
         command = self.commands.get(arguments[0])
         if command is None:
             command = self.commands.get(keyword(arguments[0]))
@@ -171,12 +210,15 @@ def _unknown_command(arguments: list[bytes]) -> CommandError:
 
 
 def wrong_arity(name: str) -> CommandError:
-    """The error for too many or too few arguments."""
+    """Returns Redis' error for a call of the command `name` with too many or too few arguments."""
     return CommandError(f"ERR wrong number of arguments for '{name}' command")
 
 
 def parse_integer(argument: bytes, error: str = "ERR value is not an integer or out of range") -> int:
-    """A signed 64-bit number in its shortest form. Raises: `CommandError`."""
+    """Parses an argument as a signed 64-bit decimal integer, without a plus sign or leading zeros.
+
+    Raises: `CommandError` with the text `error` if it is not one.
+    """
     if _INTEGER.fullmatch(argument) and INTEGER_MIN <= (number := int(argument)) <= INTEGER_MAX:
         return number
     raise CommandError(error)

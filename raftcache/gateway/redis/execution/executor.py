@@ -1,18 +1,21 @@
-"""Runs jobs at the leader of their slot. A job is a list of Redis commands on one slot that run atomically.
+"""Runs leader calls at the leader of their slot. A leader call is a list of Redis commands on one slot that run
+atomically, under optimistic concurrency control.
 
-    run the commands on a view ─► `OptimisticCommit` ─► answer
-      ▲    └ a key is unread ─► read ┐  └ conflict: forget all reads ┐
-      └──────────────────────────────┴───────────────────────────────┘
+    run the commands on a view ─► `OptimisticCommit` ─► response
+      ▲    └ a key is not loaded ─► read ┐  └ conflict: forget all reads ┐
+      └──────────────────────────────────┴───────────────────────────────┘
 
 Rules of this file:
-- the jobs of a slot that may write run one at a time, so they never conflict with each other. Safety rests on the commit alone;
-- a job that changes nothing, and has read everything at one moment, needs no log entry;
-- a repeated job always commits: only the log knows whether an earlier attempt did, and with which replies;
-- native writes cause conflicts. After one, the job makes them wait while it tries again (`shard.replica.latches`);
-- a command may answer `DeferredReply`, as a script does;
-- a command that raises a `RaftCacheError`, or answers one later, fails the whole job. Only Redis' own errors are replies;
-- a job pauses between two commands when the turn's time budget is spent. Its `CostMeter` limits its memory and its total work;
-- errors go back to the job's sender, who decides about another attempt.
+- The calls of a slot that may write run one at a time, so they never conflict with each other. Safety rests on the
+  commit alone.
+- A call that changes nothing, and has read all its keys from one state of the shard, needs no log entry.
+- A retried call always commits, because only the log knows whether an earlier attempt did, and with which replies.
+- Native writes cause conflicts. After a conflict, the call takes a `Latch` that delays them while it runs again.
+- A command may return a `DeferredReply`, as a script does.
+- A `RaftCacheError` from a command, raised or deferred, fails the whole call. Only Redis' own errors become replies.
+- A call pauses between two commands when the time budget of the event-loop iteration is spent. Its `CostMeter` limits
+  its memory and its total work.
+- Errors go back to the node that sent the call, which decides whether to retry.
 """
 
 from collections import deque
@@ -54,50 +57,65 @@ from raftcache.statemachine.operations import (
 from raftcache.time_budget import TimeBudget
 
 CONFLICTS_MAX: Final = 4
-"""Then the job goes back to its sender, and the next one has its turn."""
+"""After this many conflicts a call is refused and goes back to its sender, so that the next call of the slot can
+run.
+"""
 READS_AT_ONCE_MAX: Final = 128
-"""The keys that a job reads in one round. Values that arrive after the job has met a limit are dropped."""
+"""The maximum number of keys that a call reads in one round. Values that arrive after the call has exceeded a limit are
+dropped.
+"""
 TURN_BYTES_MAX: Final = 4 << 20
-"""The maximum bytes of answers that one event loop iteration produces. The limits on the memory of connections are
-checked only between iterations."""
+"""The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
+checked only between iterations.
+"""
 CALL_OVERHEAD_BYTES: Final = 2048
+"""The memory that is counted for a running call in addition to its commands."""
 LATCH_NS: Final[int] = 500 * NS_PER_MS
-"""The longest that other writes wait for a job: enough for a log entry, a read and the default `redis.script_cpu_ms`."""
+"""The longest time for which a call's latch delays other writes: enough for a log entry, a read and the default
+`redis.script_cpu_ms`.
+"""
 
 _LATCH_TOKEN: Final = b"holding"
-"""In the token of the empty commit that begins a hold."""
+"""Marks the request token of the empty commit with which a call takes its latch."""
 
 
 class _RunningCall:
-    """A job in progress."""
+    """The progress of one `LeaderCall` at the leader: the keys read so far, the replies so far, and the commit in
+    flight.
+    """
 
     def __init__(self, call: LeaderCall, done: RelayCallback, meter: CostMeter) -> None:
         self.call = call
         self.done = done
         self.meter = meter
         self.loaded: dict[bytes, KeyEntry | None] = {}
+        """The keys that have been read from the shard; None stands for an absent key."""
         self.read_points: set[tuple[int, int, int]] = set()
-        """The round, `Reply.index` and `Reply.steps` of the reads."""
+        """The distinct states of the shard that the reads saw, each as `(round, Reply.index, Reply.steps)`. If there is
+        only one, the reads form a consistent snapshot.
+        """
         self.round = 0
         self.revision = 0
+        """The shard's revision at the first read."""
         self.missing_keys: dict[bytes, None] = {}
         """The keys to read before the commands run again."""
         self.commands_scanned = 0
         """The number of commands whose keys have been added to `missing_keys`."""
         self.awaited = 0
-        """Requests at the node."""
+        """The number of this call's reads and commits that the node has not replied to yet."""
         self.failure: RaftCacheError | None = None
         self.conflicts = 0
         self.latch: Latch | None = None
         self.view: SlotView | None = None
-        """While its commands run."""
+        """The view on which the commands are running, or None between two runs."""
         self.replies: list[bytes] = []
-        """Of those that have run on `view`."""
+        """The encoded replies of the commands that have run on `view`."""
         self.tentative_response = b""
-        """The answer, if the commit in flight succeeds."""
+        """The response to send if the commit in flight succeeds."""
         self.response: bytes | None = None
+        """The final encoded response, once it is known."""
         self.refused = False
-        """Whether `tentative_response` is a refusal."""
+        """Whether `tentative_response` is a refusal of the whole call."""
 
     def add_reply(self, reply: object) -> None:
         """Encodes the reply of the next command and appends it to `replies`. Raises: `BatchTooLarge` or `Overloaded` if
@@ -110,6 +128,9 @@ class _RunningCall:
         self.replies.append(data)
 
     def has_next_command(self) -> bool:
+        """Returns whether another command is to run. None is after the last one, or once a watched key turns out to
+        have changed.
+        """
         count, expected = len(self.replies), self.call.watch_versions
         if 0 < count <= len(expected) and self.replies[-1] != expected[count - 1]:
             return False
@@ -117,7 +138,12 @@ class _RunningCall:
 
 
 class LeaderExecutor:
-    """See the module. One per node."""
+    """Runs the Redis transactions, scripts and other commands without a native operation, for the shards that this node
+    leads.
+
+    For each `LeaderCall` it reads the keys, runs the commands in memory, and proposes their changes as one conditional
+    commit. After a conflict it runs them again.
+    """
 
     def __init__(
         self,
@@ -138,12 +164,12 @@ class LeaderExecutor:
         self._schedule = schedule
         self._on_bug = on_bug
         self._writers: dict[Slot, deque[_RunningCall]] = {}
-        """The first of each slot is running."""
+        """The calls that may write, queued by slot. Only the first of each slot is running."""
         self._due: list[_RunningCall] = []
         self._requests: list[Request] = []
 
     def on_call(self, message: bytes, done: RelayCallback) -> None:
-        """Takes a job from the relay."""
+        """Accepts an encoded `LeaderCall` from the relay. `done` later gets the encoded `LeaderResult`, or an error."""
         gateway = self._gateway
         if gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
             done(Overloaded("unfinished requests hold limits.in_flight_bytes_max at the leader"))
@@ -158,7 +184,9 @@ class LeaderExecutor:
         self._make_due(run)
 
     def turn(self) -> None:
-        """Takes each job that can go on one step further."""
+        """Advances each call that is not waiting by one step, within the time budget of one event-loop iteration, and
+        submits their reads and commits to the node.
+        """
         due, self._due = self._due, []
         size = 0
         self._budget.restart()
@@ -174,6 +202,7 @@ class LeaderExecutor:
             self._gateway.node.submit(requests, self)
 
     def _advance(self, run: _RunningCall) -> None:
+        """Runs the next step of a call, and responds to its sender if the call has then succeeded or failed."""
         try:
             if run.failure is None and run.response is None:
                 self._step(run)
@@ -189,10 +218,10 @@ class LeaderExecutor:
             self._finish(run, outcome)
 
     def _commit_refusal(self, run: _RunningCall, refusal: InvalidRequest) -> None:
-        """Refuses a retried job (the Redis commands of one slot) through the Raft log, instead of answering directly.
+        """Refuses a retried call (the Redis commands of one slot) through the Raft log, instead of responding directly.
 
-        An earlier attempt of the job may have committed. Applying the entry then finds the same sequence number in the
-        client's session, and returns that attempt's result instead of the refusal.
+        An earlier attempt of the call may have committed. Applying the entry then finds the same sequence number in the
+        sender's session, and returns that attempt's result instead of the refusal.
         """
         call = run.call
         run.failure, run.refused = None, True
@@ -200,6 +229,11 @@ class LeaderExecutor:
         self._submit(run, b"", DeleteOnlyCommit(call.slot, [], [], run.tentative_response, call.namespace), call.stamp)
 
     def _step(self, run: _RunningCall) -> None:
+        """Does the next thing that a call needs: takes a latch after a conflict, reads missing keys, or runs the
+        commands and commits.
+
+        Raises: `RaftCacheError` if the call has reached its deadline or a limit, or has had too many conflicts.
+        """
         call, gateway = run.call, self._gateway
         if gateway.clock.monotonic_ns() >= call.deadline_ns:
             raise DeadlineExpired(f"the deadline passed among the transactions of slot {call.slot}")
@@ -217,7 +251,7 @@ class LeaderExecutor:
             run.view, run.replies = None, []
             if not view.missing_keys:
                 if call.watch_versions and not self._stayed_absent(call):
-                    # No change, and no mark: EXEC aborts.
+                    # Commit no change and return no version tag, so that EXEC aborts.
                     view, replies = self._new_view(run), []
                 self._commit(
                     run, view, encode_leader_result(LeaderResult(replies, view.messages, "", view.hits, view.misses))
@@ -233,9 +267,9 @@ class LeaderExecutor:
             self._submit(run, key, Get(key, call.namespace), None)
 
     def _collect_keys(self, run: _RunningCall) -> bool:
-        """Adds the keys in the commands' arguments to `run.unread`, unless they were read already.
+        """Adds the keys in the commands' arguments to `run.missing_keys`, unless they are loaded already.
 
-        Returns True when that is done, and False if the time budget is spent and it will continue in a later event loop
+        Returns True when that is done, and False if the time budget is spent and it will continue in a later event-loop
         iteration.
 
         Raises: `BatchTooLarge` if there are too many keys.
@@ -264,9 +298,9 @@ class LeaderExecutor:
 
     def _run_commands(self, run: _RunningCall, view: SlotView) -> bool:
         """Runs the remaining commands of `run` on `view`. Returns True when all have run or one needs a key that is not
-        read yet.
+        loaded yet.
 
-        Returns False if it will be called again later, because a command answers asynchronously or the time budget is
+        Returns False if it will be called again later, because a command replies asynchronously or the time budget is
         spent.
         """
         while not view.missing_keys and run.has_next_command():
@@ -284,6 +318,9 @@ class LeaderExecutor:
         return True
 
     def _on_deferred_reply(self, run: _RunningCall, view: SlotView, reply: object) -> None:
+        """Records the reply of a command that finished asynchronously, such as a script, and continues the call. The
+        reply is ignored if the command needed a key that is not loaded.
+        """
         if isinstance(reply, RaftCacheError) and not view.missing_keys:
             run.failure = reply
         elif not view.missing_keys:
@@ -294,12 +331,12 @@ class LeaderExecutor:
         if self._budget.spent():
             self._make_due(run)
         else:
-            # At once: else each script of a pipeline would cost a turn of the event loop.
+            # Continue at once. Otherwise each script of a pipeline would cost an event-loop iteration.
             self._advance(run)
             self._schedule()
 
     def _stayed_absent(self, call: LeaderCall) -> bool:
-        """Whether nobody has created a key since WATCH found it absent."""
+        """Returns whether the shard's history proves that no key which WATCH found absent has been created since."""
         since = {
             call.commands[place][1]: int(version[1:])
             for place, version in enumerate(call.watch_versions)
@@ -309,6 +346,9 @@ class LeaderExecutor:
         return not since or (history is not None and not history.may_have_put(call.namespace, since))
 
     def _commit(self, run: _RunningCall, view: SlotView, response: bytes) -> None:
+        """Proposes the changes in `view`, with `response` as the result if they commit. A read-only call that saw one
+        consistent state gets `response` at once, without a log entry.
+        """
         call = run.call
         commit = view.build_commit(call.namespace)
         if commit.changes or call.is_retry:
@@ -322,6 +362,9 @@ class LeaderExecutor:
         self._submit(run, b"", commit, call.stamp if commit.reply else None)
 
     def _submit(self, run: _RunningCall, key: bytes, operation: Operation, stamp: SessionStamp | None) -> None:
+        """Queues a read or commit of a call for this node's replica. `key` comes back with the reply, and tells what
+        was requested.
+        """
         call = run.call
         run.awaited += 1
         self._requests.append(
@@ -331,7 +374,9 @@ class LeaderExecutor:
         )
 
     def deliver(self, replies: list[Reply]) -> None:
-        """See `ReplySink`."""
+        """Receives the node's replies to the calls' reads and commits. After a conflict it discards the call's reads,
+        so that the call runs again. It implements `ReplySink`.
+        """
         for reply in replies:
             run: _RunningCall = reply.token[0]
             result = reply.result
@@ -353,6 +398,7 @@ class LeaderExecutor:
                 self._make_due(run)
 
     def _store_read(self, run: _RunningCall, key: bytes, result: GetResult, read_point: tuple[int, int, int]) -> None:
+        """Stores a key that was read for a call, or fails the call if the value exceeds its memory limits."""
         if run.failure is not None:
             return
         try:
@@ -366,10 +412,14 @@ class LeaderExecutor:
         run.read_points.add(read_point)
 
     def _make_due(self, run: _RunningCall) -> None:
+        """Schedules the next step of a call."""
         self._due.append(run)
         self._schedule()
 
     def _finish(self, run: _RunningCall, outcome: bytes | RaftCacheError) -> None:
+        """Sends a call's response or error, releases its memory and its latch, and starts the next writing call of its
+        slot.
+        """
         run.meter.close()
         run.loaded, run.view, run.replies = {}, None, []
         if run.latch is not None:
@@ -385,5 +435,7 @@ class LeaderExecutor:
 
 
 def _is_absent_version(version: bytes) -> bool:
-    """Such a mark is a revision; see `transactions`."""
+    """Returns whether a version tag from WATCH stands for an absent key. Such a tag is the shard's revision, encoded as
+    a RESP integer.
+    """
     return version.startswith(b":")

@@ -1,7 +1,7 @@
-"""Encodes jobs and their outcomes. A job is a list of Redis commands on one slot, which the slot's leader runs
-atomically.
+"""Defines and encodes leader calls and their results. A leader call is a list of Redis commands on one slot, which the
+slot's leader runs atomically.
 
-Nodes of several releases exchange these bytes, and sessions keep answers: another format needs another topic.
+Nodes of different releases exchange these bytes, and sessions store the results. So a new format needs a new topic.
 """
 
 import struct
@@ -15,11 +15,12 @@ from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
 
 TOPIC: Final = b"redis.job"
+"""The relay topic under which leader calls are sent."""
 CONTENDED: Final = {"job": "contended"}
-"""Metadata of the refusal of a job whose keys others kept changing."""
+"""The metadata of the error for a call that gave up because other clients kept changing its keys."""
 
 CALL_HEAD_BYTES: Final = 512
-"""An upper bound on the bytes that an encoded job, or its commit, takes without any command."""
+"""An upper bound on the bytes that an encoded leader call, or its commit, takes without any command."""
 
 _HEAD: Final = struct.Struct("<IHIBQ?QQQQ")
 _RESULT_HEAD: Final = struct.Struct("<III")
@@ -27,22 +28,27 @@ _RESULT_HEAD: Final = struct.Struct("<III")
 
 @dataclass(slots=True)
 class LeaderCall:
-    """See the module."""
+    """A list of Redis commands on one slot, which the client's node sends to the slot's leader to be run atomically."""
 
     shard: ShardId
     slot: Slot
     namespace: int
     protocol: int
+    """The RESP version in which the replies are to be encoded."""
     deadline_ns: int
     is_retry: bool
-    """An earlier attempt under `stamp` may have committed, or may still."""
+    """Whether an earlier attempt with the same `stamp` may have committed, or may still do so."""
     stamp: SessionStamp | None
-    """None if no command writes."""
+    """The session and sequence number that deduplicate retries, or None if no command writes."""
     watch_versions: list[bytes]
-    """The marks that the first commands, WATCH of one key each, must give. The job ends with the first that differs."""
+    """The version tags that WATCH has noted. The first commands are then one WATCH per key, which must return these
+    tags. The call stops at the first tag that differs.
+    """
     commands: list[list[bytes]]
     sender: int
-    """A number that stands for the client's connection. The scripts of different senders take turns."""
+    """A number that identifies the client's connection. The leader runs the scripts of different connections in
+    turn.
+    """
 
 
 @dataclass(slots=True)
@@ -54,9 +60,11 @@ class LeaderResult:
     replies: list[bytes]
     """The encoded replies of the commands that ran."""
     messages: list[bytes]
-    """What scripts have published. The job's sender delivers it; see `Channels.publish`."""
+    """The pub/sub messages of the call's scripts. The node that sent the call publishes them."""
     refusal: str = ""
-    """If not empty, the text of an error reply: no attempt of the job has had an effect, and none will."""
+    """If not empty, the text of an error reply for the whole call. No attempt of the call has had an effect, and none
+    will.
+    """
     hits: int = 0
     """The number of keys that reading commands found. `misses` counts those that they did not find."""
     misses: int = 0
@@ -78,10 +86,10 @@ def decode_leader_result(data: bytes) -> LeaderResult:
 
 
 def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
-    """Serializes a job (the commands of one slot) for the slot's leader. The deadline is sent as the time that is left
-    after `now_ns`.
+    """Serializes a leader call (the commands of one slot) for the slot's leader. The deadline is sent as the time that
+    is left after `now_ns`.
 
-    Raises: `BatchTooLarge` if the job has too many arguments, or more than `bytes_max` bytes. Nothing is copied then.
+    Raises: `BatchTooLarge` if the call has too many arguments, or more than `bytes_max` bytes. Nothing is copied then.
     """
     counts = list(map(len, call.commands))
     check_call_size(arguments=sum(counts))
@@ -109,7 +117,10 @@ def encoded_command_bytes(arguments: list[bytes]) -> int:
 
 
 def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
-    """Raises: `ValueError`, `struct.error`."""
+    """Parses the bytes that `encode_leader_call` has made. The deadline is the transmitted time after `now_ns`.
+
+    Raises: `ValueError` or `struct.error` if they are malformed.
+    """
     parts = unpack(data)
     head, expected, counts = parts[:3]
     shard, slot, namespace, protocol, left_ns, repeated, session, sequence, first_unacked, sender = _HEAD.unpack(head)
@@ -124,12 +135,16 @@ def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
 
 
 def pack(parts: list[bytes]) -> bytes:
-    """Their count, their lengths, their bytes."""
+    """Serializes a list of byte strings: their number, then the length of each, then their contents. Numbers have 32
+    bits, little-endian.
+    """
     return b"".join([struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)), *parts])
 
 
 def unpack(data: bytes) -> list[bytes]:
-    """The inverse of `pack`. Raises: `ValueError`, `struct.error`."""
+    """Returns the list of byte strings that `pack` has serialized. Raises: `ValueError` or `struct.error` if `data` is
+    malformed.
+    """
     count = int.from_bytes(data[:4], "little")
     at = 4 + 4 * count
     parts = []

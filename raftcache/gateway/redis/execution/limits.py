@@ -1,12 +1,12 @@
-"""Limits on the memory and work of Redis commands, which apply to every command without code of its own. A job is the
-commands of one slot that its leader runs atomically.
+"""Limits on the memory and work of Redis commands, which apply to every command without code of its own. A leader call
+is a list of commands on one slot that the slot's leader runs atomically.
 
-- `Command.checked_keys` limits the arguments that one step handles (`command_table.STEP_ARGUMENTS_MAX`).
-- `CostMeter` charges a job for the keys and bytes that its commands read, write and return. Commands reach keys only through a `SlotView`,
-  and their replies are encoded only by the meter, so they cannot avoid it.
-- `RedisReplyLimit` limits a reply that is put together from several slots or commands.
+- `RedisCommand.checked_keys` limits the arguments that one step handles (`STEP_ARGUMENTS_MAX`).
+- `CostMeter` counts the keys and bytes that the commands of a call read, write and return. Commands reach keys only
+  through a `SlotView`, and only the meter encodes their replies, so they cannot avoid it.
+- `RedisReplyLimit` limits a reply that is assembled from several slots or commands.
 
-The limits of a job count keys and bytes, never time. So every leader refuses the same jobs, and a refusal is final.
+The limits of a call count keys and bytes, never time. So every leader refuses the same calls, and a refusal is final.
 """
 
 from typing import Final
@@ -16,27 +16,32 @@ from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.protocol.replies import encode, encoded_bytes
 
 CALL_KEYS_MAX: Final = 5_000
-"""The maximum number of distinct keys that one job may read, and that it may change. Every replica applies the job's
-commit in one step."""
+"""The maximum number of distinct keys that one leader call may read, and that it may change. Every replica applies the
+call's commit in one step.
+"""
 CALL_ARGUMENTS_MAX: Final = 50_000
-"""The maximum number of arguments of all commands of one job, because a job is encoded and decoded in one step. That takes
-about a microsecond for each argument."""
+"""The maximum number of arguments of all commands of one leader call, because a call is encoded and decoded in one
+step. That takes about a microsecond per argument.
+"""
 COPIED_BYTES_MAX: Final = 1 << 30
-"""The bytes of all values and replies that the commands of a job produce, also those that are overwritten later. Producing them
-takes about half a second, during which the other jobs of the slot wait."""
+"""The maximum bytes of all values and replies that the commands of a leader call produce, including those that are
+overwritten later. Producing that much takes about half a second, during which the slot's other calls wait.
+"""
 SHORT_REPLY_BYTES_MAX: Final = 256
-"""A reply of this size is no longer than the error that would replace it."""
+"""A reply of up to this size is never replaced by an error for being too large, because the error would be no
+shorter.
+"""
 
 
 class CostMeter:
-    """Counts the bytes that one job reads, writes and returns, and enforces the limits on them. A job is the Redis
-    commands of one slot that its leader runs atomically.
+    """Counts the bytes that one leader call reads, writes and returns, and enforces the limits on them. A leader call
+    is a list of Redis commands on one slot that its leader runs atomically.
 
-    The job's memory is added to `Gateway.in_flight` until `close` is called.
+    The call's memory is counted in `Gateway.in_flight` until `close` is called.
 
-    `count_read`, `count_write` and `encode` raise `BatchTooLarge` if the job exceeds a per-job limit. They raise `Overloaded` if
-    the job is large and other requests already hold half of `limits.in_flight_bytes_max`, because the other half is
-    kept for small requests.
+    `count_read`, `count_write` and `encode` raise `BatchTooLarge` if the call exceeds a per-call limit. They raise
+    `Overloaded` if the call is large and other requests already hold half of `limits.in_flight_bytes_max`, because the
+    other half is kept for small requests.
     """
 
     def __init__(self, gateway: Gateway, request_bytes: int) -> None:
@@ -47,7 +52,7 @@ class CostMeter:
         self._reply_bytes = 0
         self._copied_bytes = 0
         self.held_bytes = request_bytes
-        """What the job has added to `Gateway.in_flight`."""
+        """The bytes that this meter has added to `Gateway.in_flight`."""
         gateway.in_flight.bytes += request_bytes
 
     def count_read(self, size: int) -> None:
@@ -100,6 +105,7 @@ class CostMeter:
         self._set_held_bytes(0)
 
     def _count_copy(self, size: int) -> None:
+        """Counts `size` bytes as produced. Raises: `BatchTooLarge` if the total exceeds `COPIED_BYTES_MAX`."""
         self._copied_bytes += size
         if self._copied_bytes > COPIED_BYTES_MAX:
             raise BatchTooLarge(
@@ -107,6 +113,9 @@ class CostMeter:
             )
 
     def _reserve_memory(self) -> None:
+        """Updates the call's share of the node's in-flight memory. Raises: `Overloaded` if the call is large and other
+        requests hold half of the limit.
+        """
         gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
         others_bytes = gateway.in_flight.bytes - self.held_bytes
         if size > gateway.kv_limits.transaction_bytes_max and others_bytes > gateway.settings.in_flight_bytes_max // 2:

@@ -1,7 +1,7 @@
-"""Splits long work of the Redis ports into steps, so that no iteration (turn) of the event loop takes long.
+"""Splits long work of the Redis server into steps, so that no iteration (turn) of the event loop takes long.
 
-Work whose amount a client chooses is written as a generator that yields after each small step. `Pacer` runs it while the turn's time
-budget lasts, and goes on in later turns.
+Work whose amount a client chooses is written as a generator that yields after each small step. `Pacer` runs it while
+the turn's time budget lasts, and continues in later turns.
 """
 
 from collections.abc import Callable, Generator
@@ -17,10 +17,10 @@ from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply
 from raftcache.time_budget import SharedBudget
 
 Steps = Generator[None, None, object]
-"""Work that yields wherever it may pause, and returns its result."""
+"""A generator that does long work, yields wherever the work may pause, and returns its result."""
 
 AT_ONCE_MAX: Final = 256
-"""Work on so many arguments or replies takes about a millisecond at most, and is done in one step."""
+"""The number of arguments or replies that may be processed in one step. That takes at most about a millisecond."""
 
 
 class Pacer:
@@ -65,9 +65,7 @@ class Pacer:
         self.run(steps, _ignore)
 
     def deferred_reply(self, steps: Steps) -> DeferredReply:
-        """Returns a deferred reply. When it is started, it runs the generator `steps` and answers with its return
-        value.
-        """
+        """Returns a deferred reply that, once started, runs the generator `steps` and replies with its return value."""
         return DeferredReply(partial(self.run, steps))
 
     def call(self, step: Callable[[], None]) -> None:
@@ -81,7 +79,9 @@ class Pacer:
 
 
 def array_in_steps(replies: list[bytes]) -> Steps:
-    """Returns the `EncodedReply` array of encoded replies, and yields after every few. Joining 200,000 at once would take 50 ms."""
+    """Joins encoded replies into an `EncodedReply` array, and yields after every few. Joining 200,000 at once would
+    take 50 ms.
+    """
     data = BytesIO()
     data.write(b"*%d\r\n" % len(replies))
     for at in range(0, len(replies), AT_ONCE_MAX):

@@ -2,10 +2,11 @@
 uncommitted writes.
 
 Rules of this file:
-- nothing waits. A key that has not been read raises `KeyNotLoaded`; the executor reads it, and runs all commands again on a new view;
-- only a key whose stored state a command has looked at becomes a condition of the commit;
-- every write is charged to the job's `CostMeter`, which raises a `RaftCacheError` beyond a limit;
-- time stands still, as in a Redis script.
+- Nothing waits. Access to a key that is not loaded raises `KeyNotLoaded`; the executor then reads the key, and runs all
+  commands again on a new view.
+- A key becomes a condition of the commit only if a command has looked at its stored state.
+- Every write is counted by the `CostMeter`, which raises a `RaftCacheError` beyond a limit.
+- Time stands still, as in a Redis script.
 """
 
 from dataclasses import dataclass
@@ -32,32 +33,38 @@ from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 
 
 class KeyNotLoaded(Exception):
-    """A command needs the keys in `SlotView.missing_keys`."""
+    """Raised when a command needs keys that have not been read from the shard yet. They are listed in
+    `SlotView.missing_keys`.
+    """
 
 
 @dataclass(slots=True)
 class KeyExpiry:
-    """When a key ends. `kind` and `ttl_ms` are as a write states them."""
+    """When a key expires. `kind` and `ttl_ms` are in the form that a `Put` or `Touch` takes."""
 
     kind: TtlKind
     ttl_ms: int = 0
     left_ms: int = 0
-    """0: it never ends; negative: it has ended."""
+    """The time until the key expires. It is 0 if the key never expires, and negative if it has expired."""
 
 
 DEFAULT_EXPIRY: Final = KeyExpiry(TtlKind.FIXED)
-"""No TTL, unless the namespace has a default."""
+"""The expiry of a write that states none: the namespace's default TTL if it has one, and otherwise no TTL."""
 NO_EXPIRY: Final = KeyExpiry(TtlKind.FOREVER)
 
 
 def expiry_in(left_ms: int) -> KeyExpiry:
-    """After a duration, which is cut to the longest TTL."""
+    """Returns the expiry `left_ms` milliseconds from now, capped at the longest TTL. A duration of 0 or less means
+    already expired.
+    """
     left_ms = min(left_ms, TTL_MS_MAX)
     return KeyExpiry(TtlKind.FIXED, left_ms, left_ms or -1)
 
 
 def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
-    """At a time of day."""
+    """Returns the expiry at the Unix time `time_ms`, in milliseconds. A time in the past or outside the storable range
+    is converted to a duration from `now_ms`.
+    """
     if time_ms > now_ms and TIME_OF_DAY_MS_MIN <= time_ms <= TIME_OF_DAY_MS_MAX:
         return KeyExpiry(TtlKind.UNTIL, time_ms, time_ms - now_ms)
     return expiry_in(time_ms - now_ms)
@@ -65,14 +72,18 @@ def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
 
 @dataclass(slots=True)
 class ViewEntry:
-    """A key that exists. Nobody changes one."""
+    """The value and expiry of an existing key, as Redis commands see it. It is never modified."""
 
     value: bytes
     expiry: KeyExpiry
 
 
 class SlotView:
-    """See the module."""
+    """The keys of one slot as a list of Redis commands sees them: the values read from the shard, overlaid with the
+    commands' own writes.
+
+    The writes stay in memory. `build_commit` turns them into one conditional operation for the Raft log.
+    """
 
     def __init__(
         self,
@@ -90,27 +101,34 @@ class SlotView:
         self.meter = meter
         self.slot = slot
         self.now_ms = now_ms
-        """The time of day, by the wall clocks of a majority of the shard's voters."""
+        """The Unix time in milliseconds, by the wall clocks of a majority of the shard's voters. It does not advance
+        while the commands run.
+        """
         self.protocol = protocol
-        """Of the client."""
+        """The client's RESP version, 2 or 3."""
         self.revision = 0
-        """Of the shard, at the first read."""
+        """The shard's revision at the first read of these commands."""
         self.missing_keys: list[bytes] = []
-        """Once there is one, this run is void, even if somebody has caught the exception."""
+        """The keys that commands needed and that are not loaded. Once there is one, this run of the commands is void,
+        even if `KeyNotLoaded` was caught.
+        """
         self.deadline_ns = 0
-        """Of the job."""
+        """The monotonic time by which the commands must have finished."""
         self.sender = 0
         """A number that identifies the client's connection. The scripts of different connections take turns."""
         self.messages: list[bytes] = []
-        """To be published after the commit; see `Channels.publish`."""
+        """The pub/sub messages to publish after the commit, in the format of `PubSub.publish`."""
         self.hits = 0
-        """Calls of `look_up` that found their key; `misses` are the others."""
+        """The number of calls of `look_up` that found their key. `misses` counts the others."""
         self.misses = 0
         self._loaded = read
+        """The keys that have been read from the shard; None stands for an absent key."""
         self._read_set: dict[bytes, KeyEntry | None] = {}
+        """The keys whose stored state a command has looked at. The commit succeeds only if they are unchanged."""
         self._changed: dict[bytes, ViewEntry | None] = {}
+        """The new state of each key that the commands have changed; None stands for a deleted key."""
         self._written: dict[bytes, int] = {}
-        """The changed keys that got more than another TTL, with the bytes of their values."""
+        """The changed keys that got a new value and not just a new TTL, each with the size of that value."""
 
     def call(self, arguments: list[bytes]) -> object:
         """Runs a command and returns its reply. An error that Redis would give too is returned as a `CommandError`.
@@ -130,19 +148,28 @@ class SlotView:
             return error
 
     def require_loaded(self, keys: list[bytes]) -> None:
-        """Raises: `KeyNotLoaded` unless all the keys have been read."""
+        """Raises `KeyNotLoaded` unless all `keys` have been read from the shard, and no other key has been missing
+        before.
+        """
         self.missing_keys += [key for key in keys if key not in self._loaded]
         if self.missing_keys:
             raise KeyNotLoaded
 
     def stored(self, key: bytes) -> KeyEntry | None:
-        """The key as the shard has it. Raises: `KeyNotLoaded`."""
+        """Returns the key as the shard stores it, ignoring the commands' writes, or None if it is absent. The commit
+        then requires the key to be unchanged.
+
+        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
+        """
         self.require_loaded([key])
         entry = self._read_set[key] = self._loaded[key]
         return entry
 
     def get(self, key: bytes) -> ViewEntry | None:
-        """The key as the commands so far have left it. Raises: `KeyNotLoaded`."""
+        """Returns the key's value and expiry after the commands so far, or None if the key is absent.
+
+        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
+        """
         if key in self._changed:
             return self._changed[key]
         entry = self.stored(key)
@@ -170,7 +197,11 @@ class SlotView:
         return None if item is None else item.value
 
     def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None) -> None:
-        """Writes the key; without `expiry` it keeps its TTL. Raises: `ValueTooLarge`, `KeyNotLoaded`."""
+        """Sets the key's value in this view. Without `expiry`, the key keeps its TTL.
+
+        Raises: `ValueTooLarge`; `KeyNotLoaded` if the old TTL must be fetched first; `BatchTooLarge` or `Overloaded`
+        beyond a limit.
+        """
         check_value(value, self.limits)
         if expiry is None:
             item = self.get(key)
@@ -181,13 +212,19 @@ class SlotView:
         check_call_size(keys=len(self._changed))
 
     def set_expiry(self, key: bytes, expiry: KeyExpiry) -> None:
-        """Gives the key another TTL, if it exists. Raises: `KeyNotLoaded`."""
+        """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key.
+
+        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
+        """
         item = self.get(key)
         if item is not None:
             self._changed[key] = None if expiry.left_ms < 0 else ViewEntry(item.value, expiry)
 
     def delete(self, key: bytes) -> bool:
-        """Removes the key; whether it existed. Raises: `KeyNotLoaded`."""
+        """Deletes the key in this view, and returns whether it existed.
+
+        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
+        """
         if self.get(key) is None:
             return False
         self.meter.count_write(0, replaced=self._written.pop(key, 0))
@@ -202,7 +239,11 @@ class SlotView:
         self.messages.append(message)
 
     def build_commit(self, namespace: int) -> OptimisticCommit:
-        """All changes, on the condition that what the commands saw is still so."""
+        """Returns one operation that applies all changes of this view, on the condition that the keys which the
+        commands have read are unchanged.
+
+        If no change adds data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
+        """
         changes: list[KeyOperation] = []
         for key, item in self._changed.items():
             if item is None:

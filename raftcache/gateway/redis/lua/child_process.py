@@ -1,4 +1,6 @@
-"""The node's end of the process that runs scripts. Compiled classes allow no weak reference, which its cleanup needs."""
+"""The node's handle on the process that runs Lua scripts. It is not compiled, because its cleanup needs a weak
+reference, which compiled classes do not allow.
+"""
 
 import os
 import select
@@ -15,7 +17,9 @@ from raftcache.gateway.redis.execution.limits import check_reply_bytes
 
 
 class LuaProcess:
-    """The process ends with its socket, so also when the node is killed."""
+    """Starts the child process that runs Lua scripts, and exchanges messages with it over a socket. The process exits
+    when the socket closes, so it also ends when the node is killed.
+    """
 
     def __init__(self, *, cpu_ms: int, memory_bytes: int, message_bytes_max: int) -> None:
         self._message_bytes_max = message_bytes_max
@@ -40,7 +44,7 @@ class LuaProcess:
     def send(self, message: list[bytes]) -> None:
         """Queues a message for the Lua process; later calls of `receive` write it to the socket.
 
-        Call it only after the process has answered the previous message, because any unsent bytes are replaced.
+        Call it only after the process has responded to the previous message, because any unsent bytes are replaced.
         """
         self._unsent = memoryview(pack(message))
 
@@ -73,7 +77,7 @@ class LuaProcess:
         return unpack(message)
 
     def end(self) -> int:
-        """Kills it, unless it has ended. Returns its exit status."""
+        """Kills the process unless it has already exited, and returns its exit status."""
         self._end()
         return self._process.wait()
 

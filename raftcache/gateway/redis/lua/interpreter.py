@@ -1,16 +1,17 @@
-"""Runs Lua scripts, one at a time, in a child process that starts with the first of them.
+"""Runs Lua scripts, one at a time, in a child process that starts with the first script.
 
-Inside the node no time limit could hold: Lua's hooks do not interrupt a string pattern, a sort or the compiler. Lua 5.1 also has
-known crashes, and gets no more fixes. A process can be killed, and its end costs one script.
+No time limit could be enforced inside the node, because Lua's hooks do not interrupt a string pattern, a sort or the
+compiler. Lua 5.1 also has known crashes, and gets no more fixes. A process can be killed, which costs only one script.
+The price is a round trip over a socket for each command that a script calls.
 
-    node ── text, protocol, number of keys, keys, arguments ──► process        (text alone: only compile it)
-         ◄── a question: `call`, `sha1`, `name` or `missing`; its answer ──►   (an empty answer: give up)
+    node ── source, protocol, number of keys, keys, arguments ──► process     (source alone: only compile it)
+         ◄── a request: `call`, `sha1`, `name` or `missing`; its response ──►  (an empty response: abort)
          ◄── `reply`
 
-Each message is a packed list (`leader_call.pack`); those of the process have their length in front.
+Each message is a list of byte strings in the format of `pack`. The messages of the process have their length in front.
 
-The event loop spends about `SLICE_NS` on scripts, and then does its other work. Connections take turns, one script each, so a
-pipeline of slow scripts does not keep the process from other clients.
+The event loop spends about `SLICE_NS` on scripts, and then does its other work. Connections are served in turn, one
+script each, so a pipeline of slow scripts does not keep the process from other clients.
 """
 
 import signal
@@ -27,28 +28,37 @@ from raftcache.gateway.redis.protocol.replies import EncodedReply
 from raftcache.time_budget import TimeBudget
 
 SLICE_NS: Final[int] = 2 * NS_PER_MS
-"""The loop's lag is to stay below 5 ms."""
+"""The longest time that one event-loop iteration spends on scripts, so that the loop's lag stays below 5 ms."""
 STUCK_NS: Final[int] = 1_000 * NS_PER_MS
-"""So long past its deadline a script is killed, whatever CPU time it has used."""
+"""How long after its deadline a script's process is killed, however little CPU time it has used."""
 EXIT_NO_MEMORY: Final = 3
+"""The exit status of the Lua process when a script exceeds its memory limit."""
 
 
 @dataclass(slots=True)
 class ScriptRun:
-    """One run of a script."""
+    """One run of a Lua script, as it is passed to the `LuaInterpreter`."""
 
     request: list[bytes]
+    """The first message to the Lua process: the source, the RESP version, the number of keys, the keys and the
+    arguments. The source alone is only compiled.
+    """
     sender: int
     """A number that identifies the client's connection. The scripts of different connections take turns."""
     deadline_ns: int
-    """After this it does not begin, and is told to give up."""
+    """The monotonic time after which the script is not started or, if it runs, is told to abort."""
     respond: Callable[[list[bytes]], list[bytes]]
-    """Answers a question. A `RaftCacheError` ends the script."""
+    """Returns the response to a request of the running script, such as a `redis.call`. If it raises a `RaftCacheError`,
+    the script ends.
+    """
     done: Callable[[EncodedReply | RaftCacheError], None]
+    """Called once with the script's encoded reply, or with the error that ended it."""
 
 
 class LuaInterpreter:
-    """See the module. One per node."""
+    """Runs a node's Lua scripts one at a time in a child process, with limits on CPU time and memory. It blocks the
+    event loop only for short slices.
+    """
 
     def __init__(
         self,
@@ -78,15 +88,15 @@ class LuaInterpreter:
         """The waiting scripts by client connection, in the order in which the connections are served. The limit on
         waiting requests bounds their number."""
         self._begun = False
-        """The process has the first of them."""
+        """Whether the first waiting script has been sent to the process."""
 
     def run(self, script: ScriptRun) -> None:
-        """`script.done` is called once, by `turn`."""
+        """Queues a script. A later call of `turn` calls `script.done` exactly once."""
         self._scripts.setdefault(script.sender, deque()).append(script)
         self._schedule()
 
     def turn(self) -> None:
-        """Goes on with the scripts for one slice."""
+        """Runs the queued scripts until they are done or the time budget of this event-loop iteration is spent."""
         if not self._scripts:
             return
         self._budget.restart()
@@ -111,6 +121,9 @@ class LuaInterpreter:
             self._schedule()
 
     def _step(self, script: ScriptRun, now_ns: int) -> EncodedReply | RaftCacheError | None:
+        """Starts `script` if necessary, and handles at most one message from the Lua process. Returns the script's
+        reply or error, or None if it is still running.
+        """
         late = now_ns >= script.deadline_ns
         if late and not self._begun:
             return DeadlineExpired("the deadline passed while other scripts ran")
@@ -131,6 +144,9 @@ class LuaInterpreter:
         return None
 
     def _translate_error(self, error: Exception, status: int) -> RaftCacheError:
+        """Returns the error for the client of a script that ended with the exception `error`. `status` is the exit
+        status of the Lua process, which tells whether a limit was exceeded.
+        """
         if isinstance(error, RaftCacheError):
             return error
         if not isinstance(error, OSError):

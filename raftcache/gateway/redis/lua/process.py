@@ -1,6 +1,8 @@
-"""Runs scripts until its standard input ends. Arguments: the directory of `lupa`, CPU milliseconds per script, bytes of memory.
+"""The program of the child process, which runs Lua scripts until its standard input ends.
 
-Lua reads and writes the messages itself (`sandbox.lua`), so no Python object ever enters it. The kernel enforces the time limit.
+Its arguments are the directory that contains `lupa`, the CPU time per script in milliseconds, and the memory limit in
+bytes. Lua reads and writes the messages itself (`sandbox.lua`), so no Python object ever enters it. The kernel enforces
+the time limit.
 """
 
 import importlib
@@ -11,7 +13,11 @@ import sys
 
 
 def main(packages: str, cpu_ms: int, memory_bytes: int) -> None:
-    """See the module."""
+    """Creates the Lua sandbox with `lupa` from the directory `packages`, restricts this process, and then serves
+    scripts for ever.
+
+    Each script may use `cpu_ms` of CPU time before SIGPROF kills the process. Lua may allocate `memory_bytes`.
+    """
     sys.path.append(packages)
     lua = importlib.import_module("lupa.lua51").LuaRuntime(
         encoding=None, register_eval=False, register_builtins=False, max_memory=memory_bytes
@@ -21,7 +27,7 @@ def main(packages: str, cpu_ms: int, memory_bytes: int) -> None:
     # Error messages show the name of the chunk, which must not be a path of the server.
     with open(directory + b"/sandbox.lua", "rb") as sandbox:
         serve_one = lua.execute(sandbox.read(), directory, seed, name="=sandbox")
-    # Against a bug in Lua itself: no new file, socket or process, and no core dump.
+    # Limit the harm of a bug in Lua itself: no new file, socket or process, and no core dump.
     for limit in (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_NPROC, resource.RLIMIT_CORE):
         resource.setrlimit(limit, (0, 0))
     signal.signal(signal.SIGPROF, signal.SIG_DFL)

@@ -1,7 +1,8 @@
-"""From the bytes of a connection to commands, each a list of arguments.
+"""Parses the bytes of a Redis connection into commands, each a list of arguments.
 
-A size is checked when it is announced, and memory is taken only for bytes that have arrived. hiredis does neither: it is made for the
-replies of a trusted server. With the guards that it would need it is also slower than this code, compiled.
+A size is checked as soon as it is announced, and memory is allocated only for bytes that have arrived. hiredis does
+neither, because it is made for the replies of a trusted server. With the guards that it would need, it is also slower
+than this code when compiled.
 """
 
 import re
@@ -11,17 +12,20 @@ from typing import Final
 from raftcache.gateway.redis.protocol.replies import CommandError, text
 
 LINE_BYTES_MAX: Final = 64 << 10
-"""Of an inline command; as in Redis."""
+"""The maximum length of an inline command or any other line, as in Redis."""
 ARGUMENTS_MAX: Final = 200_001
 """The maximum number of arguments of one command, its name included. It allows an MSET of 100,000 keys."""
 COMMAND_BYTES_MAX: Final = 64 << 20
+"""The maximum memory of all arguments of one command."""
 ARGUMENT_BYTES_MAX: Final = 20 << 20
 """The maximum size of one argument, which is copied in one step. It is above the largest value, so that a value that is
 merely too large gets an error on a connection that stays open."""
 STEP_ARGUMENTS: Final = 1024
+"""After this many arguments of one command, `RespParser.next` returns, so that its caller can check the time budget."""
 STEP_BYTES: Final = 1 << 20
-"""After so many arguments or bytes of one command, `RespParser.next` returns, so that its caller can look at the time budget."""
+"""After this many bytes of one command, `RespParser.next` returns, so that its caller can check the time budget."""
 ARGUMENT_OVERHEAD_BYTES: Final = 48
+"""The memory that a `bytes` object in a list takes in addition to its contents."""
 
 WRONG_PORT: Final = "this is raftcache's Redis port; gRPC is at listen.client, HTTP at listen.admin"
 
@@ -34,32 +38,36 @@ _ESCAPE: Final = re.compile(rb"(?s)\\(x[0-9a-fA-F]{2}|.)")
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 _LENGTH: Final = re.compile(rb".(0|[1-9]\d{0,17})\r")
 _HTTP: Final = re.compile(rb"(?i)host:|post |(?:GET|PRI|PUT|HEAD|OPTIONS) \S+ HTTP/\d")
-"""Ends the connection before the body: a web page can make a browser post commands to a loopback port."""
+"""Matches the lines of an HTTP request, so that the connection ends before the body. A web page could otherwise make a
+browser post commands to a loopback port.
+"""
 
 
 class RespParser:
-    """Of one connection."""
+    """An incremental parser for the commands of one Redis connection, in RESP or inline form. `feed` gives it bytes,
+    and `next` returns commands.
+    """
 
     def __init__(self) -> None:
         self.waiting_bytes = 0
-        """Of `_reads`."""
+        """The bytes that were fed and that parsing has not reached yet: the total size of `_reads`."""
         self._reads: deque[bytes] = deque()
         self._buffer = b""
         self._at = 0
         self._arguments: list[bytes] = []
-        """Of the incomplete command, which lacks `_missing` more, and has `_size` bytes so far."""
+        """The arguments of the incomplete command. It lacks `_missing` more, and takes `_size` bytes so far."""
         self._missing = 0
         self._size = 0
         self._length = _INCOMPLETE
-        """Of the next argument, once it is announced."""
+        """The announced length of the next argument, or `_INCOMPLETE` until its header has arrived."""
 
     def feed(self, data: bytes) -> None:
-        """Takes one read of the socket, which is never empty."""
+        """Appends the bytes of one read from the socket. `data` must not be empty."""
         self._reads.append(data)
         self.waiting_bytes += len(data)
 
     def held_bytes(self) -> int:
-        """Memory of what has arrived and is not parsed to its end."""
+        """Returns the memory of the input that has arrived and has not been returned as a command yet."""
         return self.waiting_bytes + ARGUMENT_OVERHEAD_BYTES * len(self._reads) + len(self._buffer) + self._size
 
     def next(self) -> list[bytes] | None:
@@ -75,7 +83,7 @@ class RespParser:
                     return None
                 self._buffer = self._next_read()
             first = self._buffer[self._at]
-            if first == 0x16:  # a handshake record
+            if first == 0x16:  # The first byte of a TLS handshake.
                 raise _protocol_error("this port has no TLS; tls.client_cert turns it on")
             if first != _ARRAY:
                 line = self._read_line()
@@ -87,6 +95,9 @@ class RespParser:
         return self._read_arguments()
 
     def _read_arguments(self) -> list[bytes] | None:
+        """Continues to read the current command's arguments. Returns them when they are complete, an empty list after
+        one step of a long command, or None if more bytes must arrive.
+        """
         missing_min, size_max = self._missing - STEP_ARGUMENTS, self._size + STEP_BYTES
         while self._missing:
             if self._missing <= missing_min or self._size > size_max:
@@ -115,7 +126,12 @@ class RespParser:
         return arguments
 
     def _read_length(self, type_byte: int, length_max: int) -> int:
-        """Reads a line such as `$5`. The usual one, which is whole and valid, makes no object."""
+        """Reads a header line such as `$5` or `*3`, and returns its number, or `_INCOMPLETE` if the line has not
+        arrived completely. The usual line, which is whole and valid, allocates nothing.
+
+        Raises: `CommandError` if the line does not begin with `type_byte`, is malformed, or announces more than
+        `length_max`.
+        """
         buffer, at, length = self._buffer, self._at + 1, 0
         last = len(buffer) - 2
         while at < last and length <= length_max:
@@ -131,6 +147,9 @@ class RespParser:
         return _INCOMPLETE if line is None else _parse_length(line, type_byte, length_max)
 
     def _read_line(self) -> bytes | None:
+        """Consumes and returns the next line without its LF, or returns None if it is incomplete. Raises:
+        `CommandError` if it is too long.
+        """
         while (end := self._buffer.find(b"\n", self._at, self._at + LINE_BYTES_MAX)) < 0:
             size = len(self._buffer) - self._at
             if size >= LINE_BYTES_MAX:
@@ -174,10 +193,15 @@ class RespParser:
 
 
 def _ends_line(buffer: bytes, at: int) -> bool:
+    """Returns whether `buffer` has CRLF at offset `at`."""
     return buffer[at] == 0x0D and buffer[at + 1] == 0x0A
 
 
 def _parse_length(line: bytes, type_byte: int, length_max: int) -> int:
+    """Returns the number in a header line such as `$5` or `*3`. An array of negative length counts as empty.
+
+    Raises: `CommandError` if the line is malformed or the number exceeds `length_max`.
+    """
     if type_byte == _BULK and not line.startswith(b"$"):
         raise _protocol_error(f"expected '$', got '{text(line[:1])}'")
     if _NEGATIVE.fullmatch(line):
@@ -192,6 +216,10 @@ def _parse_length(line: bytes, type_byte: int, length_max: int) -> int:
 
 
 def _parse_inline(line: bytes) -> list[bytes]:
+    """Splits an inline command, as typed into telnet, into its arguments. Quotes and escapes work as in Redis.
+
+    Raises: `CommandError` for unbalanced quotes, or if the line belongs to an HTTP request.
+    """
     if _HTTP.match(line):
         raise _protocol_error(WRONG_PORT)
     line, at = line.strip(), 0

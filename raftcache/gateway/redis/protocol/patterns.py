@@ -9,7 +9,7 @@ from typing import Final
 from raftcache.gateway.redis.protocol.replies import refusal
 
 PATTERN_BYTES_MAX: Final = 1024
-"""The longest key, with every byte escaped."""
+"""The maximum length of a glob pattern. It is enough for the longest key with every byte escaped."""
 
 _SPECIAL: Final = re.compile(rb"[*?\[\\]")
 _MEMBER: Final = re.compile(rb"\\(.)|([^\]])-(.)|([^\]])", re.DOTALL)
@@ -23,7 +23,7 @@ def check_pattern(glob: bytes) -> None:
 
 
 class GlobPattern:
-    """See the module."""
+    """A compiled Redis glob pattern, such as `user:*`, as KEYS, SCAN and PSUBSCRIBE take it."""
 
     def __init__(self, glob: bytes) -> None:
         """Compiles a Redis glob pattern. Raises: `InvalidRequest` if it is longer than `PATTERN_BYTES_MAX` bytes."""
@@ -39,12 +39,14 @@ class GlobPattern:
             else:
                 parts[-1] += b"." if token[0] == b"?" else re.escape(token[0][-1:])
         self.match_cost: int = 1 + max([len(part) for part in parts[1:]], default=0) // 32
-        """A match may take about so many times as long as a usual one: a part behind a star is tried at every byte."""
+        """An estimate of how many times longer a match may take than a usual one. A long part after a star is costly,
+        because it is tried at every byte.
+        """
         middle = b"".join([b"(?>.*?" + part + b")" for part in parts[1:-1] if part])
         self._regex = re.compile(parts[0] + middle + (b".*" + parts[-1] if len(parts) > 1 else b""), re.DOTALL)
 
     def matches(self, name: bytes) -> bool:
-        """Whether the whole name does."""
+        """Returns whether the pattern matches the whole of `name`."""
         return self._regex.fullmatch(name) is not None
 
 
@@ -56,6 +58,7 @@ def literal_prefix(glob: bytes) -> bytes:
 
 
 def _character_class(members: bytes, *, negated: bool) -> bytes:
+    """Translates the contents of a glob class such as `[a-c]` into a regular expression for one byte."""
     ranges = [b"".join(groups) for groups in _MEMBER.findall(members)]
     if not ranges:
         return b"." if negated else b"(?!)"

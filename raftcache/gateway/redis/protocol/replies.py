@@ -1,7 +1,7 @@
-"""Replies: the values that commands return, and their bytes in RESP2 and RESP3.
+"""Encodes the values that commands return as RESP2 or RESP3.
 
 None  nil          bytes  bulk string      list  array      `CommandError`  error
-int   integer      str    simple string    dict  map        `EncodedReply`       anything else
+int   integer      str    simple string    dict  map        `EncodedReply`  anything else
 """
 
 from typing import Final
@@ -21,12 +21,14 @@ SYNTAX_ERROR: Final = "ERR syntax error"
 CROSSSLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 
 _VERBATIM: Final = {"redis": "worded"}
-"""Metadata of an error whose message is the whole text of a reply."""
+"""The metadata that marks an error whose message is the whole text of the reply, including the error code."""
 
 _HEAD_BYTES: Final = 12
-"""The type, the length and the line ends around a value of a few megabytes."""
+"""The bytes that RESP adds around a value of a few megabytes: its type, its length and the line ends."""
 _BULK_HEADS: Final[list[bytes]] = [b"$%d\r\n" % size for size in range(1024)]
-"""mypyc compiles a format of `%b` alone; `%d` is left to the interpreter."""
+"""The precomputed headers of short bulk strings, by length. mypyc compiles formats with only `%b`, but leaves `%d` to
+the interpreter.
+"""
 
 
 class CommandError(Exception):
@@ -48,14 +50,14 @@ def refusal(reply: str) -> InvalidRequest:
 
 
 class EncodedReply:
-    """A reply that is bytes already."""
+    """A Redis reply that is already encoded in RESP, and that `encode` passes on unchanged."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
 
 
 def encode(value: object, protocol: int) -> bytes:
-    """The bytes of a reply. `protocol` is 2 or 3."""
+    """Returns the RESP encoding of a command's return value or error. `protocol` is the RESP version, 2 or 3."""
     if isinstance(value, bytes):
         size = len(value)
         return b"%b%b\r\n" % (_BULK_HEADS[size] if size < len(_BULK_HEADS) else b"$%d\r\n" % size, value)
@@ -92,23 +94,30 @@ def encoded_bytes(value: object) -> int:
 
 
 def array(replies: list[bytes]) -> bytes:
-    """An array of encoded replies."""
+    """Returns the RESP array whose elements are the already encoded `replies`."""
     return b"".join([b"*%d\r\n" % len(replies), *replies])
 
 
 def verbatim(lines: str, protocol: int) -> object:
-    """Text for people, which RESP3 marks as such."""
+    """Returns a reply with text for humans, such as that of INFO: a verbatim string in RESP3, and a bulk string in
+    RESP2.
+    """
     data = lines.encode()
     return EncodedReply(b"=%d\r\ntxt:%b\r\n" % (len(data) + 4, data)) if protocol == 3 else data
 
 
 def is_error(reply: bytes) -> bool:
-    """Whether an encoded reply is an error."""
+    """Returns whether an encoded reply is an error."""
     return reply.startswith(b"-")
 
 
 def error_text(error: RaftCacheError) -> str:
-    """One of our errors under the prefix by which clients decide. No client knows UNCERTAIN, so none repeats the command."""
+    """Returns the text of the Redis error reply for a raftcache error. It begins with the code by which clients decide
+    what to do, such as TRYAGAIN or OOM.
+
+    An error with an unknown outcome gets the code UNCERTAIN. No client library knows that code, so none retries the
+    command.
+    """
     if not error.definite:
         return f"UNCERTAIN the command may have taken effect, or may still: {error.message}"
     if error.metadata == _VERBATIM:
@@ -133,9 +142,10 @@ def keyword(argument: bytes) -> bytes:
 
 
 def text(argument: bytes) -> str:
-    """A client's bytes for an error message, cut where Redis cuts them."""
+    """Decodes a client's argument for use in an error message. Like Redis, it keeps only the first 128 bytes."""
     return argument[:128].decode("utf-8", "surrogateescape")
 
 
 def _line(line: str) -> bytes:
+    """Encodes text as one RESP line: line breaks become spaces, and CRLF is appended."""
     return line.replace("\r", " ").replace("\n", " ").encode("utf-8", "surrogateescape") + b"\r\n"

@@ -1,8 +1,10 @@
-"""One message to the fronts of all nodes, this one included, and their answers.
+"""Sends one message to the Redis servers of all nodes, this one included, and collects their responses. It bypasses the
+Raft log.
 
 Rules of this file:
-- nothing is retried: a node gets a message at most once, and the messages of one sender in their order;
-- a node that has let a message time out still gets the next ones, but nobody waits for it until it answers again.
+- Nothing is retried. A node gets a message at most once, and gets the messages of one sender in order.
+- A node for which a message has timed out still gets later messages, but no sender waits for it until it responds
+  again.
 """
 
 from collections.abc import Callable
@@ -15,16 +17,22 @@ from raftcache.ids import NodeId
 from raftcache.node.relay import Relay, RelayCallback
 
 BroadcastHandler = Callable[[bytes, RelayCallback], None]
-"""A function that handles a message on a node. It calls its second argument once with the answer, now or later."""
+"""A function that handles a broadcast message on one node. It calls its second argument once with the response, now or
+later.
+"""
 
 
 def sync_handler(response: Callable[[bytes], bytes]) -> BroadcastHandler:
-    """Turns a function that returns its answer synchronously into a relay handler, which answers through a callback."""
+    """Turns a function that returns its response synchronously into a relay handler, which responds through a
+    callback.
+    """
     return lambda message, done: done(response(message))
 
 
 class Broadcast:
-    """See the module. One per node and topic."""
+    """Sends the messages of one topic to all nodes of the cluster, at most once each, and collects the responses. Each
+    node has one instance per topic, which also registers the topic's handler.
+    """
 
     def __init__(
         self, gateway: Gateway, relay: Relay, topic: bytes, handler: BroadcastHandler, timeout_ms: int = 2_000
@@ -37,13 +45,14 @@ class Broadcast:
         self._topic = topic
         self._timeout_ns = timeout_ms * NS_PER_MS
         self._silent: set[NodeId] = set()
+        """The nodes for which a message has timed out, and which have not responded since."""
         relay.handlers[topic] = handler
 
     def send(self, message: bytes, done: Callable[[dict[NodeId, bytes]], None]) -> None:
-        """Sends `message` to every node, this one included, and calls `done` once with the answers by node id.
+        """Sends `message` to every node, this one included, and calls `done` once with the responses by node id.
 
-        Nodes that fail or time out are missing from the answers. A node that timed out before is not waited for until
-        it answers again.
+        Nodes that fail or time out are missing from the responses. A node that timed out before is not waited for until
+        it responds again.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """

@@ -1,10 +1,11 @@
-"""Keyspace events: while somebody here subscribes to them, one watcher follows all keys of the cluster.
+"""Produces Redis keyspace events. While a client of this node subscribes to them, one watcher follows all keys of the
+cluster.
 
 Rules of this file:
-- a subscription is confirmed once the watcher stands, so it gets every later change;
-- a watcher that ends is resumed from its position: a change of leaders neither loses nor repeats an event;
-- where it cannot be resumed, the subscribers are disconnected. That is how Redis' clients learn of a gap;
-- while `QUEUED_BYTES_MAX` of events wait for their delivery, the watcher pauses.
+- A subscription is confirmed only once the watcher is established, so it gets every later change.
+- A watcher that ends is resumed from its position, so a leader change neither loses nor repeats an event.
+- If the watcher cannot be resumed, the subscribers are disconnected. That is how Redis clients learn of a gap.
+- The watcher pauses while `QUEUED_BYTES_MAX` of events wait for delivery.
 """
 
 from __future__ import annotations
@@ -28,10 +29,12 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.server import RedisServer
 
 CHECK_SECONDS: Final = 0.1
-"""A tick of the node: no sooner is another attempt worth it."""
+"""The interval at which the watcher is checked and reopened. It is one Raft tick, because an earlier retry would not
+help.
+"""
 QUEUED_BYTES_MAX: Final = 1 << 20
 EVENT_BYTES: Final = 128
-"""The memory of an event that waits, without its key."""
+"""The memory of a queued event, without its key."""
 
 _FLAGS: Final = "Ag$lshzxeKEtmdn"
 _EVENTS: Final[dict[ChangeKind, tuple[str, bytes]]] = {
@@ -43,27 +46,38 @@ _EVENTS: Final[dict[ChangeKind, tuple[str, bytes]]] = {
 
 
 class KeyspaceNotifier:
-    """See the module. One per node; a `WatchSink`."""
+    """Publishes Redis keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node. It gets the
+    changes from one watcher over all keys of the cluster, whose `WatchSink` it is.
+    """
 
     def __init__(self, front: RedisServer) -> None:
         self.event_flags: str = front.settings.keyspace_events
-        """Redis' `notify-keyspace-events`."""
+        """Which events are published, as the flags of Redis' `notify-keyspace-events`, such as `AKE`."""
         self._front = front
         self._flag_changes = Broadcast(
             front.gateway, front.relay, b"redis.events", sync_handler(self._on_flags_changed)
         )
         self._queued_bytes = 0
         self._active = False
+        """Whether the watcher is needed, and `_maintain_watcher` therefore runs periodically."""
         self._watcher: tuple[WatchHub, Watcher] | None = None
+        """The open watcher and the service that runs it, or None."""
         self._position = ""
-        """Everything up to here is delivered."""
+        """The watch position up to which all changes have been queued for delivery. It is empty until a watcher is
+        established.
+        """
         self._ahead_of_metadata = False
-        """The watcher has met a namespace that this node has not heard of yet. It begins again at `_position`."""
+        """Whether the watcher has reported a namespace that is not in this node's cluster metadata yet. It is then
+        reopened at `_position`.
+        """
         self._waiting: deque[tuple[int, Callable[[RaftCacheError | None], None]]] = deque()
-        """For the first position, with their deadlines."""
+        """The deadlines and callbacks of the subscriptions that wait for the watcher to be established."""
 
     def set_event_flags(self, flags: str, done: Callable[[], None]) -> None:
-        """Sets `event_flags` on all nodes that run. Raises: `CommandError`; see `Broadcast.send`."""
+        """Sets the flags of `notify-keyspace-events` on all running nodes, and then calls `done`.
+
+        Raises: `CommandError` for an unknown flag; `Unavailable` if this node belongs to no cluster.
+        """
         if flags.strip(_FLAGS):
             raise CommandError(
                 "ERR CONFIG SET failed (possibly related to argument 'notify-keyspace-events') - "
@@ -92,6 +106,9 @@ class KeyspaceNotifier:
             self._maintain_watcher()
 
     def _maintain_watcher(self) -> None:
+        """Opens or reopens the watcher while clients subscribe to keyspace events, and ends it when none does. It also
+        fails subscriptions that have waited past their deadline.
+        """
         front = self._front
         while self._waiting and self._waiting[0][0] <= front.gateway.clock.monotonic_ns():
             self._waiting.popleft()[1](Unavailable("keyspace events begin only while every shard has a leader"))
@@ -120,14 +137,19 @@ class KeyspaceNotifier:
     # --- See `WatchSink` ----------------------------------------------------------------------------------------------
 
     def accepts_events(self) -> bool:
+        """Returns whether the watcher may deliver more changes now."""
         return not self._ahead_of_metadata and self._queued_bytes < QUEUED_BYTES_MAX
 
     def created(self, position: str) -> None:
+        """Notes that the watcher is established at `position`, and confirms the subscriptions that waited for it."""
         self._position = position
         while self._waiting:
             self._waiting.popleft()[1](None)
 
     def changed(self, events: WatchEvents, position: str) -> None:
+        """Queues a keyspace event for each change to a Redis database that the flags select, and advances to
+        `position`.
+        """
         front, flags = self._front, self.event_flags
         try:
             unheard_of = front.databases.catalog.cached().next_number
@@ -152,6 +174,9 @@ class KeyspaceNotifier:
             front.pubsub.enqueue(self._deliver(found, flags), size, partial(self._on_delivered, size))
 
     def _deliver(self, events: list[tuple[int, bytes, bytes]], flags: str) -> Steps:
+        """Publishes each `(database, key, event)` to this node's subscribers, on the keyspace and keyevent channels
+        that `flags` enable. It yields between steps.
+        """
         deliver = self._front.pubsub.deliver
         for database, key, event in events:
             if "K" in flags:
@@ -161,15 +186,20 @@ class KeyspaceNotifier:
         return None
 
     def _on_delivered(self, size: int, result: object) -> None:
+        """Releases the `size` bytes of delivered events, and resumes the watcher if it was paused for them."""
         self._queued_bytes -= size
         if self._watcher is not None and self.accepts_events():
             self._watcher[0].resume(self._watcher[1])
 
     def progressed(self, position: str) -> None:
+        """Advances the position from which the watcher would be resumed."""
         if not self._ahead_of_metadata:
             self._position = position or self._position
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
+        """Notes that the watcher has ended at `position`. It is reopened there, unless `error` is permanent: then the
+        subscribers are disconnected.
+        """
         self.progressed(position)
         self._watcher, self._ahead_of_metadata = None, False
         if error is not None and not error.retryable:

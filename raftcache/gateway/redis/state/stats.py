@@ -34,16 +34,16 @@ class RedisStats:
         self.evicted_clients = 0
         self.error_replies = 0
         self.errors: dict[bytes, int] = {}
-        """Error replies by their prefix."""
+        """The number of error replies by error code, such as `ERR`."""
         self.commands: dict[str, CommandStats] = {}
         """The statistics of each command, by `Command.method`."""
         self._second = 0
-        """The second of the monotonic clock in which the last call was answered."""
+        """The second of the monotonic clock in which the last call finished."""
         self._calls_in_second = 0
         self._calls_in_second_before = 0
 
     def count_calls(self, method: str, count: int, *, begun_ns: int, now_ns: int) -> None:
-        """Adds `count` answered calls of the Redis command `method` to the statistics.
+        """Adds `count` finished calls of the Redis command `method` to the statistics.
 
         Each call counts with the duration from `begun_ns` to `now_ns`, both monotonic times in nanoseconds.
         """
@@ -56,7 +56,7 @@ class RedisStats:
         self._calls_in_second += count
 
     def count_error(self, method: str, reply: bytes) -> None:
-        """Notes that a call, which `count_calls` has counted, was answered with the encoded error `reply`."""
+        """Notes that a call, which `count_calls` has counted, ended with the encoded error `reply`."""
         self.commands[method].failed_calls += 1
         self.error_replies += 1
         prefix = reply[1:PREFIX_BYTES_MAX].partition(b" ")[0].rstrip()
@@ -79,11 +79,12 @@ class RedisStats:
             self.misses += 1
 
     def calls_per_second(self, now_ns: int) -> int:
-        """Returns the number of calls that were answered in the last whole second."""
+        """Returns the number of calls that finished in the last whole second."""
         self._advance(now_ns)
         return self._calls_in_second_before
 
     def _advance(self, now_ns: int) -> None:
+        """Moves the per-second counters of calls forward to the second of `now_ns`."""
         second = now_ns // NS_PER_SECOND
         if second != self._second:
             self._calls_in_second_before = self._calls_in_second if second == self._second + 1 else 0

@@ -1,10 +1,11 @@
 """Keeps the pub/sub subscriptions of this node's clients, and delivers published messages to them.
 
 Rules of this file:
-- messages do not pass the log. Each goes to all nodes, at most once, also that of a shard channel: so no subscription has to move
-  with a leader;
-- a publisher never waits for a subscriber. One that falls `BACKLOG_BYTES_MAX` behind is disconnected;
-- messages and keyspace events wait in one queue, and are delivered in steps (`pacing`), one pattern or subscriber at a time.
+- Messages bypass the Raft log. Each goes to all nodes at most once. That holds for shard channels too, so no
+  subscription has to move when a leader changes.
+- A publisher never waits for a subscriber. A subscriber that falls `BACKLOG_BYTES_MAX` behind is disconnected.
+- Messages and keyspace events wait in one queue. They are delivered in steps (see `pacing`), one pattern or subscriber
+  at a time.
 """
 
 from __future__ import annotations
@@ -33,44 +34,53 @@ PATTERN: Final = b"p"
 SHARDED: Final = b"s"
 
 KEYSPACE_PREFIX: Final = b"__key"
+"""The start of the names of all channels that carry keyspace events."""
 BACKLOG_BYTES_MAX: Final = 32 << 20
-"""Redis' default `client-output-buffer-limit` for subscribers."""
+"""A subscriber with more unsent bytes than this is disconnected. It is Redis' default `client-output-buffer-limit` for
+subscribers.
+"""
 SUBSCRIPTION_BYTES: Final = 400
-"""A dictionary, and an entry in two others."""
+"""The memory of one subscription without its name: a dictionary, and an entry in two others."""
 COMPILED_BYTES_PER_BYTE: Final = 32
 """The memory of a compiled pattern, for each byte of its text."""
 DELIVERY_BYTES: Final = 1024
-"""The memory of a place in the queue, without the messages."""
+"""The memory of one entry in the delivery queue, without its messages."""
 TOO_MANY: Final = b"too many"
-"""The answer to a survey whose names would not fit into a reply."""
+"""The response to a request for subscriber counts whose channel names would not fit into a reply."""
 
 
 def encode_push(parts: list[object], protocol: int) -> bytes:
-    """An array, which RESP3 marks as being no reply."""
+    """Encodes a pub/sub message or confirmation: as a push in RESP3, and as an array in RESP2."""
     data = encode(parts, protocol)
     return b">" + data[1:] if protocol == 3 else data
 
 
 class PubSub:
-    """See the module. One per node."""
+    """The pub/sub service of one node. It keeps the subscriptions of the node's Redis clients, publishes messages to
+    all nodes, and delivers incoming messages to local subscribers.
+    """
 
     def __init__(self, front: RedisServer) -> None:
         self.keyspace_subscriptions = 0
-        """Those that begin with `KEYSPACE_PREFIX`."""
+        """The number of subscriptions to keyspace events, which are those whose name begins with `KEYSPACE_PREFIX`."""
         self._subscribers: dict[bytes, dict[bytes, dict[RedisClient, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
+        """The subscribed clients by kind of subscription, and then by channel or pattern."""
         self._front = front
         self._patterns: dict[int, dict[bytes, dict[bytes, GlobPattern]]] = {}
         """The subscribed patterns by the length of their literal prefix, then by that prefix, then by their text. A
         channel is matched only against the patterns whose prefix it begins with."""
         self._queue: deque[tuple[Steps, int, Callable[[object], None]]] = deque()
-        """Deliveries with their bytes and callbacks. The first one is running."""
+        """The pending deliveries, each with its size in bytes and its callback. The first one is running."""
         self._queued_bytes = 0
         self._draining = False
         self._messages = Broadcast(front.gateway, front.relay, b"redis.publish", self._on_messages)
         self.count_requests = Broadcast(front.gateway, front.relay, b"redis.channels", self.count_subscribers)
+        """Sends the requests of `count_subscribers` to all nodes."""
 
     def subscribe(self, client: RedisClient, kind: bytes, name: bytes) -> None:
-        """May be called again."""
+        """Subscribes `client` to the channel or pattern `name`, unless it is subscribed already. `kind` is `PLAIN`,
+        `PATTERN` or `SHARDED`.
+        """
         if name in client.subscriptions.get(kind, {}):
             return
         if kind == PATTERN and name not in self._subscribers[PATTERN]:
@@ -82,7 +92,7 @@ class PubSub:
         _charge_subscription(client, _subscription_bytes(kind, name))
 
     def unsubscribe(self, client: RedisClient, kind: bytes, name: bytes) -> None:
-        """Also from what it has not subscribed to."""
+        """Ends the subscription of `client` to the channel or pattern `name`. Does nothing if there is none."""
         names = client.subscriptions.get(kind, {})
         if name in names:
             del names[name]
@@ -108,7 +118,7 @@ class PubSub:
         return None
 
     def _remove(self, client: RedisClient, kind: bytes, name: bytes) -> None:
-        """Takes a subscription that has ended out of the tables, unless the client has subscribed again since."""
+        """Removes an ended subscription from the lookup tables, unless the client has subscribed again since."""
         self.keyspace_subscriptions -= int(name.startswith(KEYSPACE_PREFIX))
         subscribers = self._subscribers[kind].get(name, {})
         if client not in subscribers or name in client.subscriptions.get(kind, {}):
@@ -131,14 +141,16 @@ class PubSub:
         return len(self._subscribers[kind])
 
     def count_subscribers(self, request: bytes, done: RelayCallback) -> None:
-        """Counts the subscribers of channels or patterns on this node, and calls `done` with the answer.
+        """Counts the subscribers of channels or patterns on this node, and calls `done` with the response.
 
-        The question is a packed list of a kind, a pattern and, instead of it, names. The answer is `TOO_MANY`, or a packed list of
-        pages. Each page is a packed list in which names and their numbers of subscribers alternate.
+        The request is a packed list of a kind of subscription, a glob pattern and, optionally, names that replace the
+        pattern. The response is `TOO_MANY`, or a packed list of pages. Each page is a packed list in which names and
+        their numbers of subscribers alternate.
         """
         self._front.pacer.run(self._count_in_steps(request), partial(_respond, done))
 
     def _count_in_steps(self, request: bytes) -> Steps:
+        """Builds the response of `count_subscribers`, and yields after each name."""
         kind, glob, *names = unpack(request)
         subscribers, pattern = self._subscribers[kind], GlobPattern(glob)
         pages: list[bytes] = []
@@ -162,7 +174,7 @@ class PubSub:
         """Sends messages to the subscribers on all nodes, and calls `done` with the number of receivers. Each message
         is a packed list of kind, channel and text.
 
-        Raises: `Overloaded` if too many messages wait at this node; see also `Broadcast.send`.
+        Raises: `Overloaded` if too many messages wait at this node; `Unavailable` if it belongs to no cluster.
         """
         if self._queued_bytes > self._front.gateway.settings.in_flight_bytes_max // 4:
             raise Overloaded(
@@ -171,7 +183,9 @@ class PubSub:
         self._broadcast(messages, done)
 
     def publish_in_background(self, messages: list[bytes]) -> None:
-        """For a script, whose reply stands whatever becomes of them."""
+        """Publishes messages without waiting for their delivery, and ignores errors. It is for scripts, whose reply
+        stands whatever becomes of their messages.
+        """
         with suppress(RaftCacheError):
             self._broadcast(messages, lambda _: None)
 
@@ -179,6 +193,9 @@ class PubSub:
         self._messages.send(pack(messages), lambda answers: done(sum(map(int, answers.values()))))
 
     def _on_messages(self, messages: bytes, done: RelayCallback) -> None:
+        """Queues the messages that a node has published for delivery to this node's subscribers. It drops them if the
+        queue is too large.
+        """
         if self._queued_bytes > self._front.gateway.settings.in_flight_bytes_max // 2:
             reason = "a published message is dropped: those that wait hold half of limits.in_flight_bytes_max"
             self._front.limiter.on_refused("", "", reason)
@@ -187,6 +204,9 @@ class PubSub:
             self.enqueue(self._deliver_all(messages), len(messages), partial(_respond, done))
 
     def _deliver_all(self, messages: bytes) -> Steps:
+        """Delivers a packed list of messages to this node's subscribers, in steps. Returns the number of receivers as
+        decimal digits.
+        """
         receivers = [0]
         for message in unpack(messages):
             kind, channel, text = unpack(message)
@@ -209,12 +229,14 @@ class PubSub:
             self._front.pacer.run(self._drain(), self._on_drained)
 
     def _drain(self) -> Steps:
+        """Runs the queued deliveries in order, in steps, until the queue is empty."""
         while self._queue:
             result = yield from self._queue[0][0]
             self._end_delivery(result)
         return None
 
     def _on_drained(self, error: object) -> None:
+        """Fails the running delivery if it raised `error`, and continues with the rest of the queue."""
         if error is not None and self._queue:
             self._end_delivery(error)
         self._draining = False
@@ -248,6 +270,9 @@ class PubSub:
         return None
 
     def _push_to_subscribers(self, kind: bytes, name: bytes, parts: list[object], receivers: list[int]) -> Steps:
+        """Pushes the message `parts` to each subscriber of the channel or pattern `name`, and adds their number to
+        `receivers[0]`. It yields after each, and disconnects those that are too far behind.
+        """
         encoded: dict[int, bytes] = {}
         for client in list(self._subscribers[kind].get(name, {})):
             connection = client.connection
@@ -268,16 +293,19 @@ class PubSub:
 
 
 def _subscription_bytes(kind: bytes, name: bytes) -> int:
+    """Estimates the memory of one subscription to the channel or pattern `name`."""
     if kind == PATTERN:
         return 3 * SUBSCRIPTION_BYTES + COMPILED_BYTES_PER_BYTE * len(name)
     return SUBSCRIPTION_BYTES + len(name)
 
 
 def _charge_subscription(client: RedisClient, size: int) -> None:
+    """Adds `size` bytes, which may be negative, to the memory that is counted for the client's subscriptions."""
     client.subscriptions_bytes += size
     client.charge(size)
 
 
 def _respond(done: RelayCallback, result: object) -> None:
+    """Passes the result of paced work, which must be bytes or an error, to the relay callback `done`."""
     assert isinstance(result, (bytes, RaftCacheError)), f"{result!r} is no answer to another node"
     done(result)

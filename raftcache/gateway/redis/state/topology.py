@@ -1,12 +1,12 @@
-"""The cluster in the shape of a Redis Cluster: masters with slots, and replicas of one master each.
+"""Describes the cluster in the terms of a Redis Cluster: masters with slots, and replicas of one master each.
 
-A node with a cluster port keeps asking all nodes for the address of theirs, and for the shards that they lead. Any node can serve any
-key, so an old answer costs a hop, never more.
+A node with a cluster port polls all nodes for the address of their cluster port, and for the shards that they lead. Any
+node can serve any key, so a stale response costs one extra hop at most.
 
 Rules of this file:
-- every slot has a master that has just answered: clients fail on a gap. For a leader that is missing or has no such port, another
-  node stands in, and forwards;
-- a master is nobody's replica: clients keep one role for each address.
+- Every slot has a master that has just responded, because clients fail on a gap. If a leader is missing or has no
+  cluster port, another node is listed in its place and forwards the commands.
+- A master is never listed as a replica, because clients keep one role for each address.
 """
 
 from __future__ import annotations
@@ -26,13 +26,17 @@ if TYPE_CHECKING:
     from raftcache.gateway.redis.server import RedisServer
 
 POLL_INTERVAL_MS: Final = 500
-"""Between two rounds of questions, and the wait for answers: ioredis gives CLUSTER SLOTS one second."""
+"""The interval between two polls of all nodes, and the timeout of one poll. ioredis waits one second for CLUSTER
+SLOTS.
+"""
 CUT_OFF_MS: Final = 3 * POLL_INTERVAL_MS
-"""One round without answers proves nothing: this node may have stalled."""
+"""How long polls must miss the majority before this node counts as cut off. One failed poll proves nothing, because
+this node may have stalled.
+"""
 
 
 class TopologyNode:
-    """A node with a cluster port."""
+    """A node with a cluster port, as CLUSTER NODES lists it: a master with slots, or a replica of one master."""
 
     def __init__(self, node: NodeId, address: str) -> None:
         self.node = node
@@ -40,57 +44,72 @@ class TopologyNode:
         self.host: str = parse_address(address)[0]
         self.port: int = parse_address(address)[1]
         self.shards: list[ShardRoute] = []
-        """Of which it is the master."""
+        """The shards for which this node is listed as the master."""
         self.master: TopologyNode | None = None
-        """Of a node that has no shards of its own, and a replica of one."""
+        """The master whose replica this node is listed as. Only a node without shards of its own has one."""
 
     def ranges(self) -> list[tuple[int, int]]:
-        """Its slots, as Redis says them: first and last."""
+        """Returns the node's slot ranges in order, as `(first, last)` with both ends included, which is how Redis lists
+        them.
+        """
         return sorted([(lo, hi - 1) for shard in self.shards for lo, hi in shard.ranges])
 
 
 def redis_node_id(node: NodeId) -> str:
-    """Redis' ids have 40 hexadecimal digits."""
+    """Returns a node's id in the form of a Redis Cluster node id, with 40 hexadecimal digits."""
     return format(node, "040x")
 
 
 class RedisTopology:
-    """See the module. One per node."""
+    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED. It polls all nodes for their
+    cluster ports and the shards that they lead.
+    """
 
     def __init__(self, front: RedisServer) -> None:
         self.members: dict[NodeId, TopologyNode] = {}
+        """The nodes with a cluster port that responded to the last poll."""
         self.leaders: dict[ShardId, TopologyNode] = {}
-        """Without stand-ins, and without this node."""
+        """The node to redirect to for each shard. It has only shards that are really led by another node with a cluster
+        port.
+        """
         self.own_shards: set[ShardId] = set()
-        """Of which this node is the master."""
+        """The shards for which this node is listed as the master."""
         self.replica_shards: set[ShardId] = set()
-        """Of which this node has a replica."""
+        """The shards of which this node has a replica."""
         self._front = front
         self._address = ""
         self._minority_since_ns: int | None = None
-        """Since when only a minority answers, which lacks a leader."""
+        """The time since which only a minority of the nodes responds and some shard has no leader among them, or
+        None.
+        """
         self._waiting: list[Callable[[], None]] = []
         self._poll = Broadcast(
             front.gateway, front.relay, b"redis.census", sync_handler(self._describe_self), POLL_INTERVAL_MS
         )
 
     def advertise(self, address: str) -> None:
-        """This node has a cluster port, which clients dial so."""
+        """Announces that this node has a cluster port, which clients reach at `address`, and starts polling the other
+        nodes.
+        """
         self._address = address
         self._poll_periodically()
 
     def is_cut_off(self) -> bool:
-        """Whether clients are better off at another node."""
+        """Returns whether this node has been cut off from the majority for `CUT_OFF_MS`, so that clients should use
+        another node.
+        """
         since_ns = self._minority_since_ns
         return since_ns is not None and self._front.gateway.clock.monotonic_ns() - since_ns > CUT_OFF_MS * NS_PER_MS
 
     def is_partial(self) -> bool:
-        """Whether the last round has missed the majority. A client that is told so forgets the other nodes."""
+        """Returns whether the last poll missed the majority of the nodes. Such a topology must not be given to clients,
+        because they would forget the missing nodes.
+        """
         return self._minority_since_ns is not None
 
     def refresh(self, done: Callable[[], None]) -> None:
-        """Asks all nodes to describe themselves, and calls `done` when the answers are in. Concurrent callers share one
-        round of requests.
+        """Polls all nodes, and calls `done` when the topology has been updated from their responses. Concurrent callers
+        share one poll.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
@@ -105,11 +124,15 @@ class RedisTopology:
             self.refresh(lambda: None)
 
     def _describe_self(self, request: bytes) -> bytes:
+        """Returns this node's response to a poll: the address of its cluster port and the ids of the shards that it
+        leads, separated by spaces.
+        """
         table = self._front.gateway.routes.table()
         led = [str(shard.shard) for shard in table.shards if shard.leader_node == table.this_node]
         return " ".join([self._address, *led]).encode()
 
     def _on_responses(self, responses: dict[NodeId, bytes]) -> None:
+        """Rebuilds the topology from the nodes' responses to a poll, and calls the callbacks that waited for it."""
         table = self._front.gateway.routes.table()
         self.members = {}
         leaders: dict[ShardId, TopologyNode] = {}
@@ -134,7 +157,11 @@ class RedisTopology:
 def _assign_roles(
     members: dict[NodeId, TopologyNode], leaders: dict[ShardId, TopologyNode], shards: tuple[ShardRoute, ...]
 ) -> None:
-    """Nodes that have the same answers choose alike."""
+    """Gives every shard a master among `members`: its leader, or else a stand-in that forwards. A member without shards
+    becomes the replica of a master of whose shards it has a copy.
+
+    The result is deterministic, so nodes with the same responses list the same topology.
+    """
     for shard in shards:
         stand_in = next((node for node in shard.replica_nodes if node in members), min(members))
         leaders.get(shard.shard, members[stand_in]).shards.append(shard)
