@@ -27,21 +27,25 @@ sys.path.insert(0, str(Path(__file__).parent))  # hatchling loads this file by i
 import spell_out
 
 COMPILER_FLAGS = ("-fno-plt",)
-"""Compiled code consists mostly of calls into the interpreter's library. This saves a jump in each."""
+"""Extra flags for the C compiler. Compiled code consists mostly of calls into the interpreter's library, and this saves
+a jump in each.
+"""
 
 
 class CompiledBuild(BuildHookInterface[WheelBuilderConfig]):
-    """See the module."""
+    """The hatchling build hook that puts a mypyc-compiled copy of the package into the wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Called before the wheel is written."""
+        """Copies and compiles the package in a temporary directory, and adds its files to the wheel. hatchling calls
+        this before it writes the wheel.
+        """
         root = Path(self.root)
         # Outside the tree: only from there does a file replace one of the sources in the wheel.
         self._directory = TemporaryDirectory(prefix="raftcache-")
         copy = Path(self._directory.name)
         shutil.copytree(root / "raftcache", copy / "raftcache", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
         files = [path.relative_to(root) for path in spell_out.compiled_files(root)]
-        # Relative paths, so that ccache (`CC="ccache gcc"`) knows a file again.
+        # Relative paths, so that ccache (`CC="ccache gcc"`) recognizes the files.
         with contextlib.chdir(copy):
             spell_out.spell_out_files(files)
             compile_files(files)
@@ -50,12 +54,14 @@ class CompiledBuild(BuildHookInterface[WheelBuilderConfig]):
         build_data.update(pure_python=False, infer_tag=True)
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
-        """Called when the wheel is written."""
+        """Deletes the temporary directory, after the wheel is written."""
         self._directory.cleanup()
 
 
 def compile_files(files: list[Path]) -> None:
-    """Makes an extension module beside each file, and one at the top that holds the code of all."""
+    """Compiles the files with mypyc. It puts a small extension module beside each file, and one with the code of all in
+    the working directory.
+    """
     # The strict checks are those of `make types`.
     checks = ["--config-file=", "--ignore-missing-imports"]
     names = [str(path) for path in files]
@@ -69,10 +75,12 @@ def compile_files(files: list[Path]) -> None:
 
 
 class BuildExtensions(build_ext):  # type: ignore[misc] # setuptools has no types
-    """Compiles on all cores. setuptools compiles the files of one extension one after the other, and nearly all are of one."""
+    """A `build_ext` that compiles on all cores. setuptools compiles the C files of one extension in sequence, and
+    nearly all belong to one.
+    """
 
     def build_extensions(self) -> None:
-        """Called by `run`. What is compiled here is only linked there."""
+        """Compiles all C files in parallel, and leaves only the linking to setuptools."""
 
         def compiled(extension: Extension, source: str) -> list[str]:
             objects: list[str] = self.compiler.compile(

@@ -1,12 +1,12 @@
-"""What `compiled_build` does to its copy of the sources before mypyc compiles it.
+"""Rewrites the build's copy of the sources so that mypyc compiles them to faster code. `compiled_build` calls it.
 
 Constants become `Final`. Without that, mypyc looks each one up in the module's dictionary at every use.
 
-Dataclasses get an `__init__` in plain code. `@dataclass` writes it while the program runs, where no compiler sees it,
-so the interpreter made the objects: some ten for each request, which cost a get a quarter of its time.
+Dataclasses get an explicit `__init__`. The one that `@dataclass` generates at run time is interpreted, and creating
+about ten objects per request that way cost a get a quarter of its time.
 
-Only classes for which that is the same are changed: not frozen, without bases that have fields, without an `__init__` or
-`__post_init__` of their own, and with no more said about a field than its default or its factory. The others stay as they are.
+A class is changed only if that cannot change its behaviour: it is not frozen, has no base with fields, has no
+`__init__` or `__post_init__`, and its fields have no options but a default or a factory.
 """
 
 import ast
@@ -16,14 +16,16 @@ from pathlib import Path
 
 
 def spell_out_files(paths: Sequence[Path]) -> None:
-    """Changes the files."""
+    """Rewrites the files in place, with `Final` constants and explicit dataclass constructors."""
     fieldless = fieldless_classes(paths)
     for path in paths:
         path.write_text(spell_out(with_final_constants(path.read_text()), fieldless))
 
 
 def compiled_files(tree: Path) -> Iterator[Path]:
-    """The files that the build hook compiles. Raises `FileNotFoundError` if pyproject.toml names a module that does not exist."""
+    """Yields the source files that pyproject.toml lists as compiled. Raises: `FileNotFoundError` if a listed module
+    does not exist.
+    """
     project = tomllib.loads((tree / "pyproject.toml").read_text())
     for folder, names in project["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]["modules"].items():
         for name in names:
@@ -36,7 +38,9 @@ def compiled_files(tree: Path) -> Iterator[Path]:
 
 
 def fieldless_classes(paths: Iterable[Path]) -> frozenset[str]:
-    """Names of classes from which a dataclass inherits no field: plain ones, whose bases are such classes."""
+    """Returns the names of the classes from which a dataclass inherits no field: undecorated classes whose bases are
+    such classes, too.
+    """
     classes = [node for path in paths for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef)]
     found: set[str] = set()
     while more := {
@@ -49,7 +53,7 @@ def fieldless_classes(paths: Iterable[Path]) -> frozenset[str]:
 
 
 def with_final_constants(source: str) -> str:
-    """The same module, with `NAME: Final = value` for each `NAME = value` at its top level."""
+    """Returns a module's source with each top-level `NAME = value` changed to `NAME: Final = value`."""
     lines, body = source.splitlines(keepends=True), ast.parse(source).body
     for statement in body:
         match statement:
@@ -63,9 +67,9 @@ def with_final_constants(source: str) -> str:
 
 
 def spell_out(source: str, fieldless: frozenset[str] = frozenset()) -> str:
-    """The same module, with an `__init__` in each dataclass where that is all that changes.
+    """Returns a module's source with an explicit `__init__` in each dataclass where that changes no behaviour.
 
-    `fieldless` are the bases that a dataclass may have.
+    `fieldless` names the base classes that such a dataclass may have.
     """
     lines = source.splitlines(keepends=True)
     changed = False
@@ -82,7 +86,9 @@ def spell_out(source: str, fieldless: frozenset[str] = frozenset()) -> str:
 
 
 def _init(fields: list[ast.AnnAssign]) -> str:
-    """The method. A factory's parameter is of any type, because what stands for its absence is."""
+    """Returns the source of an `__init__` that sets these dataclass fields. A field with a factory takes `object`,
+    because its default is `MISSING`.
+    """
     parameters, sets = ["self"], []
     for statement in fields:
         name = ast.unparse(statement.target)
@@ -99,7 +105,9 @@ def _init(fields: list[ast.AnnAssign]) -> str:
 
 
 def _plain_dataclass(node: ast.ClassDef, fieldless: frozenset[str]) -> ast.Call | None:
-    """The only decorator of the class, if it is `@dataclass(...)`, whose `__init__` sets the fields and does nothing else."""
+    """Returns the class's decorator if it is a lone `@dataclass(...)` whose `__init__` only sets the fields, and
+    otherwise None.
+    """
     match node.decorator_list:
         case [ast.Call(func=ast.Name(id="dataclass")) as decorator]:
             options = {keyword.arg for keyword in decorator.keywords}
@@ -118,7 +126,7 @@ def _fields(node: ast.ClassDef) -> list[ast.AnnAssign]:
 
 
 def _is_plain_field(statement: ast.AnnAssign) -> bool:
-    """Whether it is a field, with no more than a default, or a factory."""
+    """Returns whether the statement declares a dataclass field with no option but a default or a factory."""
     if any(special in ast.unparse(statement.annotation) for special in ("ClassVar", "InitVar", "KW_ONLY")):
         return False
     more = isinstance(statement.value, ast.Call) and ast.unparse(statement.value.func).split(".")[-1] == "field"
@@ -126,7 +134,7 @@ def _is_plain_field(statement: ast.AnnAssign) -> bool:
 
 
 def _factory(statement: ast.AnnAssign) -> str | None:
-    """The name of what makes the field's default, if a factory does."""
+    """Returns the name of the field's `default_factory`, or None if it has none."""
     match statement.value:
         case ast.Call(
             func=ast.Name(id="field"), args=[], keywords=[ast.keyword(arg="default_factory", value=ast.Name(id=name))]
@@ -137,6 +145,6 @@ def _factory(statement: ast.AnnAssign) -> str | None:
 
 
 def _end(node: ast.ClassDef | ast.Call | ast.ImportFrom) -> int:
-    """The number of its last line."""
+    """Returns the number of the syntax node's last line."""
     assert node.end_lineno is not None, "parsed from text"
     return node.end_lineno

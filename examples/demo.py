@@ -1,21 +1,22 @@
-"""The demo: a cluster with real data and clients that never pause, kill -9, and then the proof that nothing was lost.
+"""The demo: it kills nodes of a cluster under load with kill -9, and then checks that no acknowledged write was lost.
 
     make demo
 
-1. Three nodes with eight shards are started on this machine, as `raftcache dev` does it, on a data directory of their own.
-2. Every *.py file of the running Python's standard library is loaded: path -> content.
-3. Clients write unique values, and read back what was acknowledged, until step 6. Two writers stay with each shard.
-4. kill -9 of the node that leads most shards. The others go on; then it is started again.
-5. kill -9 of all three nodes at once. All are started again.
-6. Every acknowledged write is read, and compared byte for byte with what was sent.
+1. It starts three nodes with eight shards on this machine with `raftcache dev`, in a temporary data directory.
+2. It loads every *.py file of the running Python's standard library: path -> content.
+3. Clients write unique values, and read back acknowledged ones, until step 6. Each shard has two writers.
+4. It kills the node that leads most shards. The others go on; then it starts that node again.
+5. It kills all three nodes at once, and starts them again.
+6. It reads every acknowledged write, and compares it byte for byte with what was sent.
 
 Rules of this file:
-- what is true is what the clients remember (`ledger.py`); nothing is asked of the cluster but its answers;
-- exit status 0 means that everything was read back, and everything was right;
-- no process is left behind, whatever happens; data and logs are, where something was wrong.
+- the clients' own record (`ledger.py`) is the truth; the cluster is judged only by its responses;
+- exit status 0 means that every key was read back, and every value was right;
+- no process is left behind, whatever happens. Data and logs are kept if something was wrong.
 
-"The longest time without a leader" is measured where it hurts: the longest time that a shard acknowledged no write. It holds
-the failure's detection, the election and the clients' way to the new leader; after the kill of all, the restart as well.
+"The longest time without a leader" is measured as clients feel it: the longest time in which a shard acknowledged no
+write. It includes detecting the failure, the election, and finding the new leader; after all nodes were killed, also
+their restart.
 """
 
 from __future__ import annotations
@@ -50,44 +51,44 @@ SHARDS = 8
 WRITERS_PER_SHARD = 2
 READERS = 4
 LIMITS = Config().limits
-"""The nodes run with the defaults: what is larger is not sent, but counted as skipped."""
+"""The nodes' default limits. A larger file is not sent, and is counted as skipped."""
 VALUE_BYTES_MAX = 1_000
-"""Of what the writers write; the large values are the library's files."""
+"""The largest value that the writer threads send. The large values of the demo are the library's files."""
 COMMAND_SECONDS = 120.0
-"""For one `raftcache` command; the slowest starts three processes and waits for eight elections."""
+"""The timeout of one `raftcache` command. The slowest starts three processes and waits for eight elections."""
 COMEBACK_SECONDS = 60.0
-"""For every shard to acknowledge again."""
+"""How long the demo waits for every shard to acknowledge writes again after a kill."""
 POLL_SECONDS = 0.05
 SHOWN_MAX = 5
-"""Of the keys that are wrong."""
+"""How many of the wrong keys the summary lists."""
 
 
 class Failed(Exception):
-    """The demo cannot go on; the message is for its user."""
+    """The demo cannot go on. The message is shown to the user."""
 
 
 # --- The cluster --------------------------------------------------------------------------------------------------
 
 
 class Cluster:
-    """Three nodes on this machine, handled as a person would: with `raftcache dev`."""
+    """Three nodes on this machine, controlled with `raftcache dev`."""
 
     def __init__(self, root: Path) -> None:
         self.directory = root / "cluster"
         self.endpoints: list[str] = []
-        # A state directory of its own, and no settings: a development cluster of the user's is neither touched nor found.
+        # A separate state directory and no settings, so that the user's own development cluster is left alone.
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCACHE_")}
         self._environment["XDG_STATE_HOME"] = str(root / "state")
 
     def start(self) -> None:
-        """Until every shard has a leader. Raises: `Failed`."""
+        """Starts the cluster, and waits until every shard has a leader. Raises: `Failed`."""
         ready = self._run(
             "dev", "--nodes", NODES, "--shards", SHARDS, "--detach", "--random-ports", "--data-dir", self.directory
         )
         self.endpoints = json.loads(ready)["endpoints"]
 
     def kill(self, names: list[str]) -> float:
-        """kill -9, all of them at the same moment, which is returned (monotonic seconds)."""
+        """Kills the named nodes at once with SIGKILL, and returns the monotonic time of that in seconds."""
         listed = json.loads(self._run("dev", "ps", "-o", "json"))
         processes = {node["name"]: node["pid"] for node in listed["clusters"][0]["nodes"]}
         dead = [name for name in names if processes[name] is None]
@@ -99,11 +100,11 @@ class Cluster:
         return moment
 
     def restart_dead(self) -> None:
-        """Until they listen; they may have no leader yet."""
+        """Starts the killed nodes, and waits until they listen. Their shards may have no leader yet."""
         self._run("dev", "start")
 
     def is_healthy(self) -> bool:
-        """Whether all nodes answer and all shards have leaders."""
+        """Returns whether all nodes respond and all shards have leaders."""
         return self._call("status").returncode == 0
 
     def stop(self) -> None:
@@ -142,11 +143,11 @@ class Cluster:
 
 @dataclass(slots=True)
 class Library:
-    """The standard library's files, read."""
+    """The contents of the standard library's files, by key."""
 
     files: dict[bytes, bytes] = field(default_factory=dict)
     skipped: Counter[str] = field(default_factory=Counter)
-    """By reason."""
+    """The number of files that were not loaded, by reason."""
 
     @property
     def size(self) -> int:
@@ -154,7 +155,7 @@ class Library:
 
 
 def read_library(files_max: int | None) -> Library:
-    """Every *.py file of this Python's standard library; installed packages are none of it."""
+    """Reads up to `files_max` *.py files of this Python's standard library, without installed packages."""
     library = Library()
     top = Path(sysconfig.get_paths()["stdlib"])
     for path in sorted(top.rglob("*.py")):
@@ -180,7 +181,7 @@ def read_library(files_max: int | None) -> Library:
 
 
 def load(client: raftcache.Client, ledger: Ledger, files: dict[bytes, bytes]) -> None:
-    """Writes the files, in batches."""
+    """Writes the files in batches, and records each outcome in the ledger."""
     for chunk in chunks(files):
         results = client.batch([ops.put(key, value) for key, value in chunk], timeout=30.0)
         for (key, value), result in zip(chunk, results, strict=True):
@@ -191,7 +192,7 @@ def load(client: raftcache.Client, ledger: Ledger, files: dict[bytes, bytes]) ->
 
 
 class Load:
-    """Writers and readers, each in a thread, from `start` until `stop`."""
+    """The writer and reader threads that keep the cluster busy from `start` until `stop`."""
 
     def __init__(self, client: raftcache.Client, ledger: Ledger) -> None:
         self._client = client
@@ -210,14 +211,14 @@ class Load:
             self._running.append(self._threads.submit(self._read, reader))
 
     def stop(self) -> None:
-        """Ends all threads. Raises: what one of them raised and should not have."""
+        """Ends all threads, and raises any unexpected exception of one of them."""
         self._stopping.set()
         self._threads.shutdown()
         for thread in self._running:
             thread.result()
 
     def has_answered_since(self, moment: float) -> bool:
-        """Whether every shard has acknowledged a write after `moment`."""
+        """Returns whether every shard has acknowledged a write after the monotonic time `moment`."""
         return all(times and times[-1] > moment for times in self._ledger.acknowledged_at.values())
 
     def _write(self, shard: int, prefix: str) -> None:
@@ -253,7 +254,7 @@ class Load:
 
 
 def tags(client: raftcache.Client) -> dict[int, str]:
-    """For each shard a `{tag}` whose keys it owns."""
+    """Returns for each shard a hash tag whose keys it owns."""
     shard_map = client.shard_map()
     found: dict[int, str] = {}
     number = 0
@@ -265,7 +266,7 @@ def tags(client: raftcache.Client) -> dict[int, str]:
 
 
 def busiest(client: raftcache.Client) -> tuple[str, int]:
-    """The node that leads most shards, and how many those are."""
+    """Returns the name of the node that leads most shards, and their number."""
     shard_map = client.shard_map()
     names = {node.address: node.name for node in shard_map.nodes}
     leads = Counter(names[shard.leader] for shard in shard_map.shards if shard.leader)
@@ -279,7 +280,7 @@ def busiest(client: raftcache.Client) -> tuple[str, int]:
 
 @dataclass(slots=True)
 class Story:
-    """What happened, for the summary."""
+    """The measurements of the demo's phases, for its summary."""
 
     began: float = field(default_factory=time.monotonic)
     library: Library = field(default_factory=Library)
@@ -294,12 +295,12 @@ class Story:
     silence_of_all: float = 0.0
 
     def say(self, text: str) -> None:
-        """Progress, for who watches."""
+        """Prints a line of progress with the elapsed time."""
         print(f"{time.monotonic() - self.began:6.1f} s  {text}", file=sys.stderr, flush=True)
 
 
 def wait(condition: Callable[[], bool], what: str) -> None:
-    """Raises: `Failed`."""
+    """Polls until `condition()` is true. Raises: `Failed`, naming `what`, after `COMEBACK_SECONDS`."""
     give_up = time.monotonic() + COMEBACK_SECONDS
     while not condition():
         if time.monotonic() > give_up:
@@ -308,7 +309,7 @@ def wait(condition: Callable[[], bool], what: str) -> None:
 
 
 def run(cluster: Cluster, story: Story, ledger: Ledger, options: argparse.Namespace) -> Verdict:
-    """Steps 1 to 6. Raises: `Failed`."""
+    """Runs all steps of the demo, and returns the result of reading everything back. Raises: `Failed`."""
     story.say(f"starting {NODES} nodes with {SHARDS} shards; their data: {cluster.directory}")
     cluster.start()
     with raftcache.Client(cluster.endpoints) as client:
@@ -337,7 +338,7 @@ def run(cluster: Cluster, story: Story, ledger: Ledger, options: argparse.Namesp
 
 
 def stay_calm(story: Story, ledger: Ledger, seconds: float) -> None:
-    """How fast it is while nothing is wrong."""
+    """Measures the throughput for `seconds` while all nodes are up."""
     story.say(f"{SHARDS * WRITERS_PER_SHARD} writers and {READERS} readers at work")
     began, writes, reads = time.monotonic(), len(ledger.order), ledger.reads
     time.sleep(seconds)
@@ -348,7 +349,7 @@ def stay_calm(story: Story, ledger: Ledger, seconds: float) -> None:
 def kill_one(
     cluster: Cluster, client: raftcache.Client, clients: Load, story: Story, ledger: Ledger, seconds: float
 ) -> None:
-    """kill -9 of the node that leads most; the others go on; it comes back."""
+    """Kills the node that leads most shards, measures the outage, and starts the node again."""
     story.victim, story.victim_led = busiest(client)
     story.say(f"kill -9 {story.victim}, which leads {story.victim_led} of {SHARDS} shards")
     killed = cluster.kill([story.victim])
@@ -364,7 +365,7 @@ def kill_one(
 
 
 def kill_all(cluster: Cluster, clients: Load, story: Story, ledger: Ledger, seconds: float) -> None:
-    """kill -9 of all nodes at once; all come back."""
+    """Kills all nodes at once, starts them again, and measures the outage."""
     story.say("kill -9 of all three nodes at once")
     killed = cluster.kill([f"n{number}" for number in range(1, NODES + 1)])
     dead = time.monotonic()
@@ -377,7 +378,7 @@ def kill_all(cluster: Cluster, clients: Load, story: Story, ledger: Ledger, seco
 
 
 def summary(story: Story, ledger: Ledger, verdict: Verdict) -> str:
-    """What happened, for a person."""
+    """Returns the table of results that the demo prints."""
     library = story.library
     skipped = ", ".join(f"{count:,} {why}" for why, count in library.skipped.items()) or "0"
     written = len(ledger.acknowledged) - story.loaded
@@ -427,7 +428,9 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """The exit status: 0 if every acknowledged write was read back as it was sent, 1 otherwise, 130 if interrupted."""
+    """Runs the demo and returns its exit status: 0 if every acknowledged write was read back unchanged, 1 otherwise,
+    130 if interrupted.
+    """
     options = parse(arguments)
     root = Path(tempfile.mkdtemp(prefix="raftcache-demo-"))
     cluster, story, ledger = Cluster(root), Story(), Ledger()

@@ -1,10 +1,10 @@
-"""What clients were told about their writes, and whether a cluster lives up to it.
+"""Records the outcome of every write as its client saw it, and checks a cluster against that record.
 
 Rules of this file:
-- a write is *acknowledged* when the client returned from it, and at no other time. One that failed is *refused* if its error
-  says that it certainly had no effect, else *unknown*: it may be there or not, but only as it was sent;
-- keys are used once, so that a value can be right in one way only;
-- what could not be read is not "not lost": `Verdict.good` means that everything was read, and everything was right.
+- a write is *acknowledged* when the client's call has returned. A failed write is *refused* if its error says that it
+  certainly had no effect. Otherwise it is *unknown*: its key may exist or not, but only with the value that was sent;
+- each key is written once, so that only one value can be right;
+- a key that could not be read does not count as intact: `Verdict.good` means that every key was read, and was right.
 """
 
 from __future__ import annotations
@@ -20,24 +20,26 @@ from raftcache import RaftCacheError, ops
 BATCH_BYTES = 512 << 10
 BATCH_OPERATIONS = 200
 VERIFY_SECONDS = 60.0
-"""For reads that fail at first: by then the cluster is whole, or something is wrong with it."""
+"""How long the verification retries reads that fail. By then the cluster has recovered, or something is wrong with
+it.
+"""
 READ_SECONDS = 10.0
 
 
 @dataclass(slots=True)
 class Ledger:
-    """Every write that was sent, by what its client was told. Shared by all threads."""
+    """Every write that was sent, grouped by the outcome that its client saw. All threads share it."""
 
     acknowledged: dict[bytes, bytes] = field(default_factory=dict)
     unknown: dict[bytes, bytes] = field(default_factory=dict)
     refused: dict[bytes, bytes] = field(default_factory=dict)
     order: list[bytes] = field(default_factory=list)
-    """The acknowledged keys as they came, for readers to choose from."""
+    """The acknowledged keys in the order of their acknowledgement, for readers to choose from."""
     acknowledged_at: dict[int, list[float]] = field(default_factory=dict)
-    """By shard: when its writers were answered (monotonic seconds)."""
+    """For each shard, the monotonic times in seconds at which it acknowledged writes."""
     reads: int = 0
     wrong_reads: list[bytes] = field(default_factory=list)
-    """Keys that a reader did not find as they had been acknowledged."""
+    """The keys for which a reader did not get the acknowledged value."""
     errors: Counter[str] = field(default_factory=Counter)
 
     def acknowledge(self, key: bytes, value: bytes) -> None:
@@ -49,7 +51,9 @@ class Ledger:
         (self.refused if error.definite else self.unknown)[key] = value
 
     def longest_silence(self, begin: float, end: float) -> float:
-        """The longest time within `[begin, end)` that some shard acknowledged nothing; it may have begun before."""
+        """Returns the longest time within `[begin, end)` in which some shard acknowledged no write. The gap may have
+        begun before `begin`.
+        """
         longest = 0.0
         for times in self.acknowledged_at.values():
             last = begin
@@ -63,20 +67,20 @@ class Ledger:
 
 
 class Reads(Protocol):
-    """All that the verification needs of a client."""
+    """The one method of a client that the verification uses."""
 
     def batch(self, operations: Any, *, timeout: float | None = None) -> list[Any]: ...
 
 
 @dataclass(slots=True)
 class Verdict:
-    """What reading everything back came to."""
+    """The result of reading back every key that was sent."""
 
     verified: int = 0
     lost: list[bytes] = field(default_factory=list)
-    """Acknowledged, and not there."""
+    """The keys that were acknowledged and are missing."""
     changed: list[bytes] = field(default_factory=list)
-    """There, and not as it was sent; or there, though it was refused."""
+    """The keys that have another value than was sent, or that exist although their write was refused."""
     unread: list[bytes] = field(default_factory=list)
     unknown_there: int = 0
 
@@ -108,7 +112,7 @@ def verify(client: Reads, ledger: Ledger, *, seconds: float = VERIFY_SECONDS) ->
 
 
 def judge(verdict: Verdict, ledger: Ledger, key: bytes, sent: bytes, found: bytes | None) -> None:
-    """Adds to the verdict what was found under one key."""
+    """Compares the value `found` under one key with the ledger, and adds the result to the verdict."""
     if key in ledger.acknowledged:
         if found is None:
             verdict.lost.append(key)
@@ -124,7 +128,7 @@ def judge(verdict: Verdict, ledger: Ledger, key: bytes, sent: bytes, found: byte
 
 
 def chunks(items: dict[bytes, bytes]) -> Iterator[list[tuple[bytes, bytes]]]:
-    """The items in lists that make batches of a sensible size."""
+    """Splits the items into lists that each fit into one batch."""
     chunk: list[tuple[bytes, bytes]] = []
     size = 0
     for key, value in items.items():

@@ -1,8 +1,38 @@
 """raftcache: a sharded, strongly consistent key-value cache, replicated with Raft.
 
-The client's names are here: `raftcache.Client`, `raftcache.AsyncClient`, results, errors, `raftcache.ops` and `raftcache.when`.
-They are imported when they are first used, so that a node or the command line does not pay for them, and the other way round.
-Type checkers read `__init__.pyi`.
+This module exports the client's API: `raftcache.Client`, `raftcache.AsyncClient`, the results, the errors,
+`raftcache.ops` and `raftcache.when`. Each name is imported on first use, so that a node or the command line does not
+pay for the client's imports. Type checkers read `__init__.pyi`.
+
+The packages, from the top layer down. Imports point only down this list.
+
+- `cli`: the `raftcache` command.
+- `server`: the server process, which assembles and runs a node.
+- `gateway`: the gRPC and Redis protocol servers that clients connect to.
+- `client`: the Python client.
+- `node`: one node, with the event loop that drives its replicas, and the administration of the cluster.
+- `controller`: the work of the catalog's leader, such as running jobs and balancing.
+- `shard`: replicas, the routing of requests, and the background work of each shard.
+- `catalog`: the cluster metadata and the rules for changing it.
+- `storage`: the write-ahead log, the stored state and backups.
+- `transport`: connections and RPCs between nodes.
+- `statemachine`: the deterministic key-value state machine.
+- `raft`: the Raft algorithm, without I/O.
+- `config`: the settings of a node.
+- `telemetry`: logs, metrics and traces.
+- `net`: addresses, dialing, TLS and HTTP/2.
+- `v1`, `admin`: the generated protobuf code of the data API and the admin API.
+
+The modules that all layers may use:
+
+- `errors`: the error classes.
+- `ids`: the types of ids and log positions.
+- `clock`: the clocks.
+- `time_budget`: limits on the time that one event-loop iteration takes.
+- `labels`: the labels that name a node's failure domains.
+- `feature_level`: the number that lets two releases run in one cluster.
+- `version`: the release number.
+- `testing`: a pytest plugin that starts a local cluster for users' tests.
 """
 
 from importlib import import_module
@@ -48,13 +78,13 @@ _HOMES = {
         *("Unavailable", "UnsupportedVersion", "ValueTooLarge"),
     ),
 }
-"""Where the names live that are no modules."""
+"""The lazily exported names, by the module that defines them."""
 
 __all__ = ["__version__", "codecs", "ops", "when", *(name for names in _HOMES.values() for name in names)]  # noqa: PLE0604 - all are text
 
 
 def __getattr__(name: str) -> object:
-    """Imports what is asked for, and keeps it."""
+    """Imports an exported name on first use, and caches it in the module's globals."""
     found: object
     if name in ("codecs", "ops", "when"):
         found = import_module(f"raftcache.client.model.{name}")

@@ -1,10 +1,10 @@
-"""The one place that reads a clock.
+"""The clocks. This is the only module that asks the operating system for the time.
 
 Rules of this file:
-- everything above takes a `Clock` and never asks the operating system for the time (a test of the project holds this);
-- `monotonic_ns` is for deadlines, timeouts and durations: it never goes back and means nothing on another machine;
-- `wall_ms` is for what people read and for what a leader proposes as the shard's time. It may jump either way, so nothing
-  may be decided by the difference of two of its readings.
+- all other code takes a `Clock`, so that tests and the simulator control time (a test enforces this);
+- `monotonic_ns` is for deadlines, timeouts and durations. It never goes back, and means nothing on another machine;
+- `wall_ms` is for times that people read, and for the time that a leader proposes as its shard's time. It may jump in
+  either direction, so no decision may depend on the difference of two readings.
 """
 
 import time
@@ -15,20 +15,25 @@ NS_PER_SECOND = 1_000_000_000
 
 
 class Clock(Protocol):
-    """What the node knows of time. Tests and the simulator have clocks of their own."""
+    """A source of monotonic time and wall-clock time. Tests and the simulator supply their own."""
 
     def monotonic_ns(self) -> int:
-        """Nanoseconds since a point that is fixed while the process lives. Never decreases. A node's goes on while the machine is
-        suspended: other nodes go on, too, and what was agreed with them ends in time."""
+        """Returns the nanoseconds since a point that is fixed for the life of the process. The value never decreases.
+
+        On a node it keeps counting while the machine is suspended, because timeouts agreed with other nodes keep
+        running, too.
+        """
         ...
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970-01-01 UTC, as this machine believes. May jump forward and back."""
+        """Returns this machine's wall-clock time, in milliseconds since 1970-01-01 UTC. It may jump forward and
+        back.
+        """
         ...
 
 
 class SystemClock:
-    """The operating system's clocks."""
+    """A `Clock` that reads the operating system's monotonic clock and wall clock."""
 
     __slots__ = ()
 
@@ -40,7 +45,10 @@ class SystemClock:
 
 
 class NodeClock(SystemClock):
-    """A node's. Linux only: elsewhere, no clock that Python can read goes on while the machine is suspended."""
+    """The `Clock` of a server process. Its monotonic time keeps counting while the machine is suspended.
+
+    It works only on Linux: Python can read no such clock elsewhere.
+    """
 
     __slots__ = ()
 

@@ -1,34 +1,40 @@
-"""Every error that raftcache reports, and what its receiver may conclude from it.
+"""The errors that raftcache reports, and what a caller may conclude from each.
 
 Rules of this file:
-- `definite` is true only where the request certainly had no effect and never will. When in doubt, indefinite.
-- `retryable` says that the same request, sent again later (perhaps elsewhere), may succeed.
-- `reason` is the stable, machine-readable name; it travels as `ErrorInfo.reason`. Messages may change, reasons do not.
-- `metadata` are further facts for a machine (shard, leader, limit ...); all values are strings.
+- `definite` is true only if the request certainly had no effect and never will. When in doubt, an error is indefinite;
+- `retryable` means that the same request may succeed later, perhaps on another node;
+- `reason` is the stable, machine-readable name. It is sent as `ErrorInfo.reason`. Messages may change, reasons do not;
+- `metadata` holds further facts for programs, such as the shard, the leader or a limit. All values are strings.
 
-The table in `docs/using/errors.md` is checked against these classes by a test.
+A test checks the table in `docs/using/errors.md` against these classes.
 """
 
 from typing import ClassVar
 
 
 class RaftCacheError(Exception):
-    """The base of all errors, with `reason`, `definite` and `metadata`. Raised itself for a bug on the server, or an unknown error of a
-    newer release."""
+    """The base class of all errors. Each has a stable `reason`, `metadata`, and the flag `definite`, which is true if
+    the request certainly had no effect.
+
+    This class itself is raised for a bug on the server, and for an unknown error of a newer release.
+    """
 
     reason: ClassVar[str] = "INTERNAL"
+    """The stable, machine-readable name of the error."""
     definite: ClassVar[bool] = False
+    """Whether the failed request certainly had no effect, and never will."""
     retryable: ClassVar[bool] = False
+    """Whether the same request may succeed if it is sent again later."""
 
-    # Facts that the client library adds to what it raises; the server leaves them alone.
+    # The client library sets the following fields on the errors that it raises. The server does not use them.
     shard: int | None = None
-    """The shard concerned, if known."""
+    """The shard that the request was for, or None if that is unknown."""
     node: str = ""
-    """The address that was asked last; empty if none was."""
+    """The address of the node that the request was last sent to. Empty if it was never sent."""
     attempts: int = 0
-    """How often it was sent; 0: not even once."""
+    """The number of times that the client sent the request."""
     elapsed: float = 0.0
-    """Seconds from the call to this error."""
+    """The seconds from the start of the client's call to this error."""
 
     def __init__(self, message: str, *, metadata: dict[str, str] | None = None) -> None:
         super().__init__(message)
@@ -36,23 +42,27 @@ class RaftCacheError(Exception):
         self.metadata: dict[str, str] = metadata or {}
 
     def __reduce__(self) -> tuple[object, ...]:
-        """For copies and other processes. `Exception` would call the class with the message alone, and fail where its constructor
-        wants more: whoever waits for a worker process then waits for ever."""
+        """Lets the error be pickled and copied without a call of its constructor.
+
+        `Exception` would call the class with the message alone, which fails for subclasses with more parameters. A
+        process that waits for a worker's result would then hang.
+        """
         return _unpickle, (type(self), self.args), self.__dict__
 
 
 def _unpickle(cls: type[RaftCacheError], args: tuple[object, ...]) -> RaftCacheError:
+    """Recreates a pickled error of class `cls` without running its constructor."""
     return cls.__new__(cls, *args)
 
 
 RESPONSE_DROPPED = {"answer": "dropped"}
-"""Metadata of the unknown outcome of a request that another node carried out, and whose answer it dropped."""
+"""The metadata of an `OutcomeUnknown` error for a request that another node executed, but whose response it dropped."""
 
 # --- Bad input: refused before anything is proposed -------------------------------------------------------------
 
 
 class InvalidRequest(RaftCacheError):
-    """The request is wrong and can never succeed; the message says what to change."""
+    """The request is invalid and can never succeed. The message says what to change."""
 
     reason = "INVALID_REQUEST"
     definite = True
@@ -71,36 +81,38 @@ class ValueTooLarge(InvalidRequest):
 
 
 class BatchTooLarge(InvalidRequest):
-    """The batch has more operations or bytes than `limits.batch_operations_max` / `limits.batch_bytes_max`."""
+    """The batch exceeds `limits.batch_operations_max` or `limits.batch_bytes_max`."""
 
     reason = "BATCH_TOO_LARGE"
 
 
 class CrossSlot(InvalidRequest):
-    """The keys of a transaction do not share a slot: give them a common `{tag}`."""
+    """The keys of a transaction are in different slots. Give them a common hash tag, as in `{user1}.name`."""
 
     reason = "CROSS_SLOT"
 
 
 class UnsupportedVersion(RaftCacheError):
-    """A file, message or command was written by a newer release; the message names both versions."""
+    """A file, message or command comes from a release that this one cannot read. The message names both versions."""
 
     reason = "UNSUPPORTED_VERSION"
     definite = True
 
 
 class ConfigError(RaftCacheError):
-    """A setting or parameter is unknown or out of range; the message names it."""
+    """A setting or parameter is unknown or out of range. The message names it."""
 
     reason = "CONFIG"
     definite = True
 
 
-# --- Operating: refused before the proposal ---------------------------------------------------------------------
+# --- Operating errors: the request had no effect ----------------------------------------------------------------------
 
 
 class NotLeader(RaftCacheError):
-    """This replica does not lead its shard and proposed nothing. `metadata["leader_address"]` is the hint, if known."""
+    """The replica is not the leader of its shard, and proposed nothing. `metadata["leader_address"]` names the leader,
+    if it is known.
+    """
 
     reason = "NOT_LEADER"
     definite = True
@@ -108,7 +120,7 @@ class NotLeader(RaftCacheError):
 
 
 class WrongShard(RaftCacheError):
-    """The shard does not own the slot (any more). The caller's shard map is old; nothing was applied."""
+    """The shard does not own the key's slot, so the caller's shard map is out of date. Nothing was applied."""
 
     reason = "WRONG_SHARD"
     definite = True
@@ -116,7 +128,7 @@ class WrongShard(RaftCacheError):
 
 
 class Unavailable(RaftCacheError):
-    """The shard has no leader at the moment, or the node is stopping; the request had no effect."""
+    """The shard has no leader at the moment, or the node is stopping. The request had no effect."""
 
     reason = "UNAVAILABLE"
     definite = True
@@ -124,7 +136,7 @@ class Unavailable(RaftCacheError):
 
 
 class Overloaded(RaftCacheError):
-    """The node has too much to do; the message names the limit. The request had no effect."""
+    """The node has reached a limit on its load, which the message names. The request had no effect."""
 
     reason = "OVERLOADED"
     definite = True
@@ -132,16 +144,17 @@ class Overloaded(RaftCacheError):
 
 
 class DeadlineExpired(RaftCacheError):
-    """The deadline passed before the request was proposed; nothing was proposed."""
+    """The request's deadline passed on the node before it was proposed to the Raft log. It had no effect."""
 
     reason = "DEADLINE_EXPIRED"
     definite = True
 
 
 class SessionExpired(RaftCacheError):
-    """The session is unknown to the shard (expired, evicted or never opened).
+    """The shard does not know the client's session, which makes retried writes exactly-once. The session has expired,
+    was evicted, or was never opened.
 
-    Definite for a first attempt. For a retry, whether the *earlier* attempt was applied stays unknown.
+    This attempt had no effect. If it was a retry, it stays unknown whether an earlier attempt was applied.
     """
 
     reason = "SESSION_EXPIRED"
@@ -149,20 +162,24 @@ class SessionExpired(RaftCacheError):
 
 
 class SessionWindow(RaftCacheError):
-    """The sequence number is below `first_unacked`, or beyond the window; nothing was applied."""
+    """The sequence number of a write is outside the range that its client session accepts: below `first_unacked`, or
+    too far above it. Nothing was applied.
+    """
 
     reason = "SESSION_WINDOW"
     definite = True
 
 
 class Compacted(RaftCacheError):
-    """The changes after a watcher's position are no longer kept. List the keys again, then watch from this error's `position`."""
+    """The changes after a watcher's position are no longer kept. List the keys again, then watch from this error's
+    `position`.
+    """
 
     reason = "COMPACTED"
     definite = True
 
     position: str = ""
-    """Added by the client library."""
+    """The position from which a new watch can start. The client library sets it."""
 
 
 class LeaseExpired(RaftCacheError):
@@ -173,28 +190,34 @@ class LeaseExpired(RaftCacheError):
 
 
 class Fenced(RaftCacheError):
-    """The slot has seen a higher token of the `guard`'s lock: somebody else has taken the lock since. Nothing was changed."""
+    """The write's fencing token (`guard`) is outdated: the slot has seen a higher token of the same lock, so another
+    client has taken the lock since. Nothing was changed.
+    """
 
     reason = "FENCED"
     definite = True
 
 
 class PreconditionFailed(RaftCacheError):
-    """An administrative request was refused by a safety check; the message says why, with the failure tolerance."""
+    """A safety check refused an administrative request. The message says why, and how many failures the cluster
+    tolerates.
+    """
 
     reason = "PRECONDITION_FAILED"
     definite = True
 
 
 class NamespaceNotFound(RaftCacheError):
-    """The namespace does not exist, or was dropped; the request had no effect."""
+    """The namespace does not exist, or was dropped. The request had no effect."""
 
     reason = "NAMESPACE_NOT_FOUND"
     definite = True
 
 
 class QuotaExceeded(RaftCacheError):
-    """The write does not fit into its namespace, and had no effect; the message names the namespace and the limit."""
+    """The write would exceed the quota of its namespace, and had no effect. The message names the namespace and the
+    limit.
+    """
 
     reason = "QUOTA_EXCEEDED"
     definite = True
@@ -214,13 +237,13 @@ class PermissionDenied(RaftCacheError):
     definite = True
 
 
-# --- Operating: the outcome is unknown --------------------------------------------------------------------------
+# --- Operating errors: the outcome is unknown -------------------------------------------------------------------------
 
 
 class OutcomeUnknown(RaftCacheError):
-    """The command was proposed and its fate is not known: it may be applied later, or never.
+    """The write was proposed, and it is unknown whether it was applied. It may still be applied later, or never.
 
-    Retry only under a session, with the same sequence number.
+    A retry is safe only in a client session, with the same sequence number.
     """
 
     reason = "OUTCOME_UNKNOWN"
@@ -231,14 +254,14 @@ class OutcomeUnknown(RaftCacheError):
 
 
 class Corruption(RaftCacheError):
-    """Bytes on disk are not what was written; the message names the file, the offset and what to do."""
+    """Data on disk differs from what was written. The message names the file and the offset, and says what to do."""
 
     reason = "CORRUPTION"
     definite = False
 
 
 class StorageFull(RaftCacheError):
-    """The disk, the memory or the shard is full; the request had no effect."""
+    """The disk, the memory or the shard is full. The request had no effect."""
 
     reason = "STORAGE_FULL"
     definite = True
@@ -246,14 +269,18 @@ class StorageFull(RaftCacheError):
 
 
 class IdentityMismatch(RaftCacheError):
-    """A data directory, peer or message belongs to another cluster, node or incarnation; the message names both."""
+    """A data directory, peer or message belongs to another cluster, node or incarnation than expected. The message
+    names both.
+    """
 
     reason = "IDENTITY_MISMATCH"
     definite = True
 
 
 class ProtocolError(RaftCacheError):
-    """A peer sent bytes that are damaged or not our protocol; the connection is closed. The message says what is wrong."""
+    """A peer sent damaged bytes, or speaks another protocol. The connection is closed, and the message says what was
+    wrong.
+    """
 
     reason = "PROTOCOL"
     definite = False
@@ -267,7 +294,9 @@ class DataDirectoryInUse(RaftCacheError):
 
 
 def error_classes() -> dict[str, type[RaftCacheError]]:
-    """Every class of this file by its `reason`: what can come over a wire. Subclasses elsewhere never leave their process."""
+    """Returns the error classes that can be sent over the network, by `reason`. These are the classes of this module;
+    subclasses defined elsewhere never leave their process.
+    """
     found: dict[str, type[RaftCacheError]] = {}
     pending: list[type[RaftCacheError]] = [RaftCacheError]
     while pending:
@@ -279,5 +308,7 @@ def error_classes() -> dict[str, type[RaftCacheError]]:
 
 
 def error_from_reason(reason: str, message: str, metadata: dict[str, str] | None = None) -> RaftCacheError:
-    """The error that `reason` names, as it came over a wire; an unknown reason is the indefinite root class."""
+    """Rebuilds an error that was received over the network. An unknown `reason` gives a plain `RaftCacheError`, which
+    is indefinite.
+    """
     return error_classes().get(reason, RaftCacheError)(message, metadata=metadata)

@@ -1,35 +1,38 @@
-"""The feature level: one number that says what every node of a cluster understands.
+"""The feature level: one number that says which formats and features every node of a cluster understands.
 
-Replicas stay equal only if all of them apply the same log in the same way, also while a rolling upgrade mixes two releases.
-So a release writes nothing that its predecessor cannot read (to the log, to records, to the directory or to another node)
-until the cluster has the level that allows it:
+Replicas stay equal only if all of them apply the same log in the same way, also while a rolling upgrade mixes two
+releases. So a release writes nothing that its predecessor cannot read (to the log, to records, to the cluster metadata
+or to another node) until the cluster has the level that allows it:
 
     if engine.feature_level >= MY_FEATURE: ...
 
-There is one level so far. Until release 1.0.0 a format may also change without a new level. Such a change raises
-`storage.data_directory.DATA_FORMAT` or the version of the peer protocol, and the data moves by backup and restore.
+There is one level so far, and the tests make up a second. Until release 1.0.0 a format may also change without a new
+level. Such a change raises `DATA_FORMAT` or the version of the peer protocol, and the data moves by backup and restore.
 
 Rules:
-- The level is stored in the directory. A new cluster begins with the level that all of its first nodes know. An operator raises
-  it with `raftcache upgrade` when all nodes run the new release. It never falls.
-- Code that proposes, sends or stores something new compares the level first. Code that applies, receives or reads never does:
-  an entry says itself what it means, so replicas agree even if one has not heard of the new level yet.
+- The level is stored in the cluster metadata. A new cluster begins with the level that all of its first nodes know. An
+  operator raises it with `raftcache upgrade` when all nodes run the new release. It never falls.
+- Code that proposes, sends or stores something new checks the level first. Code that applies, receives or reads never
+  does: an entry describes itself, so replicas agree even if one has not heard of the new level yet.
 - A release adds one level at most, and each of its features gets a constant here.
 
 No node is left behind:
-- `ClusterAdmin.raise_feature_level` needs an answer from every node, because a node that is down may come back with any
-  release. Each node first records durably that no release below the new level may start on its data directory
-  (`DataDirectory.require_level`). Only then the level is raised, by a compare-and-swap that fails if a node has joined meanwhile.
-- An older release refuses to start on such a data directory, cannot join, and is refused by the handshake of the other nodes.
+- Raising the level needs a response from every node, because a node that is down may come back with any release. Each
+  node first records durably that no release below the new level may start on its data directory. Only then is the level
+  raised, by a compare-and-swap that fails if a node has joined meanwhile.
+- An older release refuses to start on such a data directory, cannot join, and fails the handshake with the other nodes.
 """
 
 from typing import Final
 
 BASE: Final = 1
-"""The first level, which every release knows."""
+"""The lowest feature level, which every release supports."""
 
 NEWEST: int = 1
-"""The newest level that this release knows. It is not `Final`, so that tests of the compiled build can make up a next level."""
+"""The highest feature level that this release supports. It is not `Final`, so that tests of the compiled build can make
+up a next level.
+"""
 FIRST_RELEASES: Final = {1: "0.4.0"}
-"""The oldest release that runs at each level. `raftcache upgrade` refuses nodes that are older than the release of `BASE`, so a
-release that changes a format puts its own number there."""
+"""The oldest release that can run at each feature level. `raftcache upgrade` refuses nodes that are older than the
+release of level `BASE`, so a release that changes a format puts its own number there.
+"""

@@ -1,7 +1,7 @@
-"""The pytest plugin: `raftcache_cluster`, a real cluster for the tests of programs that use raftcache.
+"""A pytest plugin. Its fixture `raftcache_cluster` gives a real cluster to the tests of programs that use raftcache.
 
-pytest loads this module wherever raftcache is installed, so it imports the client only when a test asks for the fixture. The
-cluster is one of `raftcache dev`, with a state directory of its own: the user's commands never find it.
+pytest loads this module wherever raftcache is installed, so it imports the client only when a test uses the fixture.
+`raftcache dev` runs the cluster, with a separate state directory so that the user's own commands never find it.
 """
 
 import json
@@ -15,18 +15,20 @@ import pytest
 import raftcache
 
 TIMEOUT_SECONDS = 60.0
-"""Timeout of the fixture's client: machines that run tests are busy."""
+"""The timeout of the fixture's client. It is long, because machines that run tests are busy."""
 _DEV = (sys.executable, "-m", "raftcache.cli", "dev")
 
 
 class LocalCluster:
-    """Node processes on free ports of this machine. Nodes are numbered from 1."""
+    """A test cluster whose nodes are processes on free ports of this machine. Nodes are numbered from 1."""
 
     def __init__(self, endpoints: str, environment: dict[str, str]) -> None:
         self.endpoints = endpoints
-        """For `Client`, `AsyncClient` or RAFTCACHE_ENDPOINTS."""
+        """The nodes' client addresses, separated by commas, as `Client`, `AsyncClient` and RAFTCACHE_ENDPOINTS take
+        them.
+        """
         self.client = raftcache.Client(endpoints, timeout=TIMEOUT_SECONDS)
-        """Open until the test ends."""
+        """A client of the test cluster, which stays open until the test ends."""
         self._environment = environment
         self._killed: set[int] = set()
 
@@ -43,7 +45,7 @@ class LocalCluster:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The shape of the cluster, in pytest's configuration file."""
+    """Registers the pytest settings for the number of nodes and shards of the test cluster."""
     parser.addini("raftcache_nodes", "Nodes of the raftcache_cluster fixture.", default="1")
     parser.addini("raftcache_shards", "Shards of the raftcache_cluster fixture.", default="2")
 
@@ -62,7 +64,9 @@ def raftcache_cluster(_raftcache_nodes: tuple[str, dict[str, str]]) -> Iterator[
 def _raftcache_nodes(
     pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[str, dict[str, str]]]:
-    """The endpoints, and the environment in which `raftcache dev` finds the cluster."""
+    """Runs `raftcache dev` for the whole test session. Yields the cluster's endpoints, and the environment variables
+    with which further `raftcache dev` commands find it.
+    """
     directory = tmp_path_factory.mktemp("raftcache")
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCACHE_")}
     environment |= {"XDG_STATE_HOME": str(directory), "TMPDIR": str(directory)}

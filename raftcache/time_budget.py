@@ -20,8 +20,9 @@ from collections.abc import Callable
 from raftcache.clock import NS_PER_MS, Clock
 
 TURN_BUDGET_NS = 10 * NS_PER_MS
-"""The time that one component may use in one turn. A node has about five such components, and each may overrun by one step. Together
-they stay below 100 ms, which is one Raft tick."""
+"""The time that one component may use in one event-loop iteration. A node has about five such components, and each may
+overrun by one step. Together they stay below 100 ms, which is one Raft tick.
+"""
 
 
 class TimeBudget:
@@ -107,7 +108,7 @@ class SharedBudget:
         self._budget = TimeBudget(clock, budget_ns)
         self._call_soon = call_soon
         self._running = False
-        """Whether the budget of the current turn has begun. If so, `_next_turn` is scheduled."""
+        """Whether the budget of the current event-loop iteration has started. If so, `_next_turn` is scheduled."""
         self._just_resumed = False
         """Whether the next call of `spent` is the first one of a caller that was just resumed."""
         self._waiting: deque[Callable[[], None]] = deque()
@@ -139,11 +140,15 @@ class SharedBudget:
             self._start_turn()
 
     def _start_turn(self) -> None:
+        """Starts the budget of the current event-loop iteration, and schedules `_next_turn` for the next one."""
         self._running = True
         self._budget.restart()
         self._call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
+        """Ends the budget of the previous event-loop iteration, and resumes deferred callers until the new budget is
+        spent.
+        """
         self._running = self._just_resumed = False
         if not self._waiting:
             return

@@ -1,1 +1,3 @@
-"""Prometheus' alerts and Grafana's dashboard, made from the table of metrics by `make docs`."""
+"""Prometheus' alerts (`alerts`) and Grafana's dashboard (`dashboard`), which `make docs` generates from the table of
+metrics.
+"""

@@ -15,7 +15,9 @@ from raftcache.telemetry.names import Metric
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """Fires when `condition` has held for so many `minutes`. `page`, in docs/operating, says what to do."""
+    """A Prometheus alert that fires when the PromQL `condition` has held for `minutes`. `page` names the runbook in
+    docs/operating.
+    """
 
     name: str
     summary: str
@@ -31,6 +33,7 @@ def _events(*events: str) -> str:
 
 
 def _in_the_last_hour(*events: str) -> str:
+    """Returns a PromQL condition that holds if a node has logged one of these events in the last hour."""
     # An increase misses what a node found before its first scrape.
     counter, young = _events(*events), "time() - process_start_time_seconds < 3600"
     return f"sum without (event) (increase({counter}[1h]) > 0 or ({counter} > 0 and ignoring (event) {young}))"
@@ -161,7 +164,7 @@ ALERTS = (
 
 
 def rules() -> str:
-    """The rule file."""
+    """Returns the text of Prometheus' rule file with all alerts."""
     head = "---\n# Made by `make docs` from alerts.py. How to use it: docs/operating/monitoring.md.\n"
     return head + "groups:\n  - name: raftcache\n    rules:\n" + "".join(map(_rule, ALERTS))
 

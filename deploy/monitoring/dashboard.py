@@ -13,7 +13,7 @@ _SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 _CHOSEN = '{job="$job", instance=~"$instance"}'
 _GRID_WIDTH = 24
 _SERIES_MAX = 20
-"""Of one panel at one moment, where a metric has a series for each shard or peer of each node."""
+"""The most series that one panel shows at a time, for metrics that have one for each shard or peer of each node."""
 
 _OVERVIEW = (
     names.RPC_HANDLED,
@@ -31,11 +31,11 @@ _ROWS = {
     "Network": ("peer",),
     "Nodes": ("",),
 }
-"""By the beginnings of names; the first row that fits takes a metric."""
+"""The dashboard's rows, each with the prefixes of its metrics' names. A metric goes into the first row that matches."""
 
 
 def dashboard() -> str:
-    """The file to import into Grafana."""
+    """Returns the dashboard as JSON, to import into Grafana."""
     figures = [
         _panel("stat", "Nodes up", f"count({names.BUILD_INFO.name}{_CHOSEN})"),
         _panel("stat", "Calls per second", f"sum({_rate(names.RPC_HANDLED.name)})"),
@@ -71,7 +71,7 @@ def dashboard() -> str:
 
 
 def _graph(metric: Metric) -> Panel:
-    """Gauges as they are, counters as rates, histograms as their p99."""
+    """Returns the panel of a metric. It shows a gauge as it is, a counter as a rate, and a histogram as its p99."""
     name, words = metric.name, metric.name.split("_")[1:]
     title = " ".join(word for word in words if word not in ("total", "seconds", "timestamp"))
     unit = "s" if "seconds" in words else "bytes" if "bytes" in words else "short"

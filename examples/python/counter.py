@@ -24,7 +24,7 @@ def main() -> None:
         print(f"{after - before} visits counted")
         assert after - before == VISITS
 
-        # Optimistic concurrency: write only what nobody has changed meanwhile.
+        # Optimistic concurrency: write only if nobody has changed the key meanwhile.
         rc.put("example/greeting", b"hello")
         entry = rc.get("example/greeting")
         assert entry is not None

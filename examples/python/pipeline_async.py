@@ -15,13 +15,13 @@ COUNT = 500
 async def main() -> None:
     endpoints = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1:7400"
     async with raftcache.AsyncClient(endpoints, timeout=30) as rc:
-        # Many writes under way at once, on one stream; each has its own result.
+        # Many writes are in flight on one stream, and each has its own result.
         async with rc.pipeline() as pipeline:
             futures = [await pipeline.put(f"example/item/{number:04}", b"%d" % number) for number in range(COUNT)]
         failed = [future for future in futures if future.exception() is not None]
         print(f"{COUNT - len(failed)} items written")
 
-        # All keys of a transaction lie in one slot: the part in braces decides which.
+        # All keys of a transaction must be in one slot. The part in braces decides the slot.
         await rc.batch([ops.put("{example/account}.a", b"100"), ops.put("{example/account}.b", b"0")])
         moved = await rc.txn(
             [when.value("{example/account}.a") == b"100"],

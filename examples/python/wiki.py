@@ -40,14 +40,18 @@ def paragraphs_of(entry: raftcache.Entry | None) -> list[dict[str, str]]:
 
 @cached(rc, key="wiki:html:{page}", ttl=3600, stale_ttl=60, negative_ttl=60)
 def render(page: str) -> str | None:
-    """Stands for expensive work: one copy of the wiki does it for all. None if there is no such page."""
+    """Renders a page as HTML, or returns None if it does not exist. It stands for expensive work, which one copy of the
+    wiki does for all.
+    """
     entry = rc.get(f"wiki:page:{page}")
     lines = [f"<p>{html.escape(each['text'])} ({html.escape(each['by'])})</p>\n" for each in paragraphs_of(entry)]
     return f"{''.join(lines)}<footer>rendered {datetime.now(UTC)}</footer>" if lines else None
 
 
 def add_paragraph(page: str, *, text: str, user: str) -> None:
-    """Editors take turns. The read shows the guard too: from then on, an earlier editor who stalled can write no more."""
+    """Appends a paragraph to a page under the page's lock. The read carries the fencing token, too, so that an earlier
+    editor who stalled can no longer write.
+    """
     key = f"wiki:page:{page}"
     with rc.lock(key, ttl=30, wait=60) as lock:
         (entry,) = rc.txn(then=[ops.get(key)], guard=lock.guard).results
@@ -56,7 +60,9 @@ def add_paragraph(page: str, *, text: str, user: str) -> None:
 
 
 def seconds_to_wait(user: str) -> int:
-    """Counts an edit; 0 if the user may make it."""
+    """Counts an edit against the user's rate limit. Returns 0 if it is allowed, and otherwise the seconds until the
+    limit resets.
+    """
     try:
         rc.incr(f"wiki:edits:{user}", maximum=EDITS_PER_HOUR, ttl=3600)
     except raftcache.ConditionFailed as refusal:
@@ -65,7 +71,7 @@ def seconds_to_wait(user: str) -> int:
 
 
 class Wiki(BaseHTTPRequestHandler):
-    """One request."""
+    """The handler of one HTTP request to the wiki."""
 
     def handle(self) -> None:
         try:
@@ -104,13 +110,15 @@ class Wiki(BaseHTTPRequestHandler):
             self.answer(HTTPStatus.OK)
 
     def log_in(self, user: str) -> None:
-        """Each read of the session begins its TTL anew."""
+        """Creates a session and sets its cookie. The TTL is sliding, so each read of the session restarts it."""
         token = secrets.token_urlsafe()
         rc.put(f"wiki:session:{token}", user.encode(), ttl=SESSION_TTL, sliding=True)
         self.answer(HTTPStatus.OK, headers={"Set-Cookie": f"session={token}; HttpOnly; SameSite=Strict"})
 
     def stream_changes(self) -> None:
-        """The names of pages as they are edited, through any copy. A comment now and then finds out whether the reader is gone."""
+        """Streams the names of pages as any copy of the wiki edits them. A periodic comment detects a reader that has
+        disconnected.
+        """
         with rc.watch(prefix="wiki:page:") as watch, suppress(ConnectionError, raftcache.RaftCacheError):
             self.answer(HTTPStatus.OK, ": watching\n", {"Content-Type": "text/event-stream"})
             while True:

@@ -1,26 +1,32 @@
 """The Python client: routing, retries and exactly-once writes over gRPC.
 
-    caller ──► Client | AsyncClient                 methods: said once, in `ops` and `calls`; written out in `methods`
-                  │ a flow
+    caller ──► Client | AsyncClient        the methods
+                  │ a flow: a generator that makes every decision of a call, without I/O
                   ▼
-               flows, batch                         every decision: sans-IO, one copy for both
-                  │ steps: ClientCall, Together, Pause, WaitFor
-                  ▼
-               sync_driver | async_driver           a thread or a task that waits
+               SyncDriver | AsyncDriver    run the flow's steps in the caller's thread | task
                   │ calls
                   ▼
-               blocking_transport | async_transport bytes, in the caller's thread | on its event loop
-                  │
-                  ▼
-               blocking_pool | http2_channel        connections, which share `connection_state`, `stream_state` and `reconnect`
+               transport                   connections to the nodes
 
-`grpcio_transport` takes the place of the last two rows where gRPC's library is asked for. Pipelines (`pipelines`, `pipeline_state`)
-and watches (`watch`, `watch_stream`) each have a stream on the same connections.
+- `sync_client`: `Client`, for threads.
+- `async_client`: `AsyncClient`, for asyncio.
+- `methods`: the methods of both clients and both pipelines, generated from `model.ops` and `flows.calls`.
+- `sync_driver`: runs flows in a thread.
+- `async_driver`: runs flows in an asyncio task.
+- `pipelines`: `Pipeline` and `AsyncPipeline`, which send many operations on one stream.
+- `watch`: `Watch` and `AsyncWatch`, which yield the changes of keys.
+- `watch_stream`: the stream behind a watch, which reconnects and resumes.
+- `lock_contexts`: the `with` blocks and decorators of leases, locks and elections.
+- `caching`: the `@cached` decorator, built on both clients.
+- `transport`: connections, over the client's own HTTP/2 or over grpcio.
+- `flows`: routing, retries, sessions, batches and leases, written once for both clients.
+- `model`: operations, conditions, results, errors and options.
 
 Rules of this package:
-- it imports protobuf and googleapis-common-protos, grpcio where it is used, and nothing of the server;
-- a flow decides and never waits; a driver waits and never decides; a transport says what became of a call, and how certainly;
-- an outcome that is not known is reported as unknown (`AmbiguousResult`), never as a failure and never as a success.
+- it imports protobuf and googleapis-common-protos, grpcio only if that transport is chosen, and nothing of the server;
+- a flow decides and never waits. A driver waits and never decides. A transport reports the outcome of a call, and
+  whether the node can have received it;
+- a write whose outcome is unknown raises `AmbiguousResult`. It is never reported as a failure or as a success.
 """
 
 from typing import TYPE_CHECKING
@@ -49,7 +55,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """The same objects as `raftcache` has, and as late: a module of this package costs nobody the others."""
+    """Returns an exported name from `raftcache`, imported on first use so that importing one module of this package
+    does not load the others.
+    """
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     import raftcache

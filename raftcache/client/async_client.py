@@ -1,4 +1,4 @@
-"""`raftcache.AsyncClient`: how its methods (`methods.AsyncMethods`) are run on an event loop, or on one after the other."""
+"""`raftcache.AsyncClient`, the client for asyncio. Most of its methods are generated, in `methods.AsyncMethods`."""
 
 import asyncio
 import os
@@ -15,25 +15,27 @@ from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, Co
 from raftcache.client.model.results import EventKind
 
 if TYPE_CHECKING:
-    # As in `sync_client`.
+    # Imported on first use, so that a short command does not pay for them.
     from raftcache.client.flows.leases import Lease, Lock
     from raftcache.client.lock_contexts import AsyncElection, AsyncLeaseContext
     from raftcache.client.pipelines import AsyncPipeline
     from raftcache.client.watch import AsyncWatch
 
 _ABANDONED_DRIVERS: list[AsyncDriver] = []
-"""Drivers of loops that have ended, and of a process that this one was forked from: never used again, and never let go of,
-because to close their connections would need their loop, or would be done with the parent's sockets."""
+"""The drivers of event loops that have ended, and of the parent process after a fork. They are kept from the garbage
+collector, because closing their connections would need their loop, or would use the parent's sockets.
+"""
 
 
 class AsyncClient(AsyncMethods, ConfiguredClient):
-    """A client of a raftcache cluster, for one event loop at a time: as `Client`, with methods to await.
+    """A client of a raftcache cluster for asyncio. It has the methods of `Client`, to be awaited, and serves one event
+    loop at a time.
 
         async with raftcache.AsyncClient("n1:7400,n2:7400,n3:7400") as rc:
             await rc.put("user:42", b"ada")
             print((await rc.get("user:42")).value)
 
-    Safe with many tasks and after a fork. A write whose task is cancelled may have been applied.
+    It is safe with many tasks and after a fork. A write whose task is cancelled may have been applied.
     """
 
     _driver: AsyncDriver | None = None
@@ -51,10 +53,11 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         kinds: Iterable[EventKind] = (),
         timeout: float | None = None,
     ) -> "AsyncWatch":
-        """The changes of a key, a prefix or the range `[start, end)`, for use in an `async with` block: see `AsyncWatch`.
+        """Returns an `AsyncWatch` of the changes of a key, a prefix or the range `[start, end)`, for an `async with`
+        block.
 
-        It begins now, or after the `position` of an earlier watch. `previous` adds what was stored before; `kinds` selects events.
-        `timeout` is how long it looks for a node that serves it, each time that it has to.
+        It begins now, or after the `position` of an earlier watch. `previous` adds the previous entry to each event,
+        and `kinds` selects types of events. `timeout` limits each search for a node that serves the watch.
         """
         from raftcache.client.watch import AsyncWatch, watch_request
 
@@ -62,7 +65,9 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         return AsyncWatch(self._current_driver(), create, self._options.resolve_timeout(timeout))
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "AsyncPipeline":
-        """A stream of operations, for use in an `async with` block: see `AsyncPipeline`. `timeout` is each operation's."""
+        """Returns an `AsyncPipeline`, which keeps up to `window` operations in flight, for an `async with` block.
+        `timeout` applies to each operation.
+        """
         from raftcache.client.pipelines import AsyncPipeline
 
         return AsyncPipeline(
@@ -72,7 +77,9 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
     def lease(
         self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL
     ) -> "AsyncLeaseContext[Lease[asyncio.Event]]":
-        """See `Client.lease`; for `async with`."""
+        """Returns a context manager for `async with` that grants a lease in the slot of `key`, keeps it alive, and
+        revokes it at the end. See `Client.lease`.
+        """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
 
@@ -86,7 +93,9 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         wait: float | None = None,
         value: str | bytes = b"",
     ) -> "AsyncLeaseContext[Lock[asyncio.Event]]":
-        """See `Client.lock`; for `async with`."""
+        """Returns a context manager and decorator that holds a distributed lock during an `async with` block or a
+        coroutine. See `Client.lock`.
+        """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
 
@@ -95,13 +104,15 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         )
 
     def election(self, name: str | bytes) -> "AsyncElection":
-        """An election, to campaign in or to observe: see `Election`."""
+        """Returns the leader election of this name, to campaign in or to observe. See `Election`."""
         from raftcache.client.lock_contexts import AsyncElection
 
         return AsyncElection(self._current_driver, name)
 
     async def close(self) -> None:
-        """Ends what is in flight and closes the connections. May be called again; everything else then raises `ClientClosed`."""
+        """Ends the calls in flight and closes the connections. It may be called again; all other methods then raise
+        `ClientClosed`.
+        """
         self._closed = True
         driver = self._driver
         if driver is not None and driver.process_id == os.getpid() and driver.loop is asyncio.get_running_loop():
@@ -116,12 +127,18 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
         await self.close()
 
     def _current_driver(self) -> AsyncDriver:
+        """Returns the driver for the running event loop and this process, and creates it if necessary."""
         driver, loop = self._driver, asyncio.get_running_loop()
         if driver is None or driver.loop is not loop or driver.process_id != os.getpid():
             driver = self._driver = self._replace_driver(driver, loop)
         return driver
 
     def _replace_driver(self, driver: AsyncDriver | None, loop: asyncio.AbstractEventLoop) -> AsyncDriver:
+        """Creates the driver for `loop` in this process, in place of `driver`, which is None or belongs to another loop
+        or the parent process.
+
+        Raises: `ClientClosed`; `RuntimeError` if the other loop is still running.
+        """
         if self._closed:
             raise ClientClosed("the client is closed")
         if driver is not None:

@@ -1,6 +1,5 @@
-"""Does what flows ask for, in the caller's task. Decides nothing; how calls are made is its transport's.
-
-One `AsyncDriver` belongs to one process and one loop.
+"""Performs the steps of flows (see `flows.steps`) in the caller's asyncio task. It decides nothing, and its transport
+makes the calls.
 """
 
 import asyncio
@@ -30,7 +29,9 @@ T = TypeVar("T")
 
 
 class AsyncDriver:
-    """Runs flows in the caller's task."""
+    """Runs flows, the generators that hold the client's logic, by performing their I/O steps in the caller's task. It
+    belongs to one process and one event loop.
+    """
 
     def __init__(self, options: ClientOptions, loop: asyncio.AbstractEventLoop, cluster: str = "") -> None:
         self.core = new_core(options, asyncio.Event, cluster)
@@ -39,7 +40,9 @@ class AsyncDriver:
         self.transport = _transport_class(options)(options, loop)
 
     async def run(self, flow: Flow[T]) -> T:
-        """Runs a flow to its end. Raises what it raises. Cancelling it leaves the outcome of a write unknown."""
+        """Performs the steps of a flow until it ends, and returns its result or raises its error. Cancelling it leaves
+        the outcome of a write unknown.
+        """
         answer: Any = None
         call = self.transport.call
         try:
@@ -57,11 +60,13 @@ class AsyncDriver:
     def run_operation(
         self, operation: Operation[T], timeout: float | None, consistency: str | None = None
     ) -> Coroutine[Any, Any, T]:
-        """Runs one operation, when awaited. Raises: `RaftCacheError`."""
+        """Returns a coroutine that sends one operation with retries and gives its result. Raises: `RaftCacheError`."""
         return self.run(run_operation(self.core, operation, timeout, consistency))
 
     async def close(self) -> None:
-        """Says goodbye and closes every connection; calls in flight end. May be called again."""
+        """Closes the idle write sessions and all connections, which ends the calls in flight. It may be called
+        again.
+        """
         core = self.core
         if not core.closed and core.sessions is not None:
             await self.run(close_sessions(core, core.sessions.idle()))
@@ -69,6 +74,7 @@ class AsyncDriver:
         await self.transport.close()
 
     async def _run_step(self, step: ClientCall | ParallelCalls | Pause | WaitFor) -> Any:
+        """Performs one step of a flow, and returns its result: the outcomes of calls, or None after a wait."""
         match step:
             case ClientCall():
                 return await self._call(step)
@@ -91,7 +97,7 @@ class AsyncDriver:
     async def _call(self, call: ClientCall) -> Any:
         """Makes a call and returns its response or `CallFailure`.
 
-        While the call is slow, its `recheck` runs concurrently and may end the call as overdue.
+        While the call is slow, its `recheck` runs concurrently and may end the call as timed out.
         """
         if call.recheck is None:
             return await self.transport.call(call)
@@ -109,6 +115,10 @@ class AsyncDriver:
                 checker.cancel()
 
     def _start_checker(self, call: ClientCall, scope: asyncio.Timeout, checkers: "list[asyncio.Task[None]]") -> None:
+        """Starts a task that runs the `recheck` of a slow call periodically, and expires the call's timeout `scope`
+        when that returns False. The task is appended to `checkers`.
+        """
+
         async def check() -> None:
             assert call.recheck is not None
             with suppress(ClientClosed):

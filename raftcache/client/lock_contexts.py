@@ -1,7 +1,9 @@
-"""The `with` blocks and decorators of leases, locks and elections. `leases` decides; a thread or a task here runs its renewals.
+"""The `with` blocks and decorators of leases, locks and elections. `flows.leases` has the logic; a thread or task here
+runs the renewals.
 
-`Client.lock` and its relatives return a `LeaseContext`, which only describes what to ask for. Each `with` block and each call of a
-decorated function makes a `Lease` of its own, so one context may be used any number of times, by any threads or tasks at once.
+`Client.lock` and its relatives return a `LeaseContext`, which only describes what to acquire. Each `with` block and
+each call of a decorated function makes a `Lease` of its own, so one context may be used any number of times, by any
+threads or tasks at once.
 """
 
 import asyncio
@@ -39,14 +41,18 @@ T = TypeVar("T")
 Held = TypeVar("Held", bound=Lease[Any])
 
 LINGER_SECONDS = 1.0
-"""Many times what a write takes, and all that an outage adds to a cancellation."""
+"""How long a cancelled task still waits for the response to its lock or lease request, so that it can revoke the grant.
+It is many times what a write takes, and the most that an outage delays a cancellation.
+"""
 
 _HELD_LOCKS: ContextVar[tuple[tuple[object, Lock[Any]], ...]] = ContextVar("raftcache_held_locks", default=())
 """The locks that were acquired in this context, each with its thread or task. Some may have been released since."""
 
 
 class _MisuseGuard:
-    """Explains the mistake of using a context in place of the lock or lease that its `with` block gives."""
+    """A base class that gives a helpful error when a user mistakes a context manager for the lock or lease that its
+    `with` block yields.
+    """
 
     _STATEMENT = "with"
 
@@ -63,10 +69,11 @@ class _MisuseGuard:
 
 
 class LeaseContext(_MisuseGuard, Generic[Held]):
-    """What `Client.lease`, `Client.lock` and `Election.campaign` return: a context manager that is also a decorator.
+    """The context manager and decorator that `Client.lease`, `Client.lock` and `Election.campaign` return.
 
-    Each `with` block, and each call of a decorated function, acquires a lease or lock of its own. Threads may share the object.
-    A decorated function cannot see `lost`, so its call raises `LockLost` or `LeaseExpired` at the end if it lost what it held.
+    Each `with` block, and each call of a decorated function, acquires a lease or lock of its own. Threads may share the
+    object. A decorated function cannot see `lost`, so its call raises `LockLost` or `LeaseExpired` at the end if it
+    lost what it held.
     """
 
     def __init__(
@@ -270,7 +277,9 @@ def _check_decorated(function: Callable[..., Any], *, is_async: bool) -> None:
 
 
 async def _request_grant(driver: AsyncDriver, held: Lease[Any]) -> None:
-    """A cancelled task lingers for the answer: a claim that nobody knows of blocks its lock for a whole TTL."""
+    """Requests a lease or lock. If the task is cancelled, it waits up to `LINGER_SECONDS` for the response, because a
+    grant that nobody revokes blocks the lock for a whole TTL.
+    """
     asking = driver.loop.create_task(driver.run(held.grant_flow()), name="raftcache-grant")
     try:
         await asyncio.wait([asking])
@@ -282,7 +291,9 @@ async def _request_grant(driver: AsyncDriver, held: Lease[Any]) -> None:
 
 
 class Election:
-    """Chooses one leader among candidates: what `Client.election` gives. It is the lock of the same name."""
+    """A leader election among clients, as `Client.election` returns it. The leader is the holder of the lock of the
+    same name.
+    """
 
     def __init__(self, get_driver: Callable[[], SyncDriver], name: str | bytes) -> None:
         self._get_driver = get_driver
@@ -299,14 +310,15 @@ class Election:
         return LeaseContext(self._get_driver, lock_factory(self._name, ttl, wait, value))
 
     def leader(self) -> Holder | None:
-        """Who leads now."""
+        """Returns the current leader, or None if there is none."""
         driver = self._get_driver()
         return driver.run(lock_holder(driver.core, self._name))
 
     def observe(self) -> Iterator[Holder | None]:
-        """Who leads now, and after each change; None: nobody. A leader that comes and goes between two looks is left out.
+        """Yields the current leader, and then the new one after each change; None means no leader. A leader that comes
+        and goes between two polls is left out.
 
-        Raises: `DeadlineExceeded` if the cluster does not answer for the client's timeout.
+        Raises: `DeadlineExceeded` if the cluster does not respond within the client's timeout.
         """
         driver, leader = self._get_driver(), self.leader()
         while True:
@@ -315,7 +327,9 @@ class Election:
 
 
 class AsyncElection:
-    """As `Election`, for `async with`, `await` and `async for`."""
+    """A leader election among clients, for asyncio. It has the methods of `Election`, for `async with`, `await` and
+    `async for`.
+    """
 
     def __init__(self, get_driver: Callable[[], AsyncDriver], name: str | bytes) -> None:
         self._get_driver = get_driver
@@ -324,16 +338,20 @@ class AsyncElection:
     def campaign(
         self, value: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL, wait: float | None = None
     ) -> AsyncLeaseContext[Lock[asyncio.Event]]:
-        """See `Election.campaign`."""
+        """Returns a context manager for `async with` that waits until the caller is elected, and resigns at the end.
+        See `Election.campaign`.
+        """
         return AsyncLeaseContext(self._get_driver, lock_factory(self._name, ttl, wait, value))
 
     async def leader(self) -> Holder | None:
-        """See `Election.leader`."""
+        """Returns the current leader, or None if there is none."""
         driver = self._get_driver()
         return await driver.run(lock_holder(driver.core, self._name))
 
     async def observe(self) -> AsyncIterator[Holder | None]:
-        """See `Election.observe`."""
+        """Yields the current leader, and then the new one after each change; None means no leader. See
+        `Election.observe`.
+        """
         driver, leader = self._get_driver(), await self.leader()
         while True:
             yield leader

@@ -1,9 +1,11 @@
-"""`raftcache.Pipeline` and `raftcache.AsyncPipeline`: one stream each, with a thread or task that writes and one that reads.
+"""`raftcache.Pipeline` and `raftcache.AsyncPipeline`. Each has one stream, with a thread or task that writes and one
+that reads.
 
     caller ─► enqueue ─► PipelineState ─► requests ─► stream
     caller ◄─ futures ◄─ PipelineState ◄─ responses ◄─┘
 
-A `Pipeline`'s futures are settled by its reading thread, outside of all locks, because their callbacks may block, or use the client.
+The reading thread of a `Pipeline` completes the futures outside of all locks, because their callbacks may block, or use
+the client.
 """
 
 import asyncio
@@ -36,17 +38,19 @@ _ALREADY_OPEN = "the pipeline is already open: share it inside one block, or cal
 
 
 class Pipeline(PipelineMethods):
-    """Many operations in flight at once on one stream; made by `Client.pipeline`.
+    """Keeps many operations in flight on one stream. `Client.pipeline` creates it.
 
         with rc.pipeline() as p:
             put, get = p.put("a", b"1"), p.get("a")
         print(get.result())
 
-    Each method enqueues an operation and returns a future of what the client's method of that name would return or raise. It
-    waits while `window` operations are unanswered. Operations on one key take effect in the order in which they were enqueued.
+    Each method enqueues an operation, and returns a future of what the client's method of that name would return or
+    raise. It blocks while `window` operations await their response. Operations on one key take effect in the order in
+    which they were enqueued.
 
-    Nothing is repeated: when the stream breaks, writes without an answer fail with `AmbiguousResult`. Leaving the block waits
-    for all answers; leaving it by an exception does not. Safe with threads. Entering it while it is open raises `RuntimeError`.
+    Nothing is retried: when the stream breaks, writes without a response fail with `AmbiguousResult`. Leaving the block
+    waits for all responses, unless an exception ends it. A pipeline is thread-safe. Entering it while it is open raises
+    `RuntimeError`.
     """
 
     def __init__(self, driver: SyncDriver, timeout: float, window: int) -> None:
@@ -55,12 +59,14 @@ class Pipeline(PipelineMethods):
         self._window = window
         lock = threading.RLock()
         self._changed = threading.Condition(lock)
-        """Guards the state; notified when there may be room."""
+        """Guards the pipeline's state. It is notified when operations have completed, so that the window may have
+        space.
+        """
         self._work_available = threading.Condition(lock)
         """Notified when there is something to send, or the pipeline is finished."""
         self._state: PipelineState[Future[Any]] | None = None
         self._in_block = threading.Lock()
-        """Held from the start of a `with` block to its end."""
+        """A lock that is held from the start of a `with` block to its end, to detect a second entry."""
 
     def __enter__(self) -> Self:
         if not self._in_block.acquire(blocking=False):
@@ -81,7 +87,8 @@ class Pipeline(PipelineMethods):
             self._in_block.release()
 
     def _open(self) -> None:
-        # A stream to a node that is not there would fail at the first operation. This one answered just now.
+        """Opens the pipeline's stream to a node that responds, and starts the writing and the reading thread."""
+        # A stream to a dead node would fail at the first operation, so use the node that responds to a ping.
         core = self._driver.core
         endpoint = self._driver.run(ping(core, timeout=self._timeout)).address
         self._stream = self._driver.open_stream(endpoint, PIPELINE)
@@ -92,6 +99,7 @@ class Pipeline(PipelineMethods):
         self._reader.start()
 
     def _close(self, *, wait: bool) -> None:
+        """Ends the pipeline's stream and joins its threads. With `wait`, all enqueued operations complete first."""
         state = self._state
         assert state is not None
         if self._driver.process_id != os.getpid():
@@ -103,7 +111,7 @@ class Pipeline(PipelineMethods):
                 while wait and not state.finished():
                     self._changed.wait()
             if wait:
-                self._reader.join(GRACE_SECONDS)  # for the node to end the stream as well
+                self._reader.join(GRACE_SECONDS)  # Lets the node end the stream as well.
         finally:
             self._stream.cancel("the pipeline was ended")
             self._reader.join()
@@ -123,7 +131,7 @@ class Pipeline(PipelineMethods):
         return future
 
     def _write(self, state: "PipelineState[Future[Any]]") -> None:
-        """Sends the pipeline's requests from the writing thread, and ends the stream when all are answered."""
+        """Sends the pipeline's requests from the writing thread, and ends the stream when all have their responses."""
         while True:
             with self._work_available:
                 while (request := state.next_request()) is None and not state.finished():
@@ -153,6 +161,9 @@ class Pipeline(PipelineMethods):
             self._settle(state, settled)
 
     def _next_response(self, state: "PipelineState[Future[Any]]") -> PipelineResponse | None:
+        """Blocks until the next response arrives and returns it, or None if the stream has ended. It cancels the stream
+        if a response is overdue.
+        """
         while True:
             with self._changed:
                 seconds = state.expires_in()
@@ -163,6 +174,9 @@ class Pipeline(PipelineMethods):
                     self._stream.cancel("no answer in time")
 
     def _settle(self, state: "PipelineState[Future[Any]]", settled: "list[OperationOutcome[Future[Any]]]") -> None:
+        """Completes the futures of finished operations, and then wakes the callers that wait for space in the
+        window.
+        """
         for one in settled:
             one.apply()
         with self._changed:
@@ -173,13 +187,13 @@ class Pipeline(PipelineMethods):
 
 
 class AsyncPipeline(AsyncPipelineMethods):
-    """Many operations in flight at once on one stream; made by `AsyncClient.pipeline`.
+    """Keeps many operations in flight on one stream, for asyncio. `AsyncClient.pipeline` creates it.
 
         async with rc.pipeline() as p:
             put, get = await p.put("a", b"1"), await p.get("a")
         print(await get)
 
-    As `Pipeline`. The methods are awaited for their place in the window, and return a future.
+    It works as `Pipeline` does. Awaiting a method waits for space in the window, and gives a future of the result.
     """
 
     def __init__(self, driver: AsyncDriver, timeout: float, window: int) -> None:
@@ -188,7 +202,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._window = window
         self._pump: _StreamPump[asyncio.Future[Any]] | None = None
         self._window_freed = asyncio.Event()
-        """Set by every answer: there may be room."""
+        """An event that every response sets, to wake the callers that wait for space in the window."""
         self._in_block = False
 
     async def __aenter__(self) -> Self:
@@ -211,7 +225,8 @@ class AsyncPipeline(AsyncPipelineMethods):
             self._in_block = False
 
     async def _open(self) -> None:
-        # As in `Pipeline`.
+        """Opens the pipeline's stream to a node that responds, and starts the writing and the reading task."""
+        # A stream to a dead node would fail at the first operation, so use the node that responds to a ping.
         endpoint = (await self._driver.run(ping(self._driver.core, timeout=self._timeout))).address
         core = self._driver.core
         self._stream = stream = await self._driver.transport.open_stream(endpoint, PIPELINE, core.routes.cluster)
@@ -225,12 +240,13 @@ class AsyncPipeline(AsyncPipelineMethods):
         reading.add_done_callback(pump.finish)
 
     async def _close(self, *, wait: bool) -> None:
+        """Ends the pipeline's stream and waits for its tasks. With `wait`, all enqueued operations complete first."""
         assert self._pump is not None
         self._pump.state.closing = True
         self._pump.work_available.set()
         if not wait:
             self._stream.cancel("the pipeline was ended")
-        # The body's exception is not the group's: it would come out wrapped.
+        # The block's exception is kept from the task group, which would wrap it in an `ExceptionGroup`.
         await self._tasks.__aexit__(None, None, None)
         _avoid_endpoint_if_failing(self._driver.core, self._pump.state)
 
@@ -247,6 +263,7 @@ class AsyncPipeline(AsyncPipelineMethods):
         return future
 
     def _on_settled(self, settled: list[OperationOutcome[asyncio.Future[Any]]]) -> None:
+        """Completes the futures of finished operations, and wakes the callers that wait for space in the window."""
         assert self._pump is not None
         for one in settled:
             one.apply()
@@ -259,7 +276,7 @@ class AsyncPipeline(AsyncPipelineMethods):
 def _avoid_endpoint_if_failing(core: ClientCore, state: PipelineState[Any]) -> None:
     """Makes the next pipeline use another endpoint if this pipeline ended with failures.
 
-    A node that is cut off from the cluster still answers the ping by which a pipeline picks its endpoint.
+    A node that is cut off from the cluster still responds to the ping by which a pipeline picks its endpoint.
     """
     if state.failing:
         core.routes.on_not_leader(NO_SHARD, state.endpoint, "")
@@ -272,12 +289,12 @@ class _StreamPump(Generic[F]):
         self.state = state
         self._on_settled = on_settled
         self.work_available = asyncio.Event()
-        """There is something to send, or the end."""
+        """An event that wakes the writing task when there is something to send, or the pipeline is finished."""
         self._failure: CallFailure | None = response_lost(state.endpoint, "the pipeline was ended")
-        """Why there are no more answers; None: the node ended the stream well."""
+        """Why the stream ended, or None if the node ended it normally."""
 
     async def read(self, stream: PipelineStream) -> None:
-        """Receives answers until the stream ends."""
+        """Receives the pipeline's responses and completes their operations, until the stream ends."""
         try:
             while (response := await stream.read()) is not None:
                 self._on_settled(self.state.on_response(response))
@@ -286,11 +303,15 @@ class _StreamPump(Generic[F]):
             stream.cancel("the pipeline was ended")
 
     def finish(self, _: object) -> None:
-        """There will be no more answers: `read` is over, or was cancelled before it began."""
+        """Fails all unfinished operations. It is the done-callback of the reading task, so it also runs if that was
+        cancelled before it began.
+        """
         self._on_settled(self.state.on_end(self._failure))
 
     async def write(self, stream: PipelineStream) -> None:
-        """Sends requests; ends the stream when everything is answered, or an answer is overdue."""
+        """Sends the pipeline's requests. It ends the stream when all have their responses, and cancels it if a response
+        is overdue.
+        """
         state = self.state
         with suppress(TimeoutError):
             while not state.finished():
@@ -307,7 +328,9 @@ class _StreamPump(Generic[F]):
         stream.cancel("no answer in time")
 
     async def _wait_for_work(self) -> None:
-        """Raises: `TimeoutError` if an answer is overdue."""
+        """Waits until the pipeline has something to send or is finished. Raises: `TimeoutError` if a response is
+        overdue.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(self.state.expires_in()):
                 await self.work_available.wait()

@@ -1,4 +1,4 @@
-"""`raftcache.Client`: how its methods (`methods.SyncMethods`) are run in programs with threads, and after a fork."""
+"""`raftcache.Client`, the client for threads. Most of its methods are generated, in `methods.SyncMethods`."""
 
 import os
 import threading
@@ -16,7 +16,7 @@ from raftcache.client.sync_driver import SyncDriver, SyncTransport
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 
 if TYPE_CHECKING:
-    # Imported by who uses it: a command of one key does not pay for it.
+    # Imported on first use, so that a short command does not pay for them.
     from raftcache.client.flows.leases import Lease, Lock
     from raftcache.client.lock_contexts import Election, LeaseContext
     from raftcache.client.pipelines import Pipeline
@@ -25,20 +25,21 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _INHERITED_DRIVERS: list[SyncDriver] = []
-"""Drivers of a process that this one was forked from: never used again, and never let go of, because to close their
-connections would be to do it with the parent's sockets."""
+"""The drivers that were inherited from the parent process in a fork. They are kept from the garbage collector, because
+closing their connections would use the parent's sockets.
+"""
 
 
 class Client(SyncMethods, ConfiguredClient):
-    """A client of a raftcache cluster. Safe with threads, with gevent and after a fork: make one for the whole program.
+    """A client of a raftcache cluster. It is safe with threads, with gevent and after a fork, so one is enough for a
+    program.
 
         with raftcache.Client("n1:7400,n2:7400,n3:7400") as rc:
             rc.put("user:42", b"ada")
             print(rc.get("user:42").value)
 
-    Times are in seconds. `timeout` is all that a call may take, attempts and pauses included. Every error is a
-    `RaftCacheError`; writes raise `AmbiguousResult` where their outcome is not known, and any other error only if they
-    certainly had no effect.
+    Times are in seconds. `timeout` limits a whole call, including its retries. Every error is a `RaftCacheError`. A
+    write raises `AmbiguousResult` if its outcome is unknown, and any other error only if it certainly had no effect.
     """
 
     def watch(
@@ -53,10 +54,10 @@ class Client(SyncMethods, ConfiguredClient):
         kinds: Iterable[EventKind] = (),
         timeout: float | None = None,
     ) -> "Watch":
-        """The changes of a key, a prefix or the range `[start, end)`, for use in a `with` block: see `Watch`.
+        """Returns a `Watch` of the changes of a key, a prefix or the range `[start, end)`, for a `with` block.
 
-        It begins now, or after the `position` of an earlier watch. `previous` adds what was stored before; `kinds` selects events.
-        `timeout` is how long it looks for a node that serves it, each time that it has to.
+        It begins now, or after the `position` of an earlier watch. `previous` adds the previous entry to each event,
+        and `kinds` selects types of events. `timeout` limits each search for a node that serves the watch.
         """
         from raftcache.client.watch import Watch, watch_request
 
@@ -64,7 +65,9 @@ class Client(SyncMethods, ConfiguredClient):
         return Watch(self._current_driver(), create, self._options.resolve_timeout(timeout))
 
     def pipeline(self, *, window: int = DEFAULT_WINDOW, timeout: float | None = None) -> "Pipeline":
-        """A stream of operations, for use in a `with` block: see `Pipeline`. `timeout` is each operation's."""
+        """Returns a `Pipeline`, which keeps up to `window` operations in flight, for a `with` block. `timeout` applies
+        to each operation.
+        """
         from raftcache.client.pipelines import Pipeline
 
         return Pipeline(
@@ -72,7 +75,9 @@ class Client(SyncMethods, ConfiguredClient):
         )
 
     def lease(self, key: str | bytes, *, ttl: Duration = DEFAULT_LEASE_TTL) -> "LeaseContext[Lease[threading.Event]]":
-        """A lease for keys in the slot of `key`, kept alive for a `with` block and revoked at its end: see `Lease`."""
+        """Returns a context manager that grants a lease for keys in the slot of `key`, keeps it alive during the `with`
+        block, and revokes it at the end. See `Lease`.
+        """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
 
@@ -86,13 +91,14 @@ class Client(SyncMethods, ConfiguredClient):
         wait: float | None = None,
         value: str | bytes = b"",
     ) -> "LeaseContext[Lock[threading.Event]]":
-        """Holds a lock for a `with` block, or for each call of a decorated function: see `Lock` and `LeaseContext`.
+        """Returns a context manager and decorator that holds a distributed lock during a `with` block or a call. See
+        `Lock` and `LeaseContext`.
 
-        Waiters get it in the order of their arrival. It passes on `ttl` seconds after its holder has died. Others see `value` in
-        `lock_holder`.
+        Waiters get the lock in the order of their arrival. It passes on `ttl` seconds after its holder has died. Others
+        see `value` in `lock_holder`.
 
-        Raises: `LockHeld` after `wait` seconds (0: at once; None: never), and at once if this thread holds the lock already;
-        `LockLost` at the end of a block that lost it.
+        Raises: `LockHeld` after `wait` seconds (0: at once; None: never), and at once if this thread holds the lock
+        already; `LockLost` at the end of a block that lost it.
         """
         from raftcache.client import lock_contexts
         from raftcache.client.flows import leases
@@ -102,13 +108,15 @@ class Client(SyncMethods, ConfiguredClient):
         )
 
     def election(self, name: str | bytes) -> "Election":
-        """An election, to campaign in or to observe: see `Election`."""
+        """Returns the leader election of this name, to campaign in or to observe. See `Election`."""
         from raftcache.client.lock_contexts import Election
 
         return Election(self._current_driver, name)
 
     def close(self) -> None:
-        """Ends what is in flight and closes the connections. May be called again; everything else then raises `ClientClosed`."""
+        """Ends the calls in flight and closes the connections. It may be called again; all other methods then raise
+        `ClientClosed`.
+        """
         with self._lock:
             self._closed = True
             driver = self._driver
@@ -138,10 +146,14 @@ class Client(SyncMethods, ConfiguredClient):
         self._closed = False
 
     def _current_driver(self) -> SyncDriver:
+        """Returns the driver of this process. After a fork it creates a new one."""
         driver = self._driver
         return driver if driver.process_id == os.getpid() else self._after_fork()
 
     def _after_fork(self) -> SyncDriver:
+        """Replaces the driver that a forked child inherited with one that has its own connections and sessions, and
+        returns it.
+        """
         with self._lock:
             if self._closed:
                 raise ClientClosed("the client is closed")
@@ -154,7 +166,7 @@ class Client(SyncMethods, ConfiguredClient):
         return SyncDriver(self._options, cluster, self._new_transport())
 
     def _new_transport(self) -> SyncTransport:
-        # Imported where it is used: grpcio takes a while to import, and starts threads that survive no fork.
+        # Imported late: grpcio is slow to import, and starts threads that do not survive a fork.
         if self._options.transport == "grpcio":
             from raftcache.client.transport.grpcio_transport import GrpcioTransport
 

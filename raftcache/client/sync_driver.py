@@ -1,6 +1,5 @@
-"""Does what flows ask for, in the caller's thread. Decides nothing; how calls are made is its transport's.
-
-One `SyncDriver` belongs to one process: a forked child makes its own, and lets its parent's alone.
+"""Performs the steps of flows (see `flows.steps`) in the caller's thread. It decides nothing, and its transport makes
+the calls.
 """
 
 import os
@@ -25,13 +24,15 @@ from raftcache.errors import RaftCacheError
 T = TypeVar("T")
 
 RunFlow = Callable[[Flow[bool]], bool]
-"""Runs the flow that the `leader_check` of a call has made, and returns its result."""
+"""A function that runs the flow made by a call's `recheck`, and returns whether the call should keep waiting."""
 
 
 def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str) -> ClientCore:
-    """What the flows of one client in one process share. `cluster`: the one that it belongs to, if that is known."""
+    """Creates the state that all calls of one client in one process share. `new_waiter` creates an event to wait on,
+    and `cluster` is the cluster's id, or empty if it is unknown.
+    """
     sessions = WriteSessions(new_waiter) if options.sessions else None
-    # Clients that start together must not pause together.
+    # A random seed, so that clients that start together do not retry together.
     core = ClientCore(options, sessions, SystemClock(), Random(int.from_bytes(os.urandom(8), "big")))
     core.routes.cluster = cluster
     return core
@@ -41,7 +42,7 @@ class SyncByteStream(Protocol):
     """A bidirectional stream of messages as bytes. One thread may write, one may read, and any thread may cancel it."""
 
     failure: CallFailure | None
-    """Why the stream ended, after `read` has returned None; None if it ended well."""
+    """Why the stream ended, or None if it ended normally. It is valid once `read` has returned None."""
 
     def write(self, message: bytes) -> None:
         """Queues a message, without blocking."""
@@ -63,19 +64,25 @@ class SyncByteStream(Protocol):
         ...
 
     def cancel(self, why: str) -> None:
-        """Ends the stream, unless it has ended."""
+        """Aborts the stream with the reason `why`, unless it has ended."""
         ...
 
 
 class SyncTransport(Protocol):
-    """How calls are made. Safe with threads."""
+    """Sends the gRPC calls and streams of a blocking client. Implementations are thread-safe."""
 
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
-        """The answer's message, or a `CallFailure`. Raises: `ConfigError` for what no attempt can mend; `ClientClosed`."""
+        """Sends a call, blocks, and returns the response message or a `CallFailure`. `run` runs the call's `recheck`
+        while it is slow.
+
+        Raises: `ConfigError` for a configuration that no retry can fix; `ClientClosed`.
+        """
         ...
 
     def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
-        """As `call`, several at once; in their order."""
+        """Sends several calls concurrently, blocks, and returns the response message or `CallFailure` of each, in
+        order.
+        """
         ...
 
     def open_stream(self, endpoint: str, path: str, cluster: str) -> SyncByteStream:
@@ -87,12 +94,14 @@ class SyncTransport(Protocol):
         ...
 
     def close(self) -> None:
-        """Closes all connections; calls in flight end."""
+        """Closes all connections, which ends the calls in flight."""
         ...
 
 
 class SyncMessageStream(Generic[Request, Response]):
-    """A `SyncByteStream` of protobuf messages."""
+    """A blocking bidirectional stream of protobuf messages, which it encodes and parses on top of a
+    `SyncByteStream`.
+    """
 
     def __init__(self, stream: SyncByteStream, method: StreamMethod[Request, Response]) -> None:
         self._stream = stream
@@ -126,7 +135,10 @@ class SyncMessageStream(Generic[Request, Response]):
 
 
 class SyncDriver:
-    """Runs flows in the caller's thread. Safe with threads."""
+    """Runs flows, the generators that hold the client's logic, by performing their I/O steps in the caller's thread.
+
+    It is thread-safe, and belongs to one process: a forked child creates its own.
+    """
 
     def __init__(self, options: ClientOptions, cluster: str, transport: SyncTransport) -> None:
         self.core = new_core(options, Event, cluster)
@@ -134,7 +146,7 @@ class SyncDriver:
         self.transport = transport
 
     def run(self, flow: Flow[T]) -> T:
-        """Runs a flow to its end. Raises what it raises."""
+        """Performs the steps of a flow until it ends, and returns its result or raises its error."""
         answer: Any = None
         call = self.transport.call
         try:
@@ -152,17 +164,21 @@ class SyncDriver:
             flow.close()
 
     def run_operation(self, operation: Operation[T], timeout: float | None, consistency: str | None = None) -> T:
-        """Runs one operation. Raises: `RaftCacheError`."""
+        """Sends one operation with retries, and returns its result. Raises: `RaftCacheError`."""
         return self.run(run_operation(self.core, operation, timeout, consistency))
 
     def open_stream(
         self, endpoint: str, method: StreamMethod[Request, Response]
     ) -> SyncMessageStream[Request, Response]:
-        """Begins a stream to `endpoint`. Raises: `ConfigError`, `ClientClosed`."""
+        """Opens a bidirectional stream of `method` to `endpoint`, without blocking. Raises: `ConfigError`,
+        `ClientClosed`.
+        """
         return SyncMessageStream(self.transport.open_stream(endpoint, method.path, self.core.routes.cluster), method)
 
     def close(self) -> None:
-        """Says goodbye and closes every connection; calls in flight end. May be called again."""
+        """Closes the idle write sessions and all connections, which ends the calls in flight. It may be called
+        again.
+        """
         core = self.core
         if not core.closed and core.sessions is not None:
             self.run(close_sessions(core, core.sessions.idle()))
@@ -170,6 +186,7 @@ class SyncDriver:
         self.transport.close()
 
     def _run_step(self, step: ClientCall | ParallelCalls | Pause | WaitFor) -> Any:
+        """Performs one step of a flow, and returns its result: the outcomes of calls, or None after a wait."""
         match step:
             case ParallelCalls([call]):
                 return [self.transport.call(call, self.run)]

@@ -1,4 +1,6 @@
-"""`raftcache.Watch` and `raftcache.AsyncWatch`: the events of a stream that resumes by itself (`watch_stream`), one by one."""
+"""`raftcache.Watch` and `raftcache.AsyncWatch`, which hand out the events of a self-resuming stream (`watch_stream`)
+one by one.
+"""
 
 import asyncio
 import math
@@ -33,18 +35,18 @@ _KINDS: Final[dict[watch_pb2.EventKind.ValueType, EventKind]] = {
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One change of one key."""
+    """One change of one key, as a watch reports it."""
 
     kind: EventKind
-    """`put`, `delete`, `expired` or `evicted`."""
+    """The type of the change: `put`, `delete`, `expired` or `evicted`."""
     key: bytes
     revision: int
-    """The shard's revision. The changes of a transaction share one."""
+    """The shard's revision of the change. The changes of a transaction share one."""
     shard: int
     entry: Entry | None
-    """What is stored now; None unless it is a put. Events do not tell a key's `ttl`."""
+    """The new entry after a put, and otherwise None. Events do not report a key's `ttl`."""
     previous: Entry | None
-    """What was stored before, if `previous` asked for it and the key existed."""
+    """The entry before the change, if the watch has `previous=True` and the key existed."""
 
     @property
     def value(self) -> bytes | None:
@@ -59,7 +61,9 @@ def watch_request(
     previous: bool,
     kinds: Iterable[EventKind],
 ) -> watch_pb2.WatchCreate:
-    """What the arguments of `watch` ask for; `bounds` are prefix, start and end. Raises: `TypeError`, `InvalidRequest`."""
+    """Builds the request that starts a watch from the arguments of `Client.watch`. `bounds` is (prefix, start, end).
+    Raises: `TypeError`, `InvalidRequest`.
+    """
     if not isinstance(position, str | bytes | None):
         raise TypeError(f"position is the text of `watch.position`, and not {position!r}")
     create = watch_pb2.WatchCreate(position=position or "", previous=previous, progress_ms=PROGRESS_MS)
@@ -78,7 +82,9 @@ def watch_request(
 
 
 class _EventBuffer:
-    """The events that have come, and how far the user has taken them."""
+    """The base of both watch classes. It buffers the received events, and tracks how many of them the user has
+    taken.
+    """
 
     def __init__(self, core: ClientCore, create: watch_pb2.WatchCreate, timeout: float) -> None:
         create.namespace = core.options.namespace
@@ -86,17 +92,20 @@ class _EventBuffer:
         self._events: list[Event] = []
         self._taken = 0
         self._before = self._after = create.position
-        """The positions around `_events`."""
+        """The resumable position before the first buffered event. `_after` is the position after the last one."""
         self._entered = self._closed = False
         self._unused = threading.Lock()
-        """Acquired by the first `with` block, and never released."""
+        """A lock that the first `with` block acquires and never releases, to detect a second entry."""
 
     def _enter_once(self) -> None:
-        """Raises: `RuntimeError` for a second block, which would discard the events that the first one has not taken."""
+        """Marks the watch as entered. Raises: `RuntimeError` for a second `with` block, which would discard the events
+        that the first has not taken.
+        """
         if not self._unused.acquire(blocking=False):
             raise RuntimeError("a watch is entered only once: call `watch()` for each block")
 
     def _position(self) -> str:
+        """Returns the position from which a new watch would resume after the events that the user has taken."""
         if self._taken == len(self._events):
             return self._after
         position, unfinished = WatchPosition.decode(self._before), self._events[self._taken].revision
@@ -106,29 +115,32 @@ class _EventBuffer:
         return position.encode()
 
     def _is_empty(self) -> bool:
+        """Returns whether the user has taken all buffered events. Raises: `ClientClosed` if the watch is not open."""
         if self._closed or not self._entered:
             raise ClientClosed("the watch is not open: use it in a `with` block")
         return self._taken == len(self._events)
 
     def _fill(self, responses: list[watch_pb2.WatchResponse]) -> None:
+        """Replaces the buffer with the events of `responses`, the last of which has a resumable position."""
         self._events = [_parse_event(event, response.shard) for response in responses for event in response.events]
         self._taken, self._before, self._after = 0, self._after, responses[-1].position
         self._entered = True
 
     def _take(self) -> Event:
+        """Returns the next buffered event and counts it as taken. The buffer must not be empty."""
         self._taken += 1
         return self._events[self._taken - 1]
 
 
 class Watch(_EventBuffer):
-    """The changes of some keys; made by `Client.watch`.
+    """An iterator over the changes of some keys. `Client.watch` creates it.
 
         with rc.watch(prefix="config/") as watch:
             for event in watch:
                 print(event.kind, event.key, event.value)
 
-    It has begun when the block is entered, so a scan inside the block misses nothing. It resumes by itself on any node, without a gap
-    or a duplicate. One thread reads it; any may close it.
+    The watch has begun once the block is entered, so a scan inside the block misses nothing. After a failure it resumes
+    on any node, without a gap or a duplicate. One thread reads it; any thread may close it.
     """
 
     def __init__(self, driver: SyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
@@ -138,13 +150,16 @@ class Watch(_EventBuffer):
 
     @property
     def position(self) -> str:
-        """From where another watch goes on after the events taken so far. A revision that was taken in part comes again whole."""
+        """The position from which a new watch resumes after the events taken so far. If only some events of a revision
+        were taken, all of them come again.
+        """
         return self._position()
 
     def get(self, timeout: float | None = None) -> Event | None:
-        """The next event; None if there is none within `timeout` seconds.
+        """Returns the next event, or None if there is none within `timeout` seconds.
 
-        Raises: `Compacted`; `Unavailable` if no node has served the watch for its own timeout: ask again to keep trying.
+        Raises: `Compacted`; `Unavailable` if no node has served the watch within the watch's own timeout. Call it again
+        to keep trying.
         """
         until = math.inf if timeout is None else self._driver.core.clock.monotonic_ns() / NS_PER_SECOND + timeout
         with suppress(TimeoutError):
@@ -154,7 +169,7 @@ class Watch(_EventBuffer):
         return None
 
     def close(self) -> None:
-        """Ends the watch, and a loop over it."""
+        """Ends the watch, and any loop that iterates over it."""
         self._closed = True
         self._stream.close()
 
@@ -186,17 +201,20 @@ class Watch(_EventBuffer):
         return self._take()
 
     def _read(self, until: float = math.inf) -> None:
+        """Blocks until more responses arrive, and buffers their events. Raises: `TimeoutError` at the monotonic time
+        `until`, in seconds.
+        """
         self._fill(self._stream.read(self._driver, until))
 
 
 class AsyncWatch(_EventBuffer):
-    """The changes of some keys; made by `AsyncClient.watch`.
+    """An asynchronous iterator over the changes of some keys. `AsyncClient.watch` creates it.
 
         async with rc.watch(prefix="config/") as watch:
             async for event in watch:
                 print(event.kind, event.key, event.value)
 
-    As `Watch`. A task that is cancelled while it waits loses no event.
+    It works as `Watch` does. A task that is cancelled while it waits loses no event.
     """
 
     def __init__(self, driver: AsyncDriver, create: watch_pb2.WatchCreate, timeout: float) -> None:
@@ -206,11 +224,11 @@ class AsyncWatch(_EventBuffer):
 
     @property
     def position(self) -> str:
-        """As `Watch.position`."""
+        """The position from which a new watch resumes after the events taken so far. See `Watch.position`."""
         return self._position()
 
     async def get(self, timeout: float | None = None) -> Event | None:  # noqa: ASYNC109 - as in `Watch`
-        """As `Watch.get`."""
+        """Returns the next event, or None if there is none within `timeout` seconds. It raises as `Watch.get` does."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while self._is_empty():
@@ -219,7 +237,7 @@ class AsyncWatch(_EventBuffer):
         return None
 
     async def close(self) -> None:
-        """As `Watch.close`."""
+        """Ends the watch, and any loop that iterates over it."""
         self._closed = True
         self._stream.close()
 
@@ -251,6 +269,7 @@ class AsyncWatch(_EventBuffer):
         return self._take()
 
     async def _read(self) -> None:
+        """Waits until more responses arrive, and buffers their events."""
         self._fill(await self._stream.read(await self._driver.transport.channels()))
 
 

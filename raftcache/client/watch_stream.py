@@ -1,10 +1,12 @@
 """The stream behind `Watch` and `AsyncWatch`, which reconnects after a failure and resumes at the last position.
 
 Rules of this file:
-- it reads only while its user waits for news. So a slow user slows the node's sending, and nothing piles up here;
-- a new stream begins at the last position that was handed on. Fragments without their position are dropped;
+- it reads only while its user waits for events. So a slow user slows the node's sending, and nothing piles up here;
+- a new stream begins at the last position that the user received. Fragments of a response that lack their position are
+  dropped;
 - the node sends a progress mark every second, so a stream that stays silent is dead;
-- `read` may be cancelled or time out at any moment, and called again after any error. No event is lost or repeated by that.
+- `read` may be cancelled or time out at any moment, and called again after any error. No event is lost or repeated by
+  that.
 """
 
 import asyncio
@@ -27,10 +29,11 @@ from raftcache.v1.watch_pb2 import WatchCreate, WatchRequest, WatchResponse
 WATCH: Final = StreamMethod[WatchRequest, WatchResponse](f"{SERVICE}/Watch", WatchResponse.FromString)
 
 PROGRESS_MS: Final = 1000
+"""The interval at which the node is asked to send a progress mark, which is a response without events."""
 SILENCE_SECONDS: Final = 2.5
 """A watch stream that is silent for this long counts as dead, because two progress marks are missing by then."""
 RETRY_SECONDS: Final = 0.1
-"""Between two streams: an election takes ten times as long."""
+"""The delay before a failed watch stream is opened again. An election takes ten times as long."""
 
 
 class _ResumeState:
@@ -47,9 +50,9 @@ class _ResumeState:
         self._endpoint = ""
         self._fragments: list[WatchResponse] = []
         self._silent_seconds = 0.0
-        """Spent waiting for the next response, by all calls of `read`."""
+        """The seconds that all calls of `read` together have waited for the next response."""
         self._failing_seconds = 0.0
-        """The same since the watch last worked."""
+        """The seconds spent waiting and reconnecting since the watch last received a complete response."""
         self._retry_at = 0.0
         """The earliest time for the next stream, in seconds of the client's clock."""
         self._closed = False
@@ -73,6 +76,7 @@ class _ResumeState:
         return self._endpoint
 
     def _on_waited(self, began: float) -> None:
+        """Adds the time since `began` to the counters of how long the watch has been silent and failing."""
         waited = self._now() - began
         self._silent_seconds += waited
         self._failing_seconds += waited
@@ -103,10 +107,15 @@ class _ResumeState:
         return []
 
     def _on_silence(self) -> None:
+        """Treats the current stream as dead because no progress mark has arrived, and prepares a new one."""
         self._recover(response_lost(self._endpoint, "the watch has fallen silent"))
 
     def _recover(self, failure: CallFailure) -> None:
-        """Prepares a stream to another node, or raises."""
+        """Drops the failed stream, and prepares for a new one to another node.
+
+        Raises: the failure's error if no retry can help; `Unavailable` if the watch has failed for its whole timeout;
+        `ClientClosed`.
+        """
         self._drop()
         self._silent_seconds = 0.0
         self._require_open()
@@ -125,6 +134,7 @@ class _ResumeState:
         self._retry_at = self._now() + RETRY_SECONDS
 
     def _drop(self) -> None:
+        """Cancels the current stream, if any, and discards the fragments received on it."""
         cancel, self._cancel, self._fragments = self._cancel, None, []
         if cancel is not None:
             cancel("the watch has left this stream")
@@ -134,7 +144,10 @@ class AsyncResumingStream(_ResumeState):
     """The stream of an `AsyncWatch`, which reconnects and resumes after a failure. One task at a time may use it."""
 
     async def read(self, channels: AsyncChannels) -> list[WatchResponse]:
-        """The responses up to the next position. Raises: `Compacted`, `Unavailable`, `ClientClosed`, the node's refusal."""
+        """Waits until the watch reaches its next resumable position, and returns the responses up to there.
+
+        Raises: `Compacted`, `Unavailable`, `ClientClosed`, or the error with which the node refused the watch.
+        """
         while True:
             if (pause := self._retry_at - self._now()) > 0:
                 await asyncio.sleep(pause)
@@ -148,6 +161,9 @@ class AsyncResumingStream(_ResumeState):
                 return responses
 
     async def _next(self, channels: AsyncChannels) -> WatchResponse | None:
+        """Returns the next response, or None if the stream has ended. It opens a stream if there is none. Raises:
+        `TimeoutError` if the stream stays silent.
+        """
         began = self._now()
         try:
             async with asyncio.timeout(SILENCE_SECONDS - self._silent_seconds):
@@ -176,7 +192,8 @@ class SyncResumingStream(_ResumeState):
     def read(self, driver: SyncDriver, until: float = math.inf) -> list[WatchResponse]:
         """Blocks until the watch reaches its next resumable position, and returns the responses up to there.
 
-        Raises: `TimeoutError` at `until`, in seconds of the client's clock; otherwise as `AsyncResumingStream.read`.
+        Raises: `TimeoutError` at `until`, in seconds of the client's clock; `Compacted`, `Unavailable`, `ClientClosed`,
+        or the error with which the node refused the watch.
         """
         while True:
             if (pause := self._retry_at - self._now()) > 0:
@@ -198,6 +215,9 @@ class SyncResumingStream(_ResumeState):
                 return responses
 
     def _next(self, until: float) -> WatchResponse | None:
+        """Returns the next response, or None if the stream has ended. Raises: `TimeoutError` if the stream stays
+        silent, or at the monotonic time `until`.
+        """
         began = self._now()
         try:
             return self._stream.read(max(0.0, min(SILENCE_SECONDS - self._silent_seconds, until - began)))

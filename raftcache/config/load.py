@@ -1,16 +1,17 @@
-"""Where settings come from: command line over environment over file over default.
+"""Loads a node's settings. The command line overrides the environment, which overrides the file, which overrides the
+defaults.
 
 Rules of this file:
-- nothing is ignored: an unknown section or key, a wrong type or a value out of range is a `ConfigError` that names the path,
-  where the value was found, the value, and what is allowed; for an unknown name also the nearest known one;
-- each source yields `{(section, key): Found}`, so that there is one way to read a value, whatever its source: TOML gives
-  numbers and flags, the environment and the command line give text;
-- rules between settings are checked once, at the end, over the result (`check`);
+- nothing is ignored. An unknown section or key, a wrong type or a value out of range raises a `ConfigError` that names
+  the setting, its source, the value and what is allowed. For an unknown name it suggests the nearest known one;
+- each source yields `{(section, key): RawSetting}`, so that one function parses the values of all sources. TOML gives
+  numbers and booleans, the environment and the command line give text;
+- rules that involve several settings are checked once, on the result (`check`);
 - no clocks, no network, no name resolution. Certificates are opened where they are used.
 
-Environment variables are `RAFTCACHE_SECTION__KEY` with two underscores. Those with a single one (`RAFTCACHE_ENDPOINTS`) are
-the client's and not looked at. `STATE_DIRECTORY`, which systemd and the container image set, only replaces the default of
-`node.data_dir`.
+Environment variables are named `RAFTCACHE_SECTION__KEY`, with two underscores. Those with a single one, such as
+`RAFTCACHE_ENDPOINTS`, are for the client and are ignored here. `STATE_DIRECTORY`, which systemd and the container image
+set, only replaces the default of `node.data_dir`.
 """
 
 import difflib
@@ -42,7 +43,7 @@ Value = str | int | float | bool
 
 @dataclass(frozen=True, slots=True)
 class RawSetting:
-    """A value as it stood in its source, and where that was, in words for an error message."""
+    """The unparsed value of a setting, and a description of its source for error messages."""
 
     raw: object
     source: str
@@ -54,9 +55,11 @@ def load(
     environ: Mapping[str, str] | None = None,
     flags: Mapping[str, object] | None = None,
 ) -> Config:
-    """The settings in force. `flags` maps `section.key` to a value or its text; `environ` is usually `os.environ`.
+    """Returns a node's validated settings, merged from the TOML file `path`, the environment and command-line flags.
 
-    Raises: `ConfigError` (definite) at the first thing that is wrong; `metadata["path"]` is the setting.
+    `flags` maps `section.key` to a value or its text. `environ` is usually `os.environ`.
+
+    Raises: `ConfigError` for the first problem. Its `metadata["path"]` names the setting.
     """
     found: dict[tuple[str, str], RawSetting] = {}
     # Later sources win.
@@ -79,7 +82,7 @@ def load(
 
 
 def as_environment(config: Config) -> dict[str, str]:
-    """The variables from which `load` reads these very settings."""
+    """Returns environment variables from which `load` would read exactly these settings."""
     return {
         f"{ENVIRONMENT_PREFIX}{section}__{key}".upper(): str(value)
         for section, values in asdict(config).items()
@@ -88,7 +91,9 @@ def as_environment(config: Config) -> dict[str, str]:
 
 
 def parse_assignment(text: str) -> tuple[str, str]:
-    """`limits.value_bytes_max=2MiB`, as `--set` takes it, into path and text. Raises: `ConfigError`."""
+    """Splits an argument of `--set`, such as `limits.value_bytes_max=2MiB`, into the setting's name and the value's
+    text. Raises: `ConfigError`.
+    """
     path, equals, value = text.partition("=")
     if equals and (hint := _suggest_section(path)):
         raise ConfigError(f"{text!r} names no section{hint}", metadata={"path": path})
@@ -97,11 +102,11 @@ def parse_assignment(text: str) -> tuple[str, str]:
     return path.strip(), value.strip()
 
 
-# --- What is known of the settings --------------------------------------------------------------------------------
+# --- Introspection of the settings ------------------------------------------------------------------------------------
 
 
 def section_type(section: "Field[object]") -> type:
-    """The dataclass of a section of `Config`."""
+    """Returns the dataclass of a section, given its field in `Config`."""
     factory = section.default_factory
     assert factory is not MISSING, section.name
     assert isinstance(factory, type), section.name
@@ -109,24 +114,25 @@ def section_type(section: "Field[object]") -> type:
 
 
 def setting_of(item: "Field[object]") -> Setting:
-    """What is known of the setting that a section's field declares."""
+    """Returns the type, range and description of a setting, given its field in a section's dataclass."""
     setting = item.metadata["setting"]
     assert isinstance(setting, Setting), item.name
     return setting
 
 
 def section_names() -> list[str]:
-    """All sections, in the order of the file."""
+    """Returns the names of all sections of the configuration file, in the order of the sample file."""
     return [section.name for section in fields(Config)]
 
 
 def section_fields(section: str) -> "dict[str, Field[object]]":
-    """The settings of a section, in the order of the file."""
+    """Returns the dataclass fields of a section's settings by name, in the order of the sample file."""
     by_name = {item.name: item for item in fields(Config)}
     return {item.name: item for item in fields(section_type(by_name[section]))}
 
 
 def _field(section: str, key: str) -> "Field[object]":
+    """Returns the dataclass field that declares the setting `section.key`."""
     return section_fields(section)[key]
 
 
@@ -134,6 +140,9 @@ def _field(section: str, key: str) -> "Field[object]":
 
 
 def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
+    """Returns the unparsed settings of a TOML file by (section, key). Raises: `ConfigError` for an unreadable file or
+    an unknown name.
+    """
     try:
         with path.open("rb") as file:
             document = tomllib.load(file)
@@ -156,6 +165,9 @@ def _from_file(path: Path) -> dict[tuple[str, str], RawSetting]:
 
 
 def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], RawSetting]:
+    """Returns the unparsed settings of the `RAFTCACHE_SECTION__KEY` variables by (section, key). Raises: `ConfigError`
+    for an unknown name.
+    """
     found = {}
     for name, raw in sorted(environ.items()):
         if not name.startswith(ENVIRONMENT_PREFIX) or "__" not in name:
@@ -169,6 +181,9 @@ def _from_environment(environ: Mapping[str, str]) -> dict[tuple[str, str], RawSe
 
 
 def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], RawSetting]:
+    """Returns the unparsed settings of the command line by (section, key). Raises: `ConfigError` for an unknown
+    name.
+    """
     found = {}
     for path, raw in flags.items():
         section, _, key = path.partition(".")
@@ -180,6 +195,7 @@ def _from_flags(flags: Mapping[str, object]) -> dict[tuple[str, str], RawSetting
 
 
 def _require_section(section: str, *, where: str) -> None:
+    """Raises a `ConfigError` with a suggestion if there is no section of this name. `where` describes the source."""
     names = section_names()
     if section not in names:
         hint = _suggest_similar(section, names)
@@ -190,6 +206,9 @@ def _require_section(section: str, *, where: str) -> None:
 
 
 def _require_key(section: str, key: str, *, where: str) -> None:
+    """Raises a `ConfigError` with a suggestion if the section has no setting of this name. `where` describes the
+    source.
+    """
     known = list(section_fields(section))
     if key in known:
         return
@@ -199,11 +218,15 @@ def _require_key(section: str, key: str, *, where: str) -> None:
 
 
 def _suggest_section(key: str) -> str:
+    """Returns the hint "; did you mean section.key?" if some section has a setting named `key`, and otherwise ""."""
     owners = [name for name in section_names() if key in section_fields(name)]
     return f"; did you mean {owners[0]}.{key}?" if owners else ""
 
 
 def _suggest_similar(word: str, known: Iterable[str]) -> str:
+    """Returns the hint "; did you mean ...?" with the name in `known` that is closest to `word`, or "" if none is
+    close.
+    """
     matches = difflib.get_close_matches(word, list(known), n=1, cutoff=0.6)
     return f"; did you mean {matches[0]}?" if matches else ""
 
@@ -219,7 +242,7 @@ _FALSE = frozenset({"false", "0", "no", "off"})
 
 
 def _parse_value(path: str, setting: Setting, found: RawSetting) -> Value:
-    """The value, of the field's type and within its range. Raises: `ConfigError`."""
+    """Converts a raw value to the type of the setting named `path`, and checks its range. Raises: `ConfigError`."""
     raw = found.raw
     try:
         match setting.kind:
@@ -253,7 +276,7 @@ def _parse_value(path: str, setting: Setting, found: RawSetting) -> Value:
 
 
 def _quote(raw: object) -> str:
-    """The bad value as its author would write it, cut where it is long."""
+    """Formats an invalid value for an error message as its author would write it, cut to 80 characters."""
     text = f'"{raw}"' if isinstance(raw, str) else str(raw).lower() if isinstance(raw, bool) else str(raw)
     # The environment may hold bytes that are not UTF-8; the message must stay printable.
     text = text.encode("utf-8", "backslashreplace").decode()
@@ -267,6 +290,7 @@ def _parse_text(raw: object) -> str:
 
 
 def _parse_integer(setting: Setting, raw: object) -> int:
+    """Parses a size, duration or count into an integer in the setting's unit. Raises: `ValueError`."""
     # TOML's true is Python's 1.
     if isinstance(raw, int) and not isinstance(raw, bool):
         return raw
@@ -284,7 +308,7 @@ def _parse_integer(setting: Setting, raw: object) -> int:
 
 
 def format_value(setting: Setting, number: int) -> str:
-    """A whole number in the unit of its setting, as a person writes it, without quotes."""
+    """Formats a number in the setting's unit as a person writes it, such as `64MiB` or `2s`, without quotes."""
     if setting.kind is SettingType.SIZE:
         return format_size(number)
     if setting.kind in (SettingType.COUNT, SettingType.COUNT_OR_AUTO):
@@ -293,6 +317,7 @@ def format_value(setting: Setting, number: int) -> str:
 
 
 def _check_range(setting: Setting, number: int) -> int:
+    """Returns `number` if the setting allows it. Raises: `ValueError` otherwise."""
     if not setting.lo <= number <= setting.hi:
         lo, hi = format_value(setting, int(setting.lo)), format_value(setting, int(setting.hi))
         raise ValueError(f"is out of range; allowed are {lo} to {hi}")

@@ -1,11 +1,11 @@
-"""From the settings of a host that runs several nodes to the settings of each. Nodes are numbered from 1.
+"""Derives the settings of each node on a host that runs several nodes (`node.processes`). Nodes are numbered from 1.
 
-                name    directory       client   peer   admin
+                name    data directory  client   peer   admin
     the host    h1      DATA            7400     7401   7402
     node 1      h1.1    DATA            7410     7401   7412
     node 2      h1.2    DATA/nodes/2    7420     7421   7422
 
-Node 1 keeps the directory and the peer address, so a single node becomes the first of several by a restart.
+Node 1 keeps the host's data directory and peer address, so a restart turns a single node into the first of several.
 """
 
 from dataclasses import dataclass, fields, replace
@@ -14,20 +14,25 @@ from raftcache.config.settings import Config, ListenSection, StorageSection
 from raftcache.net.addresses import format_address, parse_address
 
 NODES_DIRECTORY = "nodes"
+"""The subdirectory of the host's data directory that holds the data directories of nodes 2 and up."""
 LOG_SEGMENTS_MIN = 8
-"""Of a node's share of the log: twice the least that works, so that it is not busy with checkpoints."""
+"""The minimum number of segments in one node's share of the host's log limit. It is twice the least that works, so that
+the node is not busy with checkpoints.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class HostedNode:
-    """A node's place on its host."""
+    """One of several nodes on a host, identified by the host's settings and the node's number (from 1)."""
 
     host: Config
-    """Its name, its `host` label, its memory and the number of its processes are filled in."""
+    """The settings of the whole host, with its name, `host` label, memory limit and number of processes filled in."""
     number: int
 
     def config(self) -> Config:
-        """The node's settings."""
+        """Returns this node's settings: its own name, data directory and ports, and its share of the host's memory and
+        disk.
+        """
         node, limits, count = self.host.node, self.host.limits, int(self.host.node.processes)
         return replace(
             self.host,
@@ -43,18 +48,25 @@ class HostedNode:
         )
 
     def sibling_peer_addresses(self) -> list[str]:
-        """The peer addresses of the nodes for which this one's stands too. Only node 1 has the host's address."""
+        """Returns the peer addresses of the host's other nodes if this is node 1, and otherwise an empty list.
+
+        Node 1 listens on the host's peer address, so it tells `init` and `node join` about the others.
+        """
         others = [seat.config().listen for seat in hosted_nodes(self.host)[1:]] if self.number == 1 else []
         return [listen.advertise_peer or listen.peer for listen in others]
 
 
 def hosted_nodes(host: Config) -> list[HostedNode]:
-    """One for each process."""
+    """Returns the nodes that a host with these settings runs, one for each of its `node.processes`."""
     return [HostedNode(host, number) for number in range(1, int(host.node.processes) + 1)]
 
 
 def node_addresses(listen: ListenSection, number: int) -> ListenSection:
-    """Where only this node listens."""
+    """Returns the listen addresses of the host's node `number`: the host's ports plus `number` times
+    `listen.port_step`.
+
+    Node 1 keeps the host's peer port. No node has a `listen.redis` port of its own.
+    """
 
     def shifted(address: str, steps: int = number) -> str:
         if not address:
@@ -78,7 +90,7 @@ def node_addresses(listen: ListenSection, number: int) -> ListenSection:
 
 
 def find_port_conflict(listen: ListenSection, count: int) -> str:
-    """Why so many nodes cannot have their ports; empty if they can."""
+    """Returns an error message if `count` nodes on one host would have colliding or invalid ports, and otherwise ""."""
     taken: dict[tuple[str, int], str] = {}
     for number in range(count + 1):
         addresses = node_addresses(listen, number) if number else listen
@@ -97,6 +109,9 @@ def find_port_conflict(listen: ListenSection, count: int) -> str:
 
 
 def _storage_per_node(storage: StorageSection, count: int) -> StorageSection:
+    """Returns the storage settings of one of `count` nodes that share a disk: a part of the log limit and scrub rate,
+    and a larger reserve of free space.
+    """
     log_bytes_min = max(LOG_SEGMENTS_MIN * storage.segment_bytes, storage.log_bytes_per_checkpoint)
     # All nodes see the same free space, and each needs a reserve in it for its own log.
     reserves = count * min(storage.disk_free_bytes_min, StorageSection().disk_free_bytes_min)

@@ -1,10 +1,10 @@
-"""Sizes and durations as people write them: `1GiB`, `150ms`.
+"""Parses and formats sizes and durations as people write them: `1GiB`, `150ms`.
 
 Rules of this file:
-- `KiB MiB GiB TiB` are powers of 1024, `kB MB GB TB` powers of 1000, as in IEC 80000-13; the case of the letters does not
-  matter, except that nothing here makes a difference between `b` and `B`;
-- a bare number counts in the unit of the setting's name (`_bytes_`, `_to_milliseconds`, `_us`);
-- what is written by `format_*` is read back by `parse_*` as the same number.
+- `KiB MiB GiB TiB` are powers of 1024, and `kB MB GB TB` are powers of 1000, as in IEC 80000-13. Case does not matter,
+  so `b` means bytes, too;
+- a bare number counts in the unit of the setting's name (`_bytes_`, `_ms`, `_us`);
+- `parse_*` reads the output of `format_*` back as the same number.
 """
 
 import re
@@ -42,18 +42,24 @@ DURATION_EXAMPLES = '"150ms", "2s", "300us"'
 
 
 def parse_size(text: str) -> int:
-    """Bytes. Raises `ValueError` with a sentence where `text` is not a whole number of bytes."""
+    """Parses a size such as `64MiB` into bytes. Raises: `ValueError` if `text` is not a whole number of bytes."""
     return _parse(text, _SIZES, bare="b", unit="bytes", examples=SIZE_EXAMPLES)
 
 
 def parse_duration(text: str, *, unit: str) -> int:
-    """A duration counted in `unit` (`ms`, `us`). Raises `ValueError` where it is not a whole number of that unit."""
+    """Parses a duration such as `2s` into a number of `unit` (`ms` or `us`). Raises: `ValueError` if it is not a whole
+    number of that unit.
+    """
     scale_us = _DURATIONS_US[unit]
     units = {name: Fraction(us, scale_us) for name, us in _DURATIONS_US.items()}
     return _parse(text, units, bare=unit, unit=unit, examples=DURATION_EXAMPLES)
 
 
 def _parse(text: str, units: Mapping[str, int | Fraction], *, bare: str, unit: str, examples: str) -> int:
+    """Parses a number with a suffix, and returns it multiplied by the suffix's factor in `units`.
+
+    `bare` is the suffix assumed if there is none. `unit` and `examples` are for the message of the `ValueError`.
+    """
     match = _QUANTITY.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"is not a number with a unit; write {examples}")
@@ -69,7 +75,7 @@ def _parse(text: str, units: Mapping[str, int | Fraction], *, bare: str, unit: s
 
 
 def format_size(size: int) -> str:
-    """The shortest exact spelling in powers of 1024."""
+    """Formats a number of bytes in the largest binary unit that divides it, such as `64MiB`."""
     for name, scale in (("TiB", TIB), ("GiB", GIB), ("MiB", MIB), ("KiB", KIB)):
         if size >= scale and size % scale == 0:
             return f"{size // scale}{name}"
@@ -77,7 +83,7 @@ def format_size(size: int) -> str:
 
 
 def format_duration(duration: int, *, unit: str) -> str:
-    """The shortest exact spelling of a duration counted in `unit`."""
+    """Formats a duration that is counted in `unit` (`ms` or `us`) in the largest unit that divides it, such as `2s`."""
     duration_us = duration * _DURATIONS_US[unit]
     for name in ("h", "m", "s", "ms"):
         scale = _DURATIONS_US[name]

@@ -1,14 +1,14 @@
-"""Every setting of a node: its name, default, allowed range, and why.
+"""Every setting of a node, with its default, its allowed range and its description.
 
 Rules of this file:
-- one frozen dataclass per section of the file; a field is declared by one of the functions at the end of "how a setting is
-  declared", which keep its range and its description beside it. The loader, the sample file and the documentation read them
-  there, so that none of the three can differ from this file;
+- each section of the configuration file is a frozen dataclass. Its fields are declared with `_size`, `_count` and the
+  like, which attach the range and the description. The loader, the sample file and the documentation read them there,
+  so none of the three can differ from this file;
 - the description of a limit says where its number comes from;
-- settings are per node and may differ between nodes while a rolling restart is under way. What the state machine checks at
-  *apply* has to be equal on every replica, or replicas diverge: it takes the ceilings of `statemachine.model.limits`, never a setting.
+- settings belong to one node, and may differ between nodes during a rolling restart. So the state machine never reads a
+  setting when it applies a command, or replicas would diverge. It uses fixed ceilings.
 
-Nothing here reads a file or an environment variable; that is `load.py`.
+`load` reads the file and the environment; nothing here does.
 """
 
 from collections.abc import Mapping
@@ -20,36 +20,41 @@ from raftcache.config.quantities import GIB, KIB, MIB, TIB
 # --- Ceilings: constants of the format, equal in every node of this release ---------------------------------------
 
 KEY_BYTES_CEILING = 506
-"""What LMDB's keys of 511 bytes leave for the user's."""
+"""The highest allowed `limits.key_bytes_max`: LMDB's limit of 511 bytes, less the prefix of a stored key."""
 
 VALUE_BYTES_CEILING = 16 * MIB
-"""A value travels whole, in one frame and one log entry; larger things belong in an object store."""
+"""The highest allowed `limits.value_bytes_max`. A value must fit into one frame and one log entry; larger data belongs
+in an object store.
+"""
 
 TRANSACTION_OPERATIONS_CEILING = 1_024
 TRANSACTION_BYTES_CEILING = 32 * MIB
+"""The highest allowed `limits.transaction_bytes_max`, because a transaction must fit into one log entry."""
 SESSION_REPLY_BYTES_CEILING = 32 * MIB
-"""A transaction stands in one log entry, a session with its kept replies in one record. These five are `statemachine.model.limits`'
-constants, which this layer cannot import; a test compares them."""
+"""The highest allowed `limits.session_reply_bytes_max`, because a session and its saved responses are stored in one
+record. All five ceilings copy constants of the state machine, which this layer cannot import; a test compares them.
+"""
 
 MEMORY_BYTES_MIN = 256 * MIB
-"""An idle node takes a quarter of it, and a quarter is its reserve."""
+"""The least memory with which a node runs. An idle node uses a quarter of it, and another quarter is its reserve."""
 
 PROCESSES_MAX = 256
-"""Of one host: the cores of the largest machines."""
+"""The maximum number of nodes on one host, which is the number of cores of the largest machines."""
 
 AUTO = "auto"
+"""The value of `node.processes` that means one node for each CPU core."""
 
 FRAME_OVERHEAD_BYTES = 64 * KIB
-"""Room in a frame for headers, message fields and the sessions' stamps around the bytes that are counted."""
+"""The bytes that a frame between nodes may need beyond its payload, for headers, message fields and session stamps."""
 
 OPERATION_OVERHEAD_BYTES = 1 * KIB
-"""Room in a request for what surrounds one key and one value."""
+"""The bytes that one operation may need in a request beyond its key and value."""
 
 # --- How a setting is declared ------------------------------------------------------------------------------------
 
 
 class SettingType(Enum):
-    """How a setting is written in the file and read from text."""
+    """The type of a setting's value, which decides how it is parsed and printed."""
 
     TEXT = "text"
     ADDRESS = "address"
@@ -65,7 +70,7 @@ class SettingType(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """What is known of one setting apart from its name and default. `lo` and `hi` are both allowed values."""
+    """The type, description and allowed values of one setting. The range `lo` to `hi` includes both ends."""
 
     kind: SettingType
     description: str
@@ -73,49 +78,61 @@ class Setting:
     hi: float = 0
     choices: tuple[str, ...] = ()
     aliases: Mapping[str, str] = field(default_factory=dict)
-    """Earlier names of choices, which still work."""
+    """Earlier names of choices that still work, each mapped to its current name."""
 
 
 _KEY = "setting"
 
 
 def _text(default: str, *, description: str) -> str:
+    """Declares a dataclass field for a setting that is any text."""
     return field(default=default, metadata={_KEY: Setting(SettingType.TEXT, description)})
 
 
 def _address(default: str, *, description: str) -> str:
+    """Declares a dataclass field for a setting that is `host:port` or empty."""
     return field(default=default, metadata={_KEY: Setting(SettingType.ADDRESS, description)})
 
 
 def _size(default: int, lo: int, hi: int, *, description: str) -> int:
+    """Declares a dataclass field for a setting in bytes, from `lo` to `hi` inclusive."""
     return field(default=default, metadata={_KEY: Setting(SettingType.SIZE, description, lo, hi)})
 
 
 def _duration_ms(default: int, lo: int, hi: int, *, description: str) -> int:
+    """Declares a dataclass field for a setting in milliseconds, from `lo` to `hi` inclusive."""
     return field(default=default, metadata={_KEY: Setting(SettingType.DURATION_MS, description, lo, hi)})
 
 
 def _duration_us(default: int, lo: int, hi: int, *, description: str) -> int:
+    """Declares a dataclass field for a setting in microseconds, from `lo` to `hi` inclusive."""
     return field(default=default, metadata={_KEY: Setting(SettingType.DURATION_US, description, lo, hi)})
 
 
 def _count(default: int, lo: int, hi: int, *, description: str) -> int:
+    """Declares a dataclass field for an integer setting, from `lo` to `hi` inclusive."""
     return field(default=default, metadata={_KEY: Setting(SettingType.COUNT, description, lo, hi)})
 
 
 def _count_or_auto(default: str, lo: int, hi: int, *, description: str) -> str:
+    """Declares a dataclass field for a setting that is `auto`, or an integer from `lo` to `hi` inclusive, kept as
+    text.
+    """
     return field(default=default, metadata={_KEY: Setting(SettingType.COUNT_OR_AUTO, description, lo, hi)})
 
 
 def _ratio(default: float, *, description: str) -> float:
+    """Declares a dataclass field for a setting from 0.0 to 1.0."""
     return field(default=default, metadata={_KEY: Setting(SettingType.RATIO, description, 0.0, 1.0)})
 
 
 def _flag(default: bool, *, description: str) -> bool:
+    """Declares a dataclass field for a setting that is true or false."""
     return field(default=default, metadata={_KEY: Setting(SettingType.FLAG, description)})
 
 
 def _choice(default: str, *choices: str, description: str, aliases: Mapping[str, str] | None = None) -> str:
+    """Declares a dataclass field for a setting that is one of `choices`."""
     assert default in choices, (default, choices)
     return field(
         default=default,
@@ -128,7 +145,9 @@ def _choice(default: str, *choices: str, description: str, aliases: Mapping[str,
 
 @dataclass(frozen=True, slots=True)
 class NodeSection:
-    """Who this node is to people. Its identity is generated into the data directory and is not a setting."""
+    """The node's name, data directory and failure domains. Its id is generated at the first start, and is no
+    setting.
+    """
 
     name: str = _text("", description="Shown in lists and logs. Empty: the host's name.")
     data_dir: str = _text(
@@ -163,7 +182,7 @@ class NodeSection:
 
 @dataclass(frozen=True, slots=True)
 class ListenSection:
-    """Where the node listens, and which addresses it tells others to dial."""
+    """The addresses on which the node listens, and those that it advertises to others."""
 
     client: str = _address("127.0.0.1:7400", description="gRPC, for clients. Port 0 takes any free port.")
     peer: str = _address("127.0.0.1:7401", description="The other nodes.")
@@ -199,7 +218,7 @@ class ListenSection:
 
 @dataclass(frozen=True, slots=True)
 class TlsSection:
-    """Certificates, as paths of PEM files. Without them a node listens on loopback addresses only."""
+    """The TLS certificates, as paths of PEM files. Without them a node listens on loopback addresses only."""
 
     client_cert: str = _text("", description="The client port's certificate chain.")
     client_key: str = _text("", description="Its private key.")
@@ -219,7 +238,7 @@ class TlsSection:
 
 @dataclass(frozen=True, slots=True)
 class StorageSection:
-    """The log, the state and the disk they share."""
+    """The settings of the write-ahead log, the stored state, and their disk."""
 
     segment_bytes: int = _size(
         32 * MIB,
@@ -301,7 +320,7 @@ class StorageSection:
 
 @dataclass(frozen=True, slots=True)
 class RaftSection:
-    """Consensus. The timing must be the same on all nodes."""
+    """The timing and the limits of Raft. The timing must be the same on all nodes."""
 
     tick_ms: int = _duration_ms(100, 5, 1_000, description="Length of a tick, the unit of the two settings below.")
     heartbeat_ticks: int = _count(
@@ -392,7 +411,7 @@ class RaftSection:
 
 @dataclass(frozen=True, slots=True)
 class LimitsSection:
-    """What callers may send and how much the node takes on at once. At a limit callers get an error that names it."""
+    """The limits on requests and on the node's load. A request beyond a limit gets an error that names the limit."""
 
     key_bytes_max: int = _size(
         400,
@@ -518,7 +537,7 @@ class LimitsSection:
 
 @dataclass(frozen=True, slots=True)
 class GrpcSection:
-    """What speaks gRPC to clients."""
+    """The settings of the gRPC server on the client port."""
 
     kind: str = _choice(
         "http2",
@@ -538,7 +557,7 @@ class GrpcSection:
 
 @dataclass(frozen=True, slots=True)
 class RedisSection:
-    """The ports `listen.redis` and `listen.redis_cluster`."""
+    """The settings of the Redis protocol, on the ports `listen.redis` and `listen.redis_cluster`."""
 
     deadline_ms: int = _duration_ms(
         4_000,
@@ -581,7 +600,7 @@ class RedisSection:
 
 @dataclass(frozen=True, slots=True)
 class TelemetrySection:
-    """Metrics and traces."""
+    """The settings of metrics and traces."""
 
     tracing: str = _choice(
         "off",
@@ -604,7 +623,7 @@ class TelemetrySection:
 
 @dataclass(frozen=True, slots=True)
 class ConsoleSection:
-    """The web console at `listen.admin`, and its JSON. Whoever reaches that port may read them."""
+    """The web console and its JSON API at `listen.admin`. Anybody who can reach that port can read them."""
 
     enabled: bool = _flag(
         True, description="Serve the console here. Consoles of other nodes show this node in any case."
@@ -627,7 +646,7 @@ class ConsoleSection:
 
 @dataclass(frozen=True, slots=True)
 class LogSection:
-    """What the node says of itself, on standard error."""
+    """The level and format of the log messages that the node writes to standard error."""
 
     level: str = _choice(
         "info", "debug", "info", "warning", "error", description="The least severe events that are written."

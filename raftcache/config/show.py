@@ -1,6 +1,7 @@
-"""How settings are shown: as TOML that `load` reads back to the same settings.
+"""Prints settings as TOML that `load` reads back to the same settings.
 
-`effective` is all of them, `diff` those that differ from the defaults, `sample` the commented file that ships in `deploy/`.
+`effective` prints all of them, `diff` those that differ from the defaults, and `sample` the commented file in
+`deploy/`.
 """
 
 import json
@@ -14,21 +15,22 @@ _WIDTH = 120
 
 
 def effective(config: Config) -> str:
-    """Every setting."""
+    """Returns all settings of `config` as TOML."""
     return _dump(config, Config(), only_changed=False)
 
 
 def default() -> str:
-    """Every setting as it is when nobody sets it."""
+    """Returns the defaults of all settings as TOML."""
     return effective(Config())
 
 
 def diff(config: Config) -> str:
-    """The settings that differ from the defaults; empty if none does."""
+    """Returns the settings that differ from the defaults as TOML, or "" if none does."""
     return _dump(config, Config(), only_changed=True)
 
 
 def _dump(config: Config, reference: Config, *, only_changed: bool) -> str:
+    """Returns `config` as TOML. With `only_changed`, settings that equal those of `reference` are left out."""
     blocks = []
     for section in section_names():
         values, defaults = getattr(config, section), getattr(reference, section)
@@ -43,7 +45,7 @@ def _dump(config: Config, reference: Config, *, only_changed: bool) -> str:
 
 
 def sample() -> str:
-    """The commented sample file: every setting with its default, its range and its reason, each commented out."""
+    """Returns the sample configuration file: every setting, commented out, with its default, range and description."""
     parts = [
         "# raftcache: every setting of a node, with its default.\n"
         "# Uncomment what you change. Precedence: command line, then RAFTCACHE_SECTION__KEY in the environment, then this\n"
@@ -63,6 +65,9 @@ def sample() -> str:
 
 
 def _allowed_values(setting: Setting) -> str:
+    """Returns a sentence with the allowed values of a setting for the sample file, or "" if it has no range or
+    choices.
+    """
     if setting.choices:
         return f" One of {', '.join(setting.choices)}."
     if setting.kind is SettingType.RATIO:
@@ -73,7 +78,7 @@ def _allowed_values(setting: Setting) -> str:
 
 
 def _toml(setting: Setting, value: object) -> str:
-    """A value in TOML."""
+    """Formats the value of a setting as a TOML literal. Sizes and durations become strings with a unit."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int):

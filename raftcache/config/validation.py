@@ -1,7 +1,7 @@
-"""The rules between settings: what each may be on its own stands in `settings.py`, what they may be together stands here.
+"""Checks the rules that involve several settings. The range of each single setting is declared in `settings`.
 
-Every rule is one function that yields the violations it finds, each with the paths of the settings concerned and a sentence
-that gives both values. The first violation is raised; `config check` may list them all.
+Each check is a function that yields the violations it finds, with the name of the setting to change and a message that
+gives both values. `check` raises the first violation; `violations` lists them all.
 """
 
 import ipaddress
@@ -17,27 +17,31 @@ from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
 from raftcache.net.addresses import parse_address
 
 HEARTBEATS_PER_ELECTION_MIN = 5
-"""etcd's rule: with fewer, one lost heartbeat and a slow disk together start an election."""
+"""The minimum number of heartbeat intervals in an election timeout, as in etcd. With fewer, one lost heartbeat and a
+slow disk together start an election.
+"""
 MEMTABLES_PER_MEMORY_MIN = 4
-"""Of the smallest node's memory, the idle process, the reserve and the other buffers take a quarter each."""
+"""The minimum ratio of a node's memory to its memtable size. On the smallest node the idle process, the reserve and the
+other buffers each take a quarter of the memory.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigViolation:
-    """One broken rule. `path` is the setting to change first."""
+    """A broken rule between settings. `path` names the setting to change first, and `problem` is the message."""
 
     path: str
     problem: str
 
 
 def check(config: Config) -> None:
-    """Raises: `ConfigError` for the first violation, if there is one."""
+    """Checks that the settings are consistent with each other. Raises: `ConfigError` for the first violation."""
     for violation in violations(config):
         raise ConfigError(f"{violation.path}: {violation.problem}", metadata={"path": violation.path})
 
 
 def violations(config: Config) -> Iterator[ConfigViolation]:
-    """All broken rules."""
+    """Yields every rule between settings that `config` breaks."""
     yield from _check_timing(config)
     yield from _check_sizes(config)
     yield from _check_addresses(config)
@@ -51,6 +55,7 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_timing(config: Config) -> Iterator[ConfigViolation]:
+    """Yields a violation if the election timeout is too short for the heartbeat interval."""
     raft = config.raft
     # Raft §5.6: broadcast time << election timeout.
     if raft.election_timeout_ticks < HEARTBEATS_PER_ELECTION_MIN * raft.heartbeat_ticks:
@@ -63,11 +68,11 @@ def _check_timing(config: Config) -> Iterator[ConfigViolation]:
 
 
 _SizeRequirement = tuple[str, int, int, str]
-"""What must be large enough, its value, the least it may be, and what needs that."""
+"""A lower bound on a size setting: (the setting's name, its value, its minimum, the reason for that minimum)."""
 
 
 def _check_sizes(config: Config) -> Iterator[ConfigViolation]:
-    """Whatever is allowed in has to fit into everything that it will pass through."""
+    """Yields a violation for each size limit that is too small for the data that another limit admits."""
     for path, value, least, why in (*_limit_requirements(config), *_capacity_requirements(config)):
         if value < least:
             yield ConfigViolation(
@@ -76,6 +81,7 @@ def _check_sizes(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
+    """Returns the lower bounds that the limits on requests and responses impose on each other."""
     limits, raft = config.limits, config.raft
     record = limits.key_bytes_max + limits.value_bytes_max
     return (
@@ -125,7 +131,7 @@ def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
             "one limits.batch_bytes_max",
         ),
         (
-            # The front closes the connection that holds most when all of them hold more (`gateway.listener`).
+            # When all client connections together buffer more than this, the one that buffers most is closed.
             "limits.in_flight_bytes_max",
             limits.in_flight_bytes_max,
             2 * max(limits.batch_reply_bytes_max, limits.scan_bytes_max),
@@ -135,12 +141,15 @@ def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
 
 
 def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
+    """Returns the lower bounds on the sizes of memory, log, LMDB map and Raft's buffers that follow from the other
+    settings.
+    """
     limits, raft, storage = config.limits, config.raft, config.storage
     memtables = MEMTABLES_PER_MEMORY_MIN * storage.memtable_bytes
     return (
         ("limits.memory_bytes_max", limits.memory_bytes_max or MEMORY_BYTES_MIN, MEMORY_BYTES_MIN, "a node"),
         (
-            # A memtable is stored when it is full. If memory is full first, the node keeps refusing writes.
+            # A memtable is flushed when it is full. If memory is full first, the node keeps refusing writes.
             "limits.memory_bytes_max",
             limits.memory_bytes_max or memtables,
             memtables,
@@ -150,7 +159,7 @@ def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
         ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
         ("storage.log_bytes_max", storage.log_bytes_max, storage.log_bytes_per_checkpoint, "log_bytes_per_checkpoint"),
         (
-            # Writes are refused at nine tenths (`node.engine`): what was taken until then goes into the last one.
+            # Writes are refused when the map is 90 % full. The writes in flight must fit into the last 10 %.
             "storage.map_bytes",
             storage.map_bytes,
             10 * limits.in_flight_bytes_max,
@@ -167,16 +176,20 @@ def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
 
 
 class _Port(NamedTuple):
+    """A port that a node listens on, with the settings for its address and its TLS certificate."""
+
     name: str
     address: str
     advertised: str | None
-    """None: nobody is told of this port."""
+    """The address that others are told to dial; empty if it is the listen address. None if the port is never
+    advertised.
+    """
     certificate: str
     certificate_setting: str
 
 
 def _ports(config: Config) -> tuple[_Port, ...]:
-    """Every port that a node opens, and the certificate without which it stays on this machine."""
+    """Returns every port that a node opens, each with the certificate that it needs to listen beyond loopback."""
     listen, tls = config.listen, config.tls
     optional = (
         _Port("redis", listen.redis, None, tls.client_cert, "client_cert"),
@@ -185,14 +198,17 @@ def _ports(config: Config) -> tuple[_Port, ...]:
     return (
         _Port("client", listen.client, listen.advertise_client, tls.client_cert, "client_cert"),
         _Port("peer", listen.peer, listen.advertise_peer, tls.peer_cert, "peer_cert"),
-        # The admin port has no TLS of its own and shows no values; beyond loopback it opens where the operator has thought
-        # of security at all, one way or the other.
+        # The admin port has no TLS of its own and shows no values. It may listen beyond loopback once the operator has
+        # decided on security, by a peer certificate or by `tls.insecure`.
         _Port("admin", listen.admin, listen.advertise_admin, tls.peer_cert, "peer_cert"),
         *(port for port in optional if port.address),
     )
 
 
 def _check_addresses(config: Config) -> Iterator[ConfigViolation]:
+    """Yields a violation for each listen address that is empty or used twice, and each wildcard address that others
+    would be told to dial.
+    """
     taken: dict[tuple[str, int], str] = {}
     for port in _ports(config):
         if not port.address:
@@ -214,11 +230,12 @@ def _check_addresses(config: Config) -> Iterator[ConfigViolation]:
 
 
 def memory_needed(config: Config) -> int:
-    """The least with which one node runs, in bytes."""
+    """Returns the minimum bytes of memory that one node needs with these settings."""
     return max(MEMORY_BYTES_MIN, MEMTABLES_PER_MEMORY_MIN * config.storage.memtable_bytes)
 
 
 def _check_processes(config: Config) -> Iterator[ConfigViolation]:
+    """Yields a violation if the host lacks the ports or the memory for `node.processes` nodes."""
     if config.node.processes == "1":
         return
     count = 1 if config.node.processes == AUTO else int(config.node.processes)
@@ -234,6 +251,9 @@ def _check_processes(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_tls(config: Config) -> Iterator[ConfigViolation]:
+    """Yields a violation for incomplete sets of certificate files, and for ports that listen beyond loopback without
+    TLS.
+    """
     tls = config.tls
     if bool(tls.client_cert) != bool(tls.client_key):
         yield ConfigViolation("tls.client_cert", "client_cert and client_key go together; only one of them is set")
@@ -255,7 +275,7 @@ def _check_tls(config: Config) -> Iterator[ConfigViolation]:
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether listening there means every interface."""
+    """Returns whether `host` is an address such as 0.0.0.0, which listens on every interface."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -263,7 +283,9 @@ def is_wildcard(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches it. A name other than `localhost` may mean anything, so it does not count."""
+    """Returns whether only this machine can reach `host`. Among names only `localhost` counts, because others may
+    resolve to anything.
+    """
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

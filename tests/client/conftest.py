@@ -1,4 +1,4 @@
-"""What the client's tests share: one real cluster for all of them, and both clients behind one face."""
+"""The fixtures of the client's tests: one real cluster for all of them, and one interface for both clients."""
 
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, cast
@@ -23,13 +23,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(params=TRANSPORTS)
 def transport(request: pytest.FixtureRequest) -> Transport:
-    """How calls are made: each way in turn."""
+    """Runs the test once with each transport."""
     return cast(Transport, request.param)
 
 
 @pytest.fixture
 def client(cluster: Cluster, transport: Transport) -> Iterator[Client]:
-    """A client with patience."""
+    """A client of the shared cluster, with a long timeout."""
     with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as found:
         yield found
 
@@ -55,7 +55,7 @@ class Awaited:
 
 @pytest.fixture(params=["threads", "asyncio"])
 async def rc(request: pytest.FixtureRequest, cluster: Cluster, transport: Transport) -> AsyncIterator[Any]:
-    """Both clients, one after the other."""
+    """Runs the test once with `AsyncClient`, and once with `Client` behind the same interface."""
     if request.param == "threads":
         with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as client:
             yield Awaited(client)

@@ -26,14 +26,16 @@ _SCALARS = frozenset(
     {type(None), bool, int, float, complex, str, bytes, Decimal, UUID, date, timedelta, IPv4Address, IPv6Address}
     | {PosixPath, PurePosixPath, WindowsPath, PureWindowsPath}
 )
-"""Types whose `repr` shows the whole value, and is the same in every process."""
+"""The types whose `repr` shows the whole value and is the same in every process, so that they can be part of a cache
+key.
+"""
 _CONTAINERS = (list, tuple, set, frozenset, dict)
 _FORMATTER = Formatter()
 
 
 @dataclass(frozen=True, slots=True)
 class CallKey:
-    """Identifies one call of a cached function."""
+    """The cache key of one call of a `@cached` function."""
 
     name: str
     """The cache key, under which the result is stored and invalidated."""

@@ -1,23 +1,25 @@
 """Reads and stores one result of a `cached` function, and decides which caller computes it. The code is written as
-flows (see `steps`).
+flows (see `flows.steps`). It uses these keys:
 
-    {cached:KEY}           the result, its variant (see `cache_keys`), and its seal
+    {cached:KEY}           the result, its variant (see `cache_keys`), and its fingerprint
     {cached:KEY}:VARIANT   the same for another variant than that of the first key, which is rare
-    {cached:KEY}:claim     a random token, while somebody computes
+    {cached:KEY}:claim     a random token, while a caller computes the result
     cached-tag:TAG         a random token
 
 Rules of this file:
-- invalidating a key deletes its claim, then its result. A result is stored only while the claim has the token that it had before
-  the computation, so a computation that an invalidation overtook is dropped (the leases of "Scaling Memcache at Facebook", 3.2.1);
-- invalidating a tag deletes its token. Tags lie in other slots, so they are checked on every read: the seal is a hash of the
-  tokens as they were before the computation;
-- the seal of another variant also covers the revision that created `{cached:KEY}`, so deleting that key invalidates all variants;
+- invalidating a key deletes its claim, then its result. A result is stored only while the claim has the token that it
+  had before the computation, so a computation that an invalidation overtook is dropped (the leases of "Scaling Memcache
+  at Facebook", 3.2.1);
+- invalidating a tag deletes its token. Tags are in other slots, so they are checked on every read: the fingerprint is a
+  hash of the tokens as they were before the computation;
+- the fingerprint of another variant also covers the revision that created `{cached:KEY}`, so deleting that key
+  invalidates all variants;
 - losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
-- a claim, and a tag's token that was created for it, have a lease during the computation. A leased key is never evicted, and `lfu`
-  would otherwise take these keys first, because they were used only once;
-- whoever takes over an overdue claim keeps its token, and the first to finish stores. Else a function that is always slower than
-  `compute_timeout` would never be cached;
-- a call made by the computation of the same key, also from a task that this has started, does not wait for its own claim;
+- a claim, and a tag's token that was created for it, have a lease during the computation. A leased key is never
+  evicted, and `lfu` would otherwise take these keys first, because they were used only once;
+- a caller that takes over an overdue claim keeps its token, and the first to finish stores the result. Otherwise a
+  function that is always slower than `compute_timeout` would never be cached;
+- a call made by the computation of the same key, also from a task that it has started, does not wait for its own claim;
 - all requests but those of an invalidation go through the client's `CircuitBreaker`;
 - ages are read from remaining TTLs: the clocks of clients are never compared.
 """
@@ -49,26 +51,35 @@ from raftcache.statemachine.model.slots import slot_of
 T = TypeVar("T")
 
 OVERDUE_SECONDS = 3600.0
-"""How long a claim stays after it is overdue, for a late result."""
+"""How long the claim to compute a result is kept after `compute_timeout`, so that a late result can still be stored."""
 POLL_SECONDS_MIN = 0.005
 POLL_SECONDS_MAX = 0.2
-"""Pauses of a waiting caller double: it adds little to a short computation, and asks five times a second during a long one."""
+"""The longest pause between two polls of a caller that waits for another's result. The pauses double, so they add
+little to a short computation, and a long one is polled five times a second.
+"""
 TOKEN_BYTES = 16
 COMPUTATIONS_AWAITED_MAX = 2
-"""Computations that a caller waits for: one may die, and the next succeed. Where results are never stored, callers must not queue up."""
+"""How many computations by other callers one caller waits for before it computes by itself. One may die and the next
+succeed; but if results are never stored, callers must not queue up.
+"""
 
 _HEADER = Struct(">16s16sd?")
-"""The header of a stored result: its variant, its seal, the final seconds of the TTL in which it is stale, and whether
-it is None. The encoded value follows."""
+"""The header of a stored result: its variant, its fingerprint, the final seconds of the TTL in which it is stale, and
+whether it is None. The encoded value follows.
+"""
 _FORMAT = b"raftcache memo 2"
-"""Goes into the seal, so results of another format are misses."""
+"""The version of the format of stored results. It goes into their fingerprint, so that results of another format are
+misses.
+"""
 _CLAIMANTS: ContextVar[tuple["CachedCall", ...]] = ContextVar("raftcache_claimants", default=())
-"""The calls that have taken a claim in this context, or in the one that it was copied from. Some may have ended since."""
+"""The calls that have claimed a computation in this context, or in the one that it was copied from. Some may have ended
+since.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CachePolicy:
-    """The parameters of `cached`; times in seconds."""
+    """The validated parameters of `cached` for one function. Times are in seconds."""
 
     ttl: float
     negative_ttl: float
@@ -80,7 +91,9 @@ class CachePolicy:
 
 @dataclass(frozen=True, slots=True)
 class CacheHit:
-    """A stored result."""
+    """A valid result that was found in the cache. `fresh` is false if it is past its `ttl`, and within its
+    `stale_ttl`.
+    """
 
     value: Any
     fresh: bool
@@ -88,11 +101,15 @@ class CacheHit:
 
 @dataclass(frozen=True, slots=True)
 class ComputeClaim:
-    """The right to store a result."""
+    """One caller's right to compute a cached result and store it under `key`."""
 
     key: bytes
     token: bytes
+    """The random value of the claim's key. The result is stored only if that key still has it, so an invalidation
+    cancels the claim.
+    """
     fingerprint: bytes
+    """The hash of the tags' tokens before the computation, which is stored with the result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +117,7 @@ class _Lookup:
     """The entries of a cached result and of its tags, as one lookup has read them from the cluster."""
 
     key: bytes
-    """Where the result of this call's variant is stored."""
+    """The key under which the result for this call's arguments is stored."""
     entry: Entry | None
     tags: list[Entry | None]
     generation: int
@@ -108,7 +125,7 @@ class _Lookup:
 
 
 class CachedCall:
-    """One call of a cached function: `lookup`, after a miss `store`, and always `release`."""
+    """One call of a `@cached` function. The caller runs `lookup`, after a miss `store`, and always `release`."""
 
     def __init__(self, core: ClientCore, policy: CachePolicy, key: CallKey, tags: list[str]) -> None:
         self._core = core
@@ -120,11 +137,15 @@ class CachedCall:
         self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
         self._claim: ComputeClaim | None = None
         self._claim_lease = 0
-        """The lease under which this caller has, or may have, written the claim; 0: none."""
+        """The id of the lease under which this caller has, or may have, written its claim to compute the result; 0 if
+        there is none.
+        """
         self._leased_tags: list[tuple[int, ops.Operation[Any]]] = []
-        """For each token that this caller may have created: its lease, and the operation that detaches it from the lease."""
+        """For each tag token that this caller may have created: its lease, and the operation that detaches it from the
+        lease.
+        """
         self._awaited_claims: set[int] = set()
-        """Revisions of the claims that it has waited for."""
+        """The revisions of other callers' claims that this call has waited for, to count their computations."""
 
     def lookup(self) -> Flow[CacheHit | None]:
         """Returns the cached result, and waits for it if another caller is computing it. Returns None if this caller
@@ -154,7 +175,9 @@ class CachedCall:
             pause = min(2 * pause, POLL_SECONDS_MAX)
 
     def store(self, data: bytes | None) -> Flow[None]:
-        """Stores the encoded result, unless it was invalidated since `lookup`."""
+        """Stores the encoded result (None for a result of None), unless this caller has no claim or the key was
+        invalidated since `lookup`.
+        """
         policy, claim = self._policy, self._claim
         if claim is None:
             return
@@ -177,7 +200,9 @@ class CachedCall:
                 yield from self._send(revoke_lease, lease)
 
     def invalidate(self) -> Flow[None]:
-        """Drops the result, and any that is being computed. Not by a transaction: a full shard takes only deletes."""
+        """Deletes the cached result, and keeps a running computation from storing its own. It uses two deletes and no
+        transaction, because a full shard accepts only deletes.
+        """
         for key in (self._claim_key, self._key):
             yield from run_operation(self._core, ops.delete(key), None)
 
@@ -202,6 +227,9 @@ class CachedCall:
         return _Lookup(key, other, tags, entry.create_revision)
 
     def _validate(self, found: _Lookup) -> CacheHit | None:
+        """Decodes the stored result of a lookup. Returns None if there is none, it is unreadable, or one of its tags
+        was invalidated.
+        """
         entry = found.entry
         if entry is None or len(entry.value) < _HEADER.size:
             return None
@@ -283,5 +311,8 @@ class CachedCall:
         return [self._core.routes.shard_of(slot) for slot in self._slots]
 
     def _fingerprint(self, found: _Lookup, tokens: list[bytes]) -> bytes:
+        """Returns a hash of everything that must be unchanged for a stored result to be valid: the format, the codec,
+        the generation of its key, and the `tokens` of its tags.
+        """
         parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]
         return hashlib.sha256(b"\0".join(parts)).digest()[:16]

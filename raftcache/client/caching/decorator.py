@@ -1,4 +1,6 @@
-"""`@cached` and its wrappers for threads and asyncio. `cache_keys` makes the keys, and `cached_call` talks to the cluster."""
+"""`@cached` and its wrappers for threads and asyncio. `cache_keys` makes the keys, and `cached_call` talks to the
+cluster.
+"""
 
 import functools
 import inspect
@@ -27,12 +29,12 @@ _LOG = logging.getLogger("raftcache.cached")
 
 
 class CachedFunction(Protocol[P, T_co]):
-    """What `cached` makes of a function."""
+    """The type of a function that `cached` has decorated: it is called as before, and has an `invalidate` method."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Drops the result for these arguments. To be awaited if the function is."""
+        """Deletes the cached result for these arguments. Await it if the function is a coroutine function."""
 
     def __get__(self, instance: object, owner: type | None = None) -> "CachedFunction[..., T_co]": ...
 
@@ -50,17 +52,21 @@ def cached(
     compute_timeout: Duration = 30.0,
     fail_open: bool = True,
 ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
-    """Keeps the results of a function in the cluster. One caller of all processes computes a result; the others wait for it.
+    """Returns a decorator that keeps the results of a function in the cluster. One caller of all processes computes a
+    result, and the others wait for it.
 
     A function needs a `Client`, a coroutine function an `AsyncClient`. Exceptions are not cached.
 
-    - `ttl`: how long a result is fresh; `negative_ttl`: the same for None. `jitter` shortens each by up to this share.
-    - `stale_ttl`: for so much longer, callers take the old result instead of waiting for the one who computes.
-    - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the function's
-      name with all arguments. `function.invalidate(...)` drops one result, `client.invalidate_tag` all with a tag.
-    - `compute_timeout`: after so long another caller computes too. Nobody waits longer than twice this.
-    - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise. After a timeout,
-      calls do not wait for the cluster until it answers a probe: they call the function, or raise `DeadlineExceeded`, at once.
+    - `ttl`: how long a result is fresh. `negative_ttl` is the same for None. `jitter` shortens each by up to this
+      fraction.
+    - `stale_ttl`: for this much longer, callers get the old result while another caller computes the new one.
+    - `key`, `tags`: templates such as `"user:{user_id}"`, or functions of the same arguments. The default key is the
+      function's name with all arguments. `function.invalidate(...)` deletes one result, `client.invalidate_tag` all
+      with a tag.
+    - `compute_timeout`: after this time another caller computes, too. Nobody waits longer than twice this.
+    - `fail_open`: if the cluster fails, log a warning and call the function. Invalidations always raise. After a
+      timeout, calls do not wait for the cluster until a probe succeeds: they call the function, or raise
+      `DeadlineExceeded`, at once.
 
     Raises: `TypeError` for a function or an argument that cannot be told apart from others. Give `key` then.
     """
@@ -113,7 +119,7 @@ def _key_maker(
 
 
 class _FunctionCache:
-    """One decorated function."""
+    """The cache settings of one function that `cached` has decorated. It builds the function's wrappers."""
 
     def __init__(
         self,
@@ -133,7 +139,7 @@ class _FunctionCache:
         self._fail_open = fail_open
 
     def for_threads(self, client: Client) -> tuple[Callable[..., Any], Callable[..., Any]]:
-        """The wrapper, and its `invalidate`."""
+        """Returns the caching wrapper of the function for a `Client`, and the wrapper's `invalidate` function."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
             driver = client._current_driver()
@@ -153,7 +159,9 @@ class _FunctionCache:
         return call, invalidate
 
     def for_asyncio(self, client: AsyncClient) -> tuple[Callable[..., Any], Callable[..., Any]]:
-        """The same, to be awaited."""
+        """Returns the caching wrapper of the coroutine function for an `AsyncClient`, and the wrapper's `invalidate`
+        coroutine function.
+        """
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             driver = client._current_driver()
@@ -173,6 +181,9 @@ class _FunctionCache:
         return call, invalidate
 
     def _new_call(self, core: ClientCore, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CachedCall:
+        """Returns the `CachedCall` for one call of the function, with the key and tags that follow from its
+        arguments.
+        """
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         if callable(self._tags):
@@ -182,7 +193,9 @@ class _FunctionCache:
         return CachedCall(core, self._policy, self._key_of(bound), tags)
 
     def _store_result(self, cached_call: CachedCall, result: Any) -> Flow[Any]:
-        """Stores a result, and returns it as a hit would: what the codec changes must not depend on who computed."""
+        """Stores a computed result, and returns it encoded and decoded again. So the caller that computed it gets the
+        same value as those that hit the cache.
+        """
         codec, data = self._policy.codec, None
         if result is not None:
             data = codec.encode(result)
@@ -191,6 +204,9 @@ class _FunctionCache:
         return result
 
     def _with_fail_open(self, flow: Flow[T]) -> Flow[T | None]:
+        """Runs a cache flow and returns its result. With `fail_open`, an error of the cluster is logged and gives
+        None.
+        """
         try:
             return (yield from flow)
         except RaftCacheError as error:
@@ -203,6 +219,9 @@ class _FunctionCache:
 
 
 def _tag_list(tags: Iterable[str]) -> list[str]:
+    """Returns the tags as a list. Raises: `TypeError` for a single string, which would be taken for a list of
+    letters.
+    """
     if isinstance(tags, str):
         raise TypeError(f"tags is a list of tags, and not the one tag {tags!r}")
     return list(tags)

@@ -1,12 +1,13 @@
-"""Many operations at once, each with a result of its own: grouped by leader, repeated one by one where that is allowed.
+"""Sends a batch of operations, grouped by leader. Each operation has its own result, and is retried on its own.
 
-    pending ── wave: at most one operation for each key ──► one request for each endpoint ──► settled, or pending again
+    pending ── round: at most one operation for each key ──► one request for each endpoint ──► settled, or pending again
 
 Rules of this file:
-- operations on one key take effect in the order given: each is sent when the one before it is settled. A key that stands in a batch
-  five times costs five rounds;
-- all others are in no order, and nothing is atomic;
-- each write has its own stamp and its own outcome: at the deadline some may be ambiguous, and others certainly without effect.
+- operations on one key take effect in the order given: each is sent when the one before it has its outcome. A key that
+  occurs five times in a batch costs five rounds;
+- all other operations run in any order, and nothing is atomic;
+- each write has its own session stamp and its own outcome. At the deadline some may be ambiguous, and others certainly
+  without effect.
 """
 
 from collections.abc import Sequence
@@ -25,13 +26,15 @@ from raftcache.errors import RaftCacheError
 from raftcache.v1 import kv_pb2, types_pb2
 
 CHUNK_OPERATIONS = 500
-"""Half of the default of `limits.batch_operations_max`."""
+"""The maximum number of operations in one request of a batch: half of the default of `limits.batch_operations_max`."""
 CHUNK_BYTES = 1 << 20
-"""A quarter of the default of `limits.batch_bytes_max`; an operation that is larger goes alone."""
+"""The maximum bytes of keys and values in one request of a batch: a quarter of the default of `limits.batch_bytes_max`.
+A larger operation is sent alone.
+"""
 
 
 class _BatchItem:
-    """One operation of the batch."""
+    """One operation of a batch, with its position in the batch and its retry state."""
 
     __slots__ = ("index", "operation", "settled", "shard", "ticket", "unknown")
 
@@ -41,12 +44,15 @@ class _BatchItem:
         self.shard = -1
         self.ticket: Ticket | None = None
         self.unknown = False
-        """An attempt may have been applied."""
+        """Whether an earlier attempt of this write may have been applied."""
         self.settled = False
+        """Whether the operation has its final result or error."""
 
 
 class BatchRun:
-    """One batch on its way. `run` is the flow."""
+    """The state of one call of `batch` or `get_many`. `run` is the flow that sends its operations in rounds until each
+    has an outcome.
+    """
 
     def __init__(
         self, core: ClientCore, operations: Sequence[Operation[Any]], timeout: float | None, consistency: str | None
@@ -57,11 +63,13 @@ class BatchRun:
         self._retry = RetryState(core, timeout)
         self._outcomes: list[Outcome] = [None] * len(operations)
         self._retry_at_once = False
-        """All failures of the last round can be retried elsewhere at once."""
+        """Whether all operations that failed in the last round can be retried on another node without backoff."""
         self._pending = [_BatchItem(index, operation) for index, operation in enumerate(operations)]
 
     def run(self) -> Flow[list[Outcome]]:
-        """Runs until every operation has its outcome, in the order of the operations."""
+        """Sends and retries the operations until each has a result or an error, and returns these in the order of the
+        operations.
+        """
         try:
             while self._pending:
                 candidates: list[_BatchItem] = []
@@ -88,7 +96,9 @@ class BatchRun:
         return self._outcomes
 
     def _ensure_shard_map(self) -> Flow[CallFailure | None]:
-        """A shard map, where one is needed."""
+        """Fetches the shard map if the batch needs one and it is missing or out of date. Returns a failure if that
+        fails.
+        """
         core = self._core
         needed = core.options.routing == "direct" or core.sessions is not None or not core.routes.cluster
         if needed and core.routes.needs_refresh:
@@ -96,7 +106,9 @@ class BatchRun:
         return None
 
     def _next_round(self) -> list[_BatchItem]:
-        """The operations that may go now: the first pending one on each key."""
+        """Returns the operations that may be sent in the next round: those that share no key with an earlier pending
+        operation.
+        """
         candidates, keys = [], set[bytes]()
         shard_of = self._core.routes.shard_of
         for item in self._pending:
@@ -108,10 +120,15 @@ class BatchRun:
         return candidates
 
     def _is_ready(self, item: _BatchItem) -> bool:
+        """Returns whether an operation can be sent: it has its session ticket, or needs none."""
         return item.ticket is not None or self._core.sessions is None or not item.operation.kind.writes
 
     def _take_tickets(self, candidates: list[_BatchItem]) -> Flow[CallFailure | None]:
-        """Tickets for the writes, as many as the sessions give. At least one operation is ready then, or there is a failure."""
+        """Reserves session sequence numbers for as many of these writes as possible, and returns the last failure, if
+        any.
+
+        Afterwards at least one operation can be sent, or a failure is returned.
+        """
         sessions = self._core.sessions
         if sessions is None:
             return None
@@ -123,7 +140,7 @@ class BatchRun:
             if item.shard in full:
                 continue
             if ready and item.shard >= 0 and not sessions.can_take(item.shard):
-                # Send the others first: their answers may make room in the window.
+                # Send the others first: their responses may advance the session's window.
                 full.add(item.shard)
                 continue
             found = yield from take_ticket(self._core, self._retry, sessions, item.shard, item.operation.slot)
@@ -136,7 +153,9 @@ class BatchRun:
         return failure
 
     def _send(self, items: list[_BatchItem]) -> Flow[CallFailure | None]:
-        """One round. Returns a failure that calls for a pause, if there was one."""
+        """Sends one round of operations, in parallel to their endpoints, and records the results. Returns the retryable
+        failure with the longest requested delay, or None.
+        """
         retry, calls = self._retry, list[ClientCall]()
         chunks = self._chunks(items)
         for endpoint, chunk in chunks:
@@ -162,7 +181,7 @@ class BatchRun:
         return worst
 
     def _chunks(self, items: list[_BatchItem]) -> list[tuple[str, list[_BatchItem]]]:
-        """The items in requests: by endpoint, and small enough."""
+        """Groups operations into (endpoint, operations) requests, each within `CHUNK_OPERATIONS` and `CHUNK_BYTES`."""
         routes, now_ns = self._core.routes, self._core.clock.monotonic_ns()
         endpoints: dict[int, str] = {}
         filling: dict[str, tuple[list[_BatchItem], int]] = {}
@@ -181,6 +200,7 @@ class BatchRun:
         return chunks
 
     def _fill(self, message: kv_pb2.Operation, item: _BatchItem) -> None:
+        """Copies an operation into `message`, with its session stamp or its read consistency."""
         copy = fill_operation(message, item.operation)
         if item.ticket is not None:
             stamp(copy, item.ticket)
@@ -188,7 +208,9 @@ class BatchRun:
             copy.consistency = types_pb2.CONSISTENCY_STALE
 
     def _on_result(self, item: _BatchItem, result: Any) -> CallFailure | None:
-        """One result: settles the operation, or returns the failure after which it is pending again."""
+        """Handles the protobuf result or the `CallFailure` of one operation. Returns the failure if the operation must
+        be retried; otherwise records its outcome and returns None.
+        """
         retry, operation = self._retry, item.operation
         if type(result) is not CallFailure:
             name = result.WhichOneof("result")
@@ -205,7 +227,7 @@ class BatchRun:
         writes = operation.kind.writes
         decision = decide_retry(failure, writes=writes, stamped=item.ticket is not None, unknown=item.unknown)
         if decision is RetryDecision.AMBIGUOUS:
-            retry.record_failure(failure)  # The next call must not meet the same fate.
+            retry.record_failure(failure)  # So that the next call avoids this endpoint.
             self._settle(item, retry.ambiguous_error(failure.error))
             return None
         if decision is RetryDecision.REFUSED:
@@ -220,6 +242,7 @@ class BatchRun:
         return failure
 
     def _settle(self, item: _BatchItem, outcome: Outcome) -> None:
+        """Records the final result or error of an operation, and releases its session ticket."""
         assert not item.settled, f"operation {item.index} of a batch has two outcomes"
         self._outcomes[item.index] = outcome
         item.settled = True
@@ -232,6 +255,9 @@ class BatchRun:
             self._core.sessions.release(ticket)
 
     def _back_off(self, failure: CallFailure) -> Flow[None]:
+        """Waits before the next round of retries, or fails all pending operations if the deadline leaves no time for
+        one.
+        """
         pause = self._retry.backoff(failure, at_once=self._retry_at_once)
         if pause is None:
             self._fail_pending(failure)
@@ -239,7 +265,9 @@ class BatchRun:
             yield Pause(pause)
 
     def _fail_pending(self, failure: CallFailure) -> None:
-        """There is no time for another attempt, or no use in one."""
+        """Gives every pending operation its final error, because there is no time for a retry or a retry cannot
+        help.
+        """
         retry = self._retry
         for item in self._pending:
             retry.shard = item.shard
@@ -251,7 +279,9 @@ class BatchRun:
 
 
 def _split_response(response: Any, count: int, endpoint: str) -> Sequence[Any]:
-    """One result or failure for each operation of a request."""
+    """Returns one protobuf result or `CallFailure` for each of the `count` operations of a batch request, given the
+    request's response or failure.
+    """
     if type(response) is CallFailure:
         return [response] * count
     results: Sequence[Any] = response.results

@@ -1,6 +1,8 @@
-"""What a client does beside single operations. Each function is a method of both clients: see `methods`.
+"""The flows of the client's methods that are not single operations. `methods` makes each public function a method of
+both clients.
 
-A flow's result is what the method returns; several flows are pages of an iterator.
+A function that returns one flow becomes a method that returns the flow's result. A function that yields several flows
+becomes an iterator, with one flow for each page.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -35,7 +37,9 @@ from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, lease_pb2, shard_map_pb2, types_pb2
 
 SCAN_PAGE_ENTRIES = 1_000
-"""Below the server's maximum of 4,096: a page of small entries fits one network round trip."""
+"""The number of entries that a scan requests per page. It is below the server's maximum of 4,096, so that a page of
+small entries fits into one network round trip.
+"""
 
 
 @overload
@@ -61,9 +65,9 @@ def batch(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Any]]:
-    """Runs many operations, each on its own, and returns a result or an error for each, in their order.
+    """Runs many independent operations, and returns a result or an error for each, in their order.
 
-    Not atomic. Operations on one key take effect in the order given, one after the other.
+    The batch is not atomic. Operations on one key take effect in the order given, one after the other.
     """
     return BatchRun(core, operations, timeout, consistency).run()
 
@@ -76,9 +80,10 @@ def get_many(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[list[Entry | None]]:
-    """`get` of many keys, in any shards, with one request to each node. There is no common snapshot.
+    """Reads many keys of any shards, with one request to each node. Returns the entry of each key, or None. The reads
+    are not one snapshot.
 
-    Raises the error of the first key that could not be read; `batch` returns them one by one.
+    Raises the error of the first key that could not be read. `batch` returns errors one by one instead.
     """
     if isinstance(keys, str | bytes):
         raise TypeError(f"keys is a list of keys, and not the one key {keys!r}")
@@ -101,9 +106,9 @@ def scan(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Iterator[Flow[list[Entry]]]:
-    """The entries with a prefix, or in `[start, end)`, in key order, fetched page by page.
+    """Yields the entries with a prefix, or in `[start, end)`, in key order. It fetches them page by page.
 
-    There is no common snapshot of pages, nor of shards. `timeout` is each page's.
+    Neither pages nor shards are read from one snapshot. `timeout` applies to each page.
     """
     lo, hi = range_bounds(prefix, start, end)
     request = kv_pb2.ScanRequest(lo=lo, hi=hi, keys_only=keys_only)
@@ -120,7 +125,9 @@ def count(
     consistency: Consistency | None = None,
     timeout: float | None = None,
 ) -> Flow[int]:
-    """The number of keys with a prefix, or in `[start, end)`. Counts as `scan` reads."""
+    """Returns the number of keys with a prefix, or in `[start, end)`. Like `scan`, it reads page by page and not from
+    one snapshot.
+    """
     lo, hi = range_bounds(prefix, start, end)
     request, stale = kv_pb2.ScanRequest(lo=lo, hi=hi, count_only=True), allows_stale(core, consistency)
     found, last = 0, False
@@ -140,10 +147,12 @@ def delete_range(
     progress: Callable[[int], object] | None = None,
     timeout: float | None = None,
 ) -> Flow[int]:
-    """Deletes the keys with a prefix, or in `[start, end)`, and returns their number. Keys that are created meanwhile stay.
+    """Deletes the keys with a prefix, or in `[start, end)`, and returns their number. Keys that are created meanwhile
+    stay.
 
-    Not atomic: it works in small steps, each with the whole `timeout`, and tells `progress` the number so far. The number lacks
-    the keys of steps whose answer was lost. A range needs a bound: `start=bytes(1)` means every key.
+    It is not atomic. It works in small steps, each with the whole `timeout`, and calls `progress` with the number so
+    far. The number lacks the keys of steps whose response was lost. A range needs a bound: `start=bytes(1)` means every
+    key.
 
     Raises: `AmbiguousResult` if it stops halfway; another call deletes the rest.
     """
@@ -172,7 +181,7 @@ def delete_range(
 
 
 def random_key(core: ClientCore, *, timeout: float | None = None) -> Flow[bytes | None]:
-    """One of all keys, each about equally likely; None if there is none. Asks every shard."""
+    """Returns a random key, each about equally likely, or None if there are no keys. It queries every shard."""
     request = kv_pb2.RandomKeyRequest()
     response = yield from send_with_retries(
         core, RetryState(core, timeout), RANDOM_KEY, request, NO_SLOT, writes=False, stale=False
@@ -186,7 +195,7 @@ def invalidate_tag(core: ClientCore, tag: str, *, timeout: float | None = None) 
 
 
 def shard_map(core: ClientCore, *, timeout: float | None = None) -> Flow[ShardMap]:
-    """The routing table, as some node knows it now."""
+    """Fetches the cluster's current routing table from any node."""
     response = yield from _fetch_shard_map(core, RetryState(core, timeout))
     return parse_shard_map(response)
 
@@ -198,33 +207,35 @@ def grant_lease(core: ClientCore, key: str | bytes, ttl: Duration, *, timeout: f
 
 
 def keep_alive(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[float]:
-    """Begins the TTL of a lease anew, and returns it. Raises: `LeaseExpired`, `AmbiguousResult`."""
+    """Renews a lease, and returns its TTL in seconds. Raises: `LeaseExpired`, `AmbiguousResult`."""
     return float(
         (yield from send_for_lease(core, lease_pb2.KeepAliveRequest, lease, timeout, exactly_once=True)).ttl_ms / 1000
     )
 
 
 def revoke_lease(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[bool]:
-    """Ends a lease and deletes its keys, at one revision; False if it was gone. Raises: `AmbiguousResult`."""
+    """Ends a lease and deletes its keys, at one revision. Returns False if the lease had already ended. Raises:
+    `AmbiguousResult`.
+    """
     return bool(
         (yield from send_for_lease(core, lease_pb2.RevokeLeaseRequest, lease, timeout, exactly_once=True)).found
     )
 
 
 def lease_info(core: ClientCore, lease: int, *, timeout: float | None = None) -> Flow[LeaseInfo | None]:
-    """The remaining time and the keys of a lease; None if it is gone."""
+    """Returns the remaining time and the keys of a lease, or None if it has ended."""
     found = yield from send_for_lease(core, lease_pb2.GetLeaseRequest, lease, timeout)
     return LeaseInfo(found.ttl_ms / 1000, found.granted_ttl_ms / 1000, tuple(found.keys)) if found.ttl_ms else None
 
 
 def lock_holder(core: ClientCore, name: str | bytes, *, timeout: float | None = None) -> Flow[Holder | None]:
-    """Who holds a lock; None if it is free."""
+    """Returns the current holder of a lock, or None if it is free."""
     request = lease_pb2.ObserveLockRequest(name=encode_key(name))
     return parse_holder((yield from send_lease_request(core, request, slot_of(request.name), timeout)))
 
 
 def ping(core: ClientCore, *, timeout: float | None = None) -> Flow[Pong]:
-    """Asks any node whether it is there."""
+    """Sends a request to any node, and returns which node responded and how long that took."""
     started_ns = core.clock.monotonic_ns()
     retry = RetryState(core, timeout)
     response = yield from _fetch_shard_map(core, retry)
@@ -232,13 +243,16 @@ def ping(core: ClientCore, *, timeout: float | None = None) -> Flow[Pong]:
     return Pong(retry.endpoint, response.answered_by, response.cluster, seconds)
 
 
-# --- What they share ------------------------------------------------------------------------------------------------
+# --- Shared flows -----------------------------------------------------------------------------------------------------
 
 
 def _pages(
     core: ClientCore, request: kv_pb2.ScanRequest, left: int | None, stale: bool, timeout: float
 ) -> Iterator[Flow[list[Entry]]]:
-    """The pages of a scan; each is run to its end before the next is asked for. One may be empty and yet not the last."""
+    """Yields one flow for each page of a scan, up to `left` entries in all (None: no limit).
+
+    The caller must run each flow to its end before it takes the next. A page may be empty without being the last.
+    """
 
     def page() -> Flow[list[Entry]]:
         nonlocal left
@@ -256,7 +270,9 @@ def _pages(
 
 
 def _fetch_page(core: ClientCore, request: kv_pb2.ScanRequest, stale: bool, timeout: float | None) -> Flow[Any]:
-    """One page, after which `request` asks for the next: its token is empty after the last. The page has the whole timeout."""
+    """Fetches one page of a scan, with the whole `timeout`, and returns the response. It sets the page token of
+    `request` for the next page; the token is empty after the last.
+    """
     if stale:
         request.consistency = types_pb2.CONSISTENCY_STALE
     response = yield from send_with_retries(
@@ -267,7 +283,7 @@ def _fetch_page(core: ClientCore, request: kv_pb2.ScanRequest, stale: bool, time
 
 
 def _fetch_shard_map(core: ClientCore, retry: RetryState) -> Flow[Any]:
-    """A node's shard map, which the client goes by from now on."""
+    """Fetches the shard map from any node, stores it in the client's routes, and returns the response."""
     request = shard_map_pb2.ShardMapRequest()
     response = yield from send_with_retries(core, retry, SHARD_MAP, request, NO_SLOT, writes=False, stale=False)
     if response.shards:

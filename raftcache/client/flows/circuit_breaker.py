@@ -14,13 +14,18 @@ from raftcache.client.model.errors import DeadlineExceeded
 from raftcache.clock import NS_PER_SECOND, Clock
 
 CLUSTER_OPEN_SECONDS: Final = 2.0
-"""Time between two probes of the cluster. An election takes about as long."""
+"""The time between two probes while the circuit of the whole cluster is open. An election takes about as long."""
 SHARD_OPEN_SECONDS: Final = 3.0
-"""Time between two probes of a shard. It is the longest that the cache stays unused after an outage."""
+"""The time between two probes while the circuit of a shard is open. It is the longest that the cache stays unused after
+an outage.
+"""
 PROBE_SECONDS: Final = 1.0
-"""Timeout of a request through an open circuit. It is enough for a new TLS connection to another continent."""
+"""The timeout of a probe request through an open circuit. It is enough for a new TLS connection to another
+continent.
+"""
 
 _CLUSTER: Final = None
+"""The key of the whole cluster's circuit among those of the shards."""
 
 
 class CircuitOpen(DeadlineExceeded):
@@ -28,7 +33,8 @@ class CircuitOpen(DeadlineExceeded):
 
 
 class CircuitBreaker:
-    """Remembers which shards have not answered the cached functions of one client.
+    """Remembers which shards have timed out for one client's `@cached` functions, so that further calls fail fast until
+    a probe succeeds.
 
     Threads share it without a lock: a race between them causes one probe more or less.
     """
@@ -58,7 +64,7 @@ class CircuitBreaker:
         return min(usual, PROBE_SECONDS) if is_open else usual
 
     def on_response(self, shards: Collection[int]) -> None:
-        """Closes the circuits of shards that have answered, and that of the cluster."""
+        """Closes the circuits of shards that have responded, and that of the cluster."""
         for circuit in (_CLUSTER, *shards):
             self._probe_at_ns.pop(circuit, None)
 
@@ -72,5 +78,6 @@ class CircuitBreaker:
             self._open(shard)
 
     def _open(self, circuit: int | None) -> None:
+        """Opens the circuit of a shard, or of the cluster (None), and sets the time of its next probe."""
         seconds = CLUSTER_OPEN_SECONDS if circuit is _CLUSTER else SHARD_OPEN_SECONDS
         self._probe_at_ns[circuit] = self._clock.monotonic_ns() + int(seconds * NS_PER_SECOND)

@@ -1,11 +1,12 @@
-"""What a failed request tells: from a gRPC status, or from the error in the place of one result, to a `CallFailure`.
+"""Classifies a failed request as a `CallFailure`, from its gRPC status or from the error in one result of a batch.
 
 Rules of this file:
-- the facts come from the details that the server sends; the class only names them. What a newer release calls by a name
-  unknown here keeps its `definite` and `retryable`;
-- a status without details comes from a gRPC library or a proxy, and does not say how far the request came;
-- a transport that knows how far it came says so: `never_sent`, `stream_refused`, `response_lost`, `attempt_timed_out`, `client_closed`;
-- `retryable` means that sending the same request again may help. Whether it is *allowed* is the flows' to decide.
+- `definite` and `retryable` come from the details that the server sends, not from the error's class. So an unknown
+  error of a newer release keeps both;
+- a status without details comes from a gRPC library or a proxy, and does not say whether the node executed the request;
+- a transport that knows how far the request came says so with `never_sent`, `stream_refused`, `response_lost`,
+  `attempt_timed_out` or `client_closed`;
+- `retryable` means that a retry may help. `retry.decide_retry` decides whether it is safe.
 """
 
 from dataclasses import dataclass
@@ -38,25 +39,27 @@ from raftcache.net.http2.grpc_wire import (
 from raftcache.v1 import types_pb2
 
 DOMAIN = "raftcache"
-"""Of our ErrorInfo."""
+"""The `domain` of the `google.rpc.ErrorInfo` that raftcache's nodes attach to their errors."""
 
 _CERTIFICATE_REFUSED = "'s certificate: "
-"""Part of what `handshakes.why_not_connected` says of a refused certificate, whichever side's it is."""
+"""The text by which a connection error is recognized as a refused certificate, on either side. `raftcache.net` writes
+it.
+"""
 
 _ALSO_RETRYABLE = frozenset(
     {
-        # Definite, and worth another attempt while the caller's own time is not up: an attempt may have less than that.
+        # Definite. The attempt's timeout may have been shorter than the time that the call has left.
         DeadlineExpired.reason,
-        # Definite: the address led to another cluster, or does by now. Others lead to ours.
+        # Definite. The address leads to another cluster, but other endpoints may lead to ours.
         IdentityMismatch.reason,
-        # Definite: the window moves on as other writes of the session are answered.
+        # Definite. The session's window advances as its other writes complete.
         SessionWindow.reason,
-        # Not definite: only where a repetition is harmless.
+        # Not definite, so these are retried only where a repetition is harmless.
         OutcomeUnknown.reason,
         Corruption.reason,
     }
 )
-"""Reasons that are not `retryable` as such, but worth another attempt here."""
+"""The reasons of errors that the server does not mark as `retryable`, but that the client retries all the same."""
 
 _DEFINITE_STATUSES: dict[int, type[RaftCacheError]] = {
     # The other end's gRPC library refused to read a message of this size.
@@ -65,33 +68,35 @@ _DEFINITE_STATUSES: dict[int, type[RaftCacheError]] = {
     UNAUTHENTICATED: Unauthenticated,
     PERMISSION_DENIED: PermissionDenied,
 }
-"""Codes that mean, even without details, that the request was not accepted."""
+"""The error class for each gRPC status code that means, even without details, that the request was not accepted."""
 
 
 @dataclass(slots=True)
 class CallFailure:
-    """A request failed."""
+    """A failed attempt of a request: its error, and the facts that decide whether and where to retry."""
 
     error: RaftCacheError
     definite: bool
-    """It had no effect, and never will."""
+    """Whether the request certainly had no effect, and never will."""
     retryable: bool
-    """Sending it again may help."""
+    """Whether sending the request again may help."""
     unreachable: bool = False
-    """The endpoint itself did not answer: another one may."""
+    """Whether the endpoint itself could not be reached, so that another endpoint should be tried."""
     timed_out: bool = False
-    """It had not answered when the attempt's time was over."""
+    """Whether the attempt's timeout passed without a response."""
     retry_after: float = 0.0
-    """Seconds to wait before that, as the server advises."""
+    """The seconds that the server asks the client to wait before a retry."""
 
     @property
     def reason(self) -> str:
-        """The stable name of the error."""
+        """The stable, machine-readable name of the error."""
         return self.error.reason
 
 
 def failure_from_status(endpoint: str, code: int, message: str, details: bytes) -> CallFailure:
-    """What a call's status means; `details` is a serialised google.rpc.Status, or empty."""
+    """Converts the gRPC status of a failed call to a `CallFailure`. `details` is a serialised google.rpc.Status, or
+    empty.
+    """
     if details:
         failure = _failure_from_rpc_status(message, details)
         if failure is not None:
@@ -120,21 +125,25 @@ def never_sent(endpoint: str, why: str) -> CallFailure:
 
 
 def stream_refused(endpoint: str) -> CallFailure:
-    """The node says that it has not looked at the request (RFC 9113 §8.7)."""
+    """Returns the definite, retryable failure of a call whose HTTP/2 stream the node refused without processing it (RFC
+    9113 §8.7).
+    """
     return CallFailure(
         Unavailable(f"{endpoint} takes no more requests on this connection"), definite=True, retryable=True
     )
 
 
 def response_lost(endpoint: str, why: str) -> CallFailure:
-    """The request was sent, at least in part, and there will be no answer that can be understood."""
+    """Returns the failure of a request that was sent, at least in part, and will get no readable response. Its outcome
+    is unknown.
+    """
     return CallFailure(
         OutcomeUnknown(f"no answer: {endpoint}: {why}"), definite=False, retryable=True, unreachable=True
     )
 
 
 def attempt_timed_out(endpoint: str, *, sent: bool) -> CallFailure:
-    """The attempt's time is over."""
+    """Returns the failure of an attempt whose timeout has passed. It is definite only if the request was not `sent`."""
     if sent:
         error: RaftCacheError = OutcomeUnknown(f"no answer in time: {endpoint}")
     else:
@@ -143,21 +152,25 @@ def attempt_timed_out(endpoint: str, *, sent: bool) -> CallFailure:
 
 
 def client_closed(*, sent: bool) -> CallFailure:
-    """The client was closed under the call."""
+    """Returns the failure of a call whose client was closed meanwhile. It is definite only if the request was not
+    `sent`.
+    """
     if sent:
         return CallFailure(OutcomeUnknown("no answer: the client was closed"), definite=False, retryable=True)
     return CallFailure(ClientClosed("the client is closed"), definite=True, retryable=False)
 
 
 def failure_from_detail(detail: types_pb2.ErrorDetail) -> CallFailure:
-    """What the error in the place of one result means."""
+    """Converts the protobuf error of one operation in a batch, pipeline or watch to a `CallFailure`."""
     error = error_from_reason(detail.reason, detail.message, dict(detail.metadata))
     return _failure(error, definite=detail.definite, retryable=detail.retryable, retry_after=0.0)
 
 
 def _failure_from_rpc_status(message: str, data: bytes) -> CallFailure | None:
-    """From a serialised google.rpc.Status; None if it is not one of raftcache's."""
-    # Imported by the first error: a program that meets none does without.
+    """Converts a serialised google.rpc.Status to a `CallFailure`. Returns None if it is malformed or does not come from
+    raftcache.
+    """
+    # Imported late, so that a program without errors never loads it.
     from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped] # no py.typed in the package
 
     error: RaftCacheError | None = None
@@ -188,6 +201,7 @@ def _failure_from_rpc_status(message: str, data: bytes) -> CallFailure | None:
 
 
 def _failure(error: RaftCacheError, *, definite: bool, retryable: bool, retry_after: float) -> CallFailure:
+    """Builds the `CallFailure` for an error that a node sent, and sets the error's shard from its metadata."""
     shard = error.metadata.get("shard", "")
     if shard.isdecimal():
         error.shard = int(shard)

@@ -1,7 +1,8 @@
-"""Decides whether a slow write keeps waiting for its answer, or is sent again.
+"""Decides whether a slow write keeps waiting for its response, or is sent again.
 
-Sending a write again to a leader that is merely busy doubles its work. So the write stays in flight, and the client asks the same
-endpoint who leads. A node that is cut off knows no leader, and a node that has forwarded the write to a dead leader knows a new one.
+Sending a write again to a leader that is merely busy doubles its work. So the write stays in flight, and the client
+asks the same endpoint for the leaders. A node that is cut off knows no leader, and a node that has forwarded the write
+to a dead leader knows a new one.
 """
 
 from typing import Final
@@ -15,18 +16,18 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.v1 import shard_map_pb2
 
 REQUEST_SECONDS: Final = RECHECK_EVERY_SECONDS
-"""The timeout of the request that asks a node for the shards' leaders. The node answers it from memory."""
+"""The timeout of the request that asks a node for the shards' leaders. The node serves it from memory."""
 
 
 def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: ClientCall) -> Flow[bool]:
     """Asks the endpoint of a slow write whether the written shards still have the same leaders. Returns True if so, or
-    if it does not answer.
+    if it does not respond.
 
     `leaders` has the address of each written shard's leader at the time of sending, or None where that was not known.
     """
     routes, now_ns = core.routes, core.clock.monotonic_ns()
     report = routes.leader_reports.get(call.endpoint)
-    # All slow writes to one endpoint share one question.
+    # All slow writes to one endpoint share one request.
     if report is None or now_ns - report.requested_ns >= RECHECK_EVERY_SECONDS * NS_PER_SECOND:
         report = routes.leader_reports[call.endpoint] = LeaderReport(
             now_ns, report.response if report and report.is_recent(now_ns) else None
@@ -36,7 +37,7 @@ def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: Cli
         report.response = None if type(answer) is CallFailure else answer
     response = report.response
     if response is None:
-        return True  # Whether the endpoint is silent is for the transport to find out.
+        return True  # The transport detects a silent endpoint by itself.
     own = next((node.client_address for node in response.nodes if node.node == response.answered_by), "")
     now = {route.shard: route.leader_address for route in response.shards}
     for shard, before in leaders.items():

@@ -1,7 +1,8 @@
-"""Leases, locks and elections as flows: every decision, once for both clients. `lock_contexts` runs them in `with` blocks.
+"""The flows that acquire, renew and release leases and locks, for both clients. `lock_contexts` runs them in `with`
+blocks.
 
-The one rule: *the holder gives up first*. The cluster counts a TTL from the moment at which its leader proposes the renewal. The holder
-counts from before it sent it, and trusts only `TRUSTED_TTL_FRACTION` of it.
+The one rule is that *the holder gives up first*. The cluster counts a TTL from the moment at which its leader proposes
+the renewal. The holder counts from before it sent the renewal, and relies on only `TRUSTED_TTL_FRACTION` of the TTL.
 """
 
 import math
@@ -26,12 +27,14 @@ from raftcache.v1 import lease_pb2
 Signal = TypeVar("Signal", bound=Waiter)
 
 TRUSTED_TTL_FRACTION: Final = 0.9
-"""Shard time may run 1 % fast. The rest is for the holder's own clock, and for its timer to fire."""
+"""The fraction of a lease's TTL for which its holder relies on it. A shard's clock may run 1 % fast. The rest of the
+margin is for the holder's own clock, and for its timer to fire.
+"""
 RENEWALS_PER_TTL: Final = 3
 WAIT_SECONDS_MAX: Final = 1.0
-"""Of one request; nodes wait no longer."""
+"""How long one request waits on the node for a lock to change hands. Nodes wait no longer than this."""
 PAUSE_SECONDS: Final = 0.05
-"""After a request that brought nothing."""
+"""The delay after a failed renewal, and after a poll of a lock that showed no change."""
 
 
 # --- Single requests ------------------------------------------------------------------------------------------------
@@ -40,7 +43,9 @@ PAUSE_SECONDS: Final = 0.05
 def send_lease_request(
     core: ClientCore, request: Any, slot: int, timeout: float | None, *, exactly_once: bool = False
 ) -> Flow[Any]:
-    """Sends a request of `lease.proto`. `exactly_once`: a repetition would matter, so it goes under a session."""
+    """Sends a request of `lease.proto` to the shard of `slot` with retries, and returns its response. With
+    `exactly_once` it uses a session, so that a retry is not applied twice.
+    """
     name = type(request).__name__.removesuffix("Request")
     method = UnaryMethod(f"{SERVICE}/{name}", getattr(lease_pb2, f"{name}Response").FromString)
     return send_with_retries(core, RetryState(core, timeout), method, request, slot, writes=exactly_once, stale=False)
@@ -49,19 +54,23 @@ def send_lease_request(
 def send_for_lease(
     core: ClientCore, kind: type, lease: int, timeout: float | None, *, exactly_once: bool = False
 ) -> Flow[Any]:
-    """The same for a request that names nothing but a lease."""
+    """Sends a request of the protobuf class `kind` whose only field is the lease id, and returns its response. With
+    `exactly_once` it uses a session.
+    """
     lease = check_integer("lease", lease, lo=1)
     return send_lease_request(core, kind(lease=lease), lease % SLOT_COUNT, timeout, exactly_once=exactly_once)
 
 
 def parse_holder(response: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> Holder | None:
-    """Who holds the lock, by an answer."""
+    """Returns the lock's holder as a response reports it, or None if the lock is free."""
     holder = response.holder
     return Holder(holder.value, holder.token, holder.lease, holder.waiting) if holder.token else None
 
 
 def wait_for_new_holder(core: ClientCore, name: bytes, known: Holder | None) -> Flow[Holder | None]:
-    """Waits until the lock's holder is not `known`."""
+    """Waits until the holder of the lock `name` differs from `known`, and returns the new holder, or None if the lock
+    is free.
+    """
     token = known.token if known else 0
     request = lease_pb2.ObserveLockRequest(name=name, known_token=token, wait_ms=int(WAIT_SECONDS_MAX * 1000))
     while (response := (yield from send_lease_request(core, request, slot_of(name), None))).holder.token == token:
@@ -69,7 +78,7 @@ def wait_for_new_holder(core: ClientCore, name: bytes, known: Holder | None) -> 
     return parse_holder(response)
 
 
-# --- What a `with` block holds --------------------------------------------------------------------------------------
+# --- Leases and locks that a `with` block holds -----------------------------------------------------------------------
 
 
 def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[ClientCore, Signal], Lease[Signal]]":
@@ -89,10 +98,11 @@ def lock_factory(
 
 
 class Lease(Generic[Signal]):
-    """A lease that is kept alive: what `Client.lease` gives. Pass it as `lease=`; `id` is its number.
+    """A lease that the client keeps alive during the `with` block of `Client.lease`. Pass it as `lease=`; `id` is its
+    number.
 
-    `lost` is a `threading.Event`, or an `asyncio.Event`. It is set before the lease can expire, and at the end of the block.
-    `ensure()` raises `LeaseExpired` from then on.
+    `lost` is a `threading.Event`, or an `asyncio.Event`. It is set before the lease can expire, and at the end of the
+    block. From then on `ensure()` raises `LeaseExpired`.
     """
 
     def __init__(self, core: ClientCore, lost: Signal, key: bytes, ttl_ms: int) -> None:
@@ -103,37 +113,45 @@ class Lease(Generic[Signal]):
         self._ttl_ms = ttl_ms
         self._period = self._ttl_ms / 1000 / RENEWALS_PER_TTL
         self._renewed_at = -math.inf
-        """When the last grant or renewal that succeeded was first sent."""
+        """The monotonic time in seconds at which the last successful grant or renewal was first sent."""
 
     def __index__(self) -> int:
         return self.id
 
     @property
     def lost(self) -> Signal:
-        """Looks at the clock, too: after a pause of the process it is right before any timer has fired."""
+        """The event that is set when the lease can no longer be relied on. Reading this property checks the clock, so
+        it is right after a pause of the process even before any timer has fired.
+        """
         if self._seconds_left() <= 0:
             self._lost.set()
         return self._lost
 
     def ensure(self) -> None:
-        """Raises: `LeaseExpired` if it is lost. Asks nobody."""
+        """Raises `LeaseExpired` if the lease is lost. It checks locally, without a request."""
         if self.lost.is_set():
             raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended")
 
     def grant_flow(self) -> Flow[None]:
-        """The first request. Without its answer nobody can revoke what it was granted."""
+        """Requests the lease from the cluster and stores its id. If this flow is abandoned, a granted lease cannot be
+        revoked and must expire.
+        """
         self._renewed_at = self._now()
         request = lease_pb2.GrantLeaseRequest(key=self._key, ttl_ms=self._ttl_ms)
         self.id = (yield from self._send(request, exactly_once=True)).lease
 
     def acquire_flow(self) -> Flow[None]:
-        """After `grant_flow`, before the block."""
+        """Makes the granted lease ready for its `with` block, by renewing it if the grant was slow. Raises:
+        `LeaseExpired` if it is lost already.
+        """
         if self._seconds_to_renewal() <= 0:
             yield from self._renew(None)
         self.ensure()
 
     def keep_alive_flow(self) -> Flow[None]:
-        """Beside the block, until the lease is lost. No step of it lasts beyond that moment."""
+        """Renews the lease periodically while its `with` block runs, until it is lost or released. It then sets `lost`.
+        No step lasts beyond the moment at which the lease counts as lost.
+        """
         try:
             while not (self.lost.is_set() or self._core.closed):
                 if (due_in := self._seconds_to_renewal()) > 0:
@@ -151,7 +169,9 @@ class Lease(Generic[Signal]):
             self._lost.set()
 
     def release_flow(self) -> Flow[None]:
-        """After the block. Where the cluster does not answer, the lease expires by itself."""
+        """Sets `lost` and revokes the lease, at the end of its `with` block. Errors are ignored, because the lease
+        expires by itself.
+        """
         self._lost.set()
         if self.id:
             with suppress(RaftCacheError):
@@ -166,9 +186,11 @@ class Lease(Generic[Signal]):
         return send_lease_request(self._core, request, slot_of(self._key), timeout, exactly_once=exactly_once)
 
     def _seconds_left(self) -> float:
+        """Returns the seconds for which the holder may still rely on the lease."""
         return round(self._renewed_at + TRUSTED_TTL_FRACTION * self._ttl_ms / 1000 - self._now(), 4)
 
     def _seconds_to_renewal(self) -> float:
+        """Returns the seconds until the next renewal is due; 0 or less if it is due now."""
         return round(self._renewed_at + self._period - self._now(), 4)
 
     def _now(self) -> float:
@@ -176,10 +198,11 @@ class Lease(Generic[Signal]):
 
 
 class Lock(Lease[Signal]):
-    """A lock that is held: what `Client.lock` and `Election.campaign` give. It is a `Lease` in the slot of its name.
+    """A held lock, as the `with` block of `Client.lock` or `Election.campaign` gives it. It is a `Lease` in the slot of
+    the lock's name.
 
-    `token` is higher than that of every earlier holder. Pass `guard` as `guard=` to writes. `lost` is set before the lock can expire
-    and pass on; `ensure()` raises `LockLost` from then on.
+    `token` is the fencing token, which is higher than that of every earlier holder. Pass `guard` as `guard=` to writes.
+    `lost` is set before the lock can expire and pass to another client; from then on `ensure()` raises `LockLost`.
     """
 
     def __init__(self, core: ClientCore, lost: Signal, name: bytes, ttl_ms: int, wait: float, value: bytes) -> None:
@@ -188,15 +211,17 @@ class Lock(Lease[Signal]):
         self._wait = wait
         self._value = value
         self._holder: Holder | None = None
-        """By the last answer."""
+        """The lock's holder according to the last response, or None if the lock was free."""
 
     @property
     def guard(self) -> Guard:
-        """Name and token."""
+        """The lock's name and fencing token. A write with `guard=lock.guard` is refused once its slot has seen a later
+        holder's token.
+        """
         return Guard(self._key, self.token)
 
     def ensure(self) -> None:
-        """Raises: `LockLost` if it is lost. Asks nobody."""
+        """Raises `LockLost` if the lock is lost. It checks locally, without a request."""
         if self.lost.is_set():
             raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: somebody else may hold it")
 
@@ -212,7 +237,11 @@ class Lock(Lease[Signal]):
             )
 
     def acquire_flow(self) -> Flow[None]:
-        """Once the cluster has answered, a waiter outlasts its outages, and queues again if its claim has expired."""
+        """Waits in the lock's queue until this client holds the lock. It keeps waiting through outages, and joins the
+        queue again if its lease has expired.
+
+        Raises: `LockHeld` when the time to wait is over; `LockLost` if the lock was acquired and lost at once.
+        """
         give_up_at = self._renewed_at + self._wait
         while True:
             try:
@@ -238,15 +267,21 @@ class Lock(Lease[Signal]):
         self.ensure()
 
     def grant_flow(self) -> Flow[None]:
-        """Joins the queue."""
+        """Requests the lock from the cluster. The client gets the lock if it is free, and otherwise joins its queue,
+        unless it will not wait.
+        """
         self._renewed_at = self._now()
         request = lease_pb2.LockRequest(name=self._key, ttl_ms=self._ttl_ms, value=self._value, if_free=self._wait <= 0)
         self._on_response((yield from self._send(request, exactly_once=True)))
 
     def _observe(self, give_up_at: float) -> Flow[None]:
+        """Long-polls the node once for this client's turn at the lock. It waits at most until the next renewal or the
+        monotonic time `give_up_at`.
+        """
         wait = max(0.0, min(WAIT_SECONDS_MAX, self._seconds_to_renewal(), give_up_at - self._now()))
         request = lease_pb2.ObserveLockRequest(name=self._key, lease=self.id, wait_ms=math.ceil(wait * 1000))
         self._on_response((yield from self._send(request)))
 
     def _on_response(self, response: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse) -> None:
+        """Stores the lease id, the fencing token and the current holder from a response."""
         self.id, self.token, self._holder = response.lease, response.token, parse_holder(response)

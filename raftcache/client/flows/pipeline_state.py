@@ -1,15 +1,14 @@
-"""A pipeline without its transport: what was enqueued, what is in flight, and what an answer or an end means for it.
+"""The state of a pipeline, without I/O: its queued operations, its requests in flight, and their outcomes.
 
-    enqueue ──► queue ──► next_request ──► in flight ──► on_response ──► settled
-                                               └───────── on_end ──────► settled: without effect, or ambiguous
+    enqueue ──► queue ──► next_request ──► in flight ──► on_response ──► a result or an error
+                                               └───────── on_end ──────► an error: without effect, or ambiguous
 
 Rules of this file:
-- nothing is repeated: what was sent keeps its order because it is sent once. Operations on one key take effect in the order
-  in which they were enqueued;
-- the window bounds the operations that are enqueued and not answered; callers that find it full wait;
-- operations that are enqueued while a request is being written leave together in the next one;
-- a stream with an overdue answer counts as broken, and is ended by `pipelines`;
-- this file settles no future: it returns what became of each operation, and `pipelines` tells the futures.
+- nothing is retried, which keeps the order: operations on one key take effect in the order in which they were enqueued;
+- the *window* limits the operations that are enqueued and have no outcome yet. Callers wait while it is full;
+- operations that are enqueued while a request is being written are sent together in the next one;
+- a stream with an overdue response counts as broken, and `pipelines` ends it;
+- this file returns the outcome of each operation, and `pipelines` completes the futures.
 """
 
 from collections import deque
@@ -24,15 +23,19 @@ from raftcache.errors import BatchTooLarge, RaftCacheError, Unavailable
 from raftcache.v1 import kv_pb2
 
 REQUEST_OPERATIONS_MAX = 250
-"""Of one request: a sixteenth of the operations that the server reads ahead, and a quarter of its limit for one batch."""
+"""The maximum number of operations in one pipeline request: a sixteenth of what the server reads ahead, and a quarter
+of its limit for one batch.
+"""
 REQUEST_BYTES_MAX = 1 << 20
-"""... and of keys and values; a larger operation goes alone."""
+"""The maximum bytes of keys and values in one pipeline request. A larger operation is sent alone."""
 GRACE_SECONDS = 1.0
-"""How much later than its deadline an answer may come: the server refuses in time, and the answer has its way to go."""
+"""How long past a request's deadline a pipeline waits for the response. The server fails the request at the deadline,
+and that response needs time to arrive.
+"""
 
 
 class FutureLike(Protocol):
-    """A `concurrent.futures.Future` or an `asyncio.Future`."""
+    """The methods that `concurrent.futures.Future` and `asyncio.Future` have in common."""
 
     def set_result(self, result: Any, /) -> None: ...
 
@@ -45,28 +48,28 @@ F = TypeVar("F", bound=FutureLike)
 
 
 class _Enqueued(NamedTuple, Generic[F]):
-    """One operation and who waits for it."""
+    """An operation in a pipeline, and the future that receives its result."""
 
     operation: Operation[Any]
     future: F
 
 
 class _SentRequest(NamedTuple, Generic[F]):
-    """One request in flight."""
+    """A pipeline request in flight: its operations, and the monotonic time at which its response is overdue."""
 
     items: list[_Enqueued[F]]
     expires_ns: int
 
 
 class OperationOutcome(NamedTuple, Generic[F]):
-    """What became of one operation."""
+    """The result or error of one pipelined operation, with the future that is to receive it."""
 
     future: F
     result: Any
     error: RaftCacheError | None
 
     def apply(self) -> None:
-        """Tells the future, unless somebody cancelled it."""
+        """Completes the future with the result or error, unless it was cancelled."""
         if self.future.done():
             return
         if self.error is None:
@@ -76,35 +79,39 @@ class OperationOutcome(NamedTuple, Generic[F]):
 
 
 class PipelineState(Generic[F]):
-    """One pipeline. Not safe with threads: its user sees to that."""
+    """The queued operations and the in-flight requests of one pipeline. It does no I/O and is not thread-safe."""
 
     def __init__(self, endpoint: str, timeout: float, window: int, clock: Clock, namespace: str = "") -> None:
         self.endpoint = endpoint
         self._namespace = namespace
         self._timeout = timeout
         self.response_timeout = timeout + GRACE_SECONDS
-        """Seconds from a request to the latest moment of its answer."""
+        """The seconds after which a request's response is overdue, so that the stream counts as broken."""
         self._window = window
         self._clock = clock
         self._queue: deque[_Enqueued[F]] = deque()
         self._in_flight: dict[int, _SentRequest[F]] = {}
-        """By request id, in the order of sending."""
+        """The requests that await a response, by request id, in the order of sending."""
         self._next_id = 1
         self._unfinished = 0
-        """Operations enqueued whose callers do not know the outcome."""
+        """The number of enqueued operations whose futures are not completed yet."""
         self.closing = False
-        """No more will be enqueued."""
+        """Whether the pipeline is being closed, and accepts no more operations."""
         self.broken: RaftCacheError | None = None
-        """Why nothing more will be answered, once that is so."""
+        """The error that ended the pipeline's stream, or None while the stream works."""
         self.failing = False
-        """The latest operation has failed in a way that another node might avoid."""
+        """Whether the latest operation has failed in a way that another node might avoid."""
 
     def can_enqueue(self) -> bool:
-        """Whether an operation may be enqueued; also true where it will be refused."""
+        """Returns whether a caller may call `enqueue` without waiting: the window is not full, or the pipeline has
+        ended and `enqueue` will raise.
+        """
         return self._unfinished < self._window or self.broken is not None or self.closing
 
     def enqueue(self, operation: Operation[Any], future: F) -> None:
-        """Takes an operation. Raises: `ClientClosed`, or why the stream is broken; definite."""
+        """Queues an operation, whose outcome will go to `future`. Raises: `ClientClosed`, or `Unavailable` if the
+        stream is broken; the operation is then not sent.
+        """
         if self.closing:
             raise ClientClosed("the pipeline is closed")
         if self.broken is not None:
@@ -113,7 +120,9 @@ class PipelineState(Generic[F]):
         self._unfinished += 1
 
     def next_request(self) -> kv_pb2.PipelineRequest | None:
-        """What to send next; None: nothing at the moment."""
+        """Moves queued operations into one request, records it as in flight, and returns it. Returns None if there is
+        nothing to send.
+        """
         queue = self._queue
         if not queue or self.broken is not None:
             return None
@@ -135,7 +144,7 @@ class PipelineState(Generic[F]):
         return request
 
     def on_response(self, response: kv_pb2.PipelineResponse) -> list[OperationOutcome[F]]:
-        """Takes an answer."""
+        """Matches a response with its request, and returns the outcome of each of its operations."""
         sent = self._in_flight.pop(response.request_id, None)
         if sent is None:
             return []
@@ -153,8 +162,12 @@ class PipelineState(Generic[F]):
         ]
 
     def on_end(self, failure: CallFailure | None) -> list[OperationOutcome[F]]:
-        """The stream has ended; `failure` is its status, None if that is OK. A status with details of ours says that what was
-        not answered had no effect; without them nobody knows."""
+        """Marks the pipeline as broken because its stream has ended, and returns an error for each unfinished
+        operation.
+
+        `failure` is the stream's status, or None if that is OK. A definite failure from a node means that the requests
+        in flight had no effect. Otherwise their writes are ambiguous.
+        """
         if failure is None:
             failure = CallFailure(
                 Unavailable(f"{self.endpoint} ended the pipeline before it answered everything"),
@@ -162,7 +175,7 @@ class PipelineState(Generic[F]):
                 retryable=False,
             )
         elif isinstance(failure.error, BatchTooLarge) and len(self._in_flight) > 1:
-            # One message was refused, nobody says which; those before it may have been carried out.
+            # The status does not say which message was refused. Those before it may have been executed.
             failure = replace(failure, definite=False)
         if self.broken is None:
             self.broken = failure.error
@@ -174,20 +187,23 @@ class PipelineState(Generic[F]):
         return settled
 
     def on_delivered(self, settled: list[OperationOutcome[F]]) -> None:
-        """The callers know: there is room for as many operations. Slow callbacks of futures therefore slow the pipeline down."""
+        """Frees the window for operations whose futures were completed. Slow callbacks of futures therefore slow the
+        pipeline down.
+        """
         self._unfinished -= len(settled)
 
     def expires_in(self) -> float | None:
-        """Seconds until the stream counts as broken, if no answer comes; None: nothing is awaited."""
+        """Returns the seconds until the oldest request's response is overdue, or None if no request is in flight."""
         for sent in self._in_flight.values():
             return max(0.0, (sent.expires_ns - self._clock.monotonic_ns()) / NS_PER_SECOND)
         return None
 
     def finished(self) -> bool:
-        """Whether everything was answered, and no more will come."""
+        """Returns whether the pipeline is broken, or is closing and has completed all its operations."""
         return (self.closing and not self._unfinished) or self.broken is not None
 
     def _outcome_of_result(self, item: _Enqueued[F], result: kv_pb2.OperationResult) -> OperationOutcome[F]:
+        """Converts the protobuf result of one operation to its outcome."""
         name = result.WhichOneof("result")
         if name != item.operation.kind.field:
             return self._outcome_of_failure(item, failure_from_detail(result.error))
@@ -198,6 +214,9 @@ class PipelineState(Generic[F]):
             return OperationOutcome(item.future, None, self._annotate(error))
 
     def _outcome_of_failure(self, item: _Enqueued[F], failure: CallFailure) -> OperationOutcome[F]:
+        """Returns the outcome of an operation that failed. A write that may have been applied gets
+        `AmbiguousResult`.
+        """
         error, self.failing = failure.error, failure.retryable
         if item.operation.kind.writes and not failure.definite:
             error = AmbiguousResult(f"the write may have been applied: {error.message}", metadata=dict(error.metadata))
@@ -206,6 +225,7 @@ class PipelineState(Generic[F]):
         return OperationOutcome(item.future, None, self._annotate(error))
 
     def _annotate(self, error: RaftCacheError) -> RaftCacheError:
+        """Adds the pipeline's endpoint and the number of attempts to `error`, and returns it."""
         error.node = self.endpoint
         error.attempts = 1
         return error

@@ -1,16 +1,16 @@
-"""One call of a client from beginning to end: its deadline, its attempts, and what a failed attempt leads to.
+"""The retry logic of one client call: its deadline, its attempts, and what follows from a failed attempt.
 
 Rules of this file:
-- a read may be sent again after any failure that another attempt can mend;
-- a write may be sent again after a *definite* refusal; after an outcome that is not known only under a session, with the
-  same stamp. Without a session it ends there, as `AmbiguousResult`;
-- once an attempt of a write is lost (`unknown`), no refusal of a later attempt proves that the lost one had no effect:
-  only a real answer settles it. The exception is what the state machine itself says of the operation (such as INVALID_REQUEST):
-  a session keeps that reply, and it is the lost attempt's as well;
-- a write is not sent again merely because it is slow. Its attempt has all the time that is left, and ends early only if the
-  connection falls silent or the leader changes (`leader_check`);
-- pauses grow from 10 to 500 ms with full jitter, so that clients that failed together do not retry together. The first retry
-  that goes elsewhere (a hint, another node, a newer shard map) needs no pause.
+- a read may be sent again after any failure that a retry can fix;
+- a write may be sent again after a *definite* failure, which certainly had no effect. After an unknown outcome it may
+  be sent again only in a session, with the same sequence number. Without a session it ends as `AmbiguousResult`;
+- once the outcome of an attempt is `unknown`, the failure of a later attempt does not prove that the earlier one had no
+  effect. Only a real response settles it. The exception is an error of the state machine itself, such as
+  INVALID_REQUEST: the session saves that response, so it is also the earlier attempt's;
+- a write is not sent again merely because it is slow. Its attempt gets all the remaining time, and ends early only if
+  the connection falls silent or the leader changes (`leader_check`);
+- the backoff grows from 10 to 500 ms with full jitter, so that clients that failed together do not retry together. The
+  first retry that goes to another node needs no backoff.
 """
 
 from enum import Enum, auto
@@ -42,23 +42,28 @@ from raftcache.errors import (
 BACKOFF_SECONDS_MIN = 0.01
 BACKOFF_SECONDS_MAX = 0.5
 BACKOFF_DOUBLINGS_MAX = 6
-"""10 ms doubled six times is past the maximum."""
+"""How often the retry backoff doubles at most. 10 ms doubled six times is past the maximum."""
 ATTEMPT_SECONDS_MAX = 2.0
-"""Timeout of one attempt of a read: a node that is cut off must not use up the whole call. Longer than an election, which nodes wait
-out by themselves."""
+"""The timeout of one attempt of a read, so that a node that is cut off does not use up the whole call. It is longer
+than an election, which nodes wait for by themselves.
+"""
 RETRY_AFTER_SECONDS_MAX = 1.0
-"""If a node advises a longer pause than this, and the call has no time for it, the caller gets the node's refusal."""
+"""If a node asks for a longer delay than this before a retry, and the call has no time for it, the caller gets the
+node's error instead of `DeadlineExceeded`.
+"""
 
 
 class ClientCore:
-    """What all calls of one client in one process share."""
+    """The state that all calls of one client in one process share: options, routes, write sessions and circuit
+    breaker.
+    """
 
     __slots__ = ("breaker", "clock", "closed", "options", "random", "routes", "sessions")
 
     def __init__(self, options: ClientOptions, sessions: WriteSessions | None, clock: Clock, random: Random) -> None:
         self.options = options
         self.sessions = sessions
-        """None: writes are not stamped."""
+        """The sessions that make writes exactly-once, or None if the client was created with `sessions=False`."""
         self.clock = clock
         self.random = random
         self.routes = ClientRoutes(options.endpoints, direct=options.routing == "direct", random=random)
@@ -68,22 +73,26 @@ class ClientCore:
 
 
 class RetryDecision(Enum):
-    """What a failure means for one operation."""
+    """What the client does with an operation after a failed attempt."""
 
     RETRY = auto()
-    """Send it again."""
+    """Send the operation again, unchanged."""
     REROUTE = auto()
-    """... to the shard that owns the slot now, under that shard's session."""
+    """Send the operation to the shard that owns its slot now, in that shard's session."""
     REOPEN_SESSION = auto()
-    """... under a new session."""
+    """Send the operation again in a new session, because the old one has expired."""
     REFUSED = auto()
-    """It failed, and had no effect."""
+    """Give up: the operation failed, and had no effect."""
     AMBIGUOUS = auto()
-    """It failed, and may have had an effect."""
+    """Give up: the operation failed, and may have had an effect."""
 
 
 def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: bool) -> RetryDecision:
-    """What `failure` means for an operation of which an earlier attempt is `unknown`, or not."""
+    """Decides whether and how an operation is retried after `failure`.
+
+    `writes` says that it is a write, `stamped` that it has a session's sequence number, and `unknown` that an earlier
+    attempt may have been applied.
+    """
     reason = failure.error.reason
     if not writes:
         if reason == WrongShard.reason:
@@ -92,10 +101,10 @@ def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: 
     if not failure.definite:
         return RetryDecision.RETRY if stamped and failure.retryable else RetryDecision.AMBIGUOUS
     if reason == WrongShard.reason:
-        # The slot may have moved after the lost attempt was applied.
+        # The slot may have moved after the earlier attempt was applied.
         return RetryDecision.AMBIGUOUS if unknown else RetryDecision.REROUTE
     if reason == SessionExpired.reason and stamped:
-        # The session may have gone after the lost attempt was applied, and the answer with it.
+        # The session may have expired after the earlier attempt was applied, together with the saved response.
         return RetryDecision.AMBIGUOUS if unknown else RetryDecision.REOPEN_SESSION
     if failure.retryable:
         return RetryDecision.RETRY
@@ -107,7 +116,9 @@ def decide_retry(failure: CallFailure, *, writes: bool, stamped: bool, unknown: 
 
 
 class RetryState:
-    """The state of one call."""
+    """The deadline, attempts and failures of one client call. It computes the backoff, and builds the error with which
+    the call ends.
+    """
 
     __slots__ = (
         "_attempt_ns",
@@ -124,6 +135,9 @@ class RetryState:
     )
 
     def __init__(self, core: ClientCore, timeout: float | None) -> None:
+        """Starts the call's deadline; a `timeout` of None means the client's default. Raises: `ClientClosed`;
+        `DeadlineExceeded` if the timeout is not positive.
+        """
         if core.closed:
             raise ClientClosed("the client is closed")
         self._core = core
@@ -132,24 +146,26 @@ class RetryState:
         self._deadline_ns = self._start_ns + int(self.timeout * NS_PER_SECOND)
         self._retries = 0
         self._causes: dict[str, RaftCacheError] = {}
-        """What each endpoint that failed said last."""
+        """The last error of each endpoint that has failed in this call."""
         self.attempts = 0
-        """How often the operation itself was sent."""
+        """How often the operation itself was sent. Requests for the shard map or a session do not count."""
         self.endpoint = ""
-        """Asked last."""
+        """The address that the last request was sent to."""
         self.attempt_timeout = 0.0
-        """The timeout of the last attempt."""
+        """The timeout of the last attempt, in seconds."""
         self.shard = -1
-        """The shard concerned, if known."""
+        """The shard that the call is for, or -1 if that is unknown."""
         if self.timeout <= 0:
             raise self.deadline_error(None)
 
     def remaining(self) -> float:
-        """Seconds left; 0 or less: none."""
+        """Returns the seconds until the call's deadline. 0 or less means that it has passed."""
         return (self._deadline_ns - self._core.clock.monotonic_ns()) / NS_PER_SECOND
 
     def start_attempt(self, *, writes: bool) -> float:
-        """Begins an attempt, and returns its timeout. A write gets all the time that is left, a read only a part of it."""
+        """Starts an attempt, and returns its timeout in seconds. A write gets all the remaining time, a read at most
+        `ATTEMPT_SECONDS_MAX`.
+        """
         self._attempt_ns = now_ns = self._core.clock.monotonic_ns()
         seconds = (self._deadline_ns - now_ns) / NS_PER_SECOND
         if not writes and seconds > ATTEMPT_SECONDS_MAX:
@@ -158,7 +174,9 @@ class RetryState:
         return seconds
 
     def record_failure(self, failure: CallFailure) -> bool:
-        """Remembers where not to go. Returns whether another node can be asked at once."""
+        """Records a failed attempt, and updates the client's routes so that the next attempt avoids the cause. Returns
+        whether a retry may follow without backoff, as when it goes to another node.
+        """
         routes, endpoint, reason = self._core.routes, self.endpoint, failure.error.reason
         self._causes[endpoint] = self._cause_of(failure)
         now_ns = self._core.clock.monotonic_ns()
@@ -193,7 +211,9 @@ class RetryState:
         return pause if pause < remaining else None
 
     def final_error(self, failure: CallFailure, *, unknown: bool) -> RaftCacheError:
-        """What the caller sees when there is no time for another attempt."""
+        """Returns the error to raise when the call cannot make another attempt after `failure`. `unknown` says that an
+        attempt of the write may have been applied.
+        """
         if unknown:
             return self.ambiguous_error(failure.error)
         if failure.definite and failure.retry_after > RETRY_AFTER_SECONDS_MAX:
@@ -209,7 +229,9 @@ class RetryState:
         return self.deadline_error(self._cause_of(failure))
 
     def deadline_error(self, cause: RaftCacheError | None) -> RaftCacheError:
-        """The time is over, without effect."""
+        """Returns the `DeadlineExceeded` error for a call that ran out of time without effect. `cause` is the last
+        error, if any.
+        """
         last = f": {self._describe_causes(cause)}" if cause is not None else ""
         tries = f", in {self._describe_attempts()}" if self.attempts else ""
         error = DeadlineExceeded(f"no success within {self.timeout:g} s{tries}{last}")
@@ -217,7 +239,7 @@ class RetryState:
         return self.annotate(error)
 
     def ambiguous_error(self, cause: RaftCacheError) -> RaftCacheError:
-        """The write may have been applied."""
+        """Returns the `AmbiguousResult` error for a write that may have been applied. `cause` is the last error."""
         error = AmbiguousResult(
             f"the write may have been applied, or may yet be, after {self._describe_attempts()}: {self._describe_causes(cause)}",
             metadata=dict(cause.metadata),
@@ -227,7 +249,7 @@ class RetryState:
         return self.annotate(error)
 
     def annotate(self, error: RaftCacheError) -> RaftCacheError:
-        """`error`, with the facts of this call."""
+        """Adds this call's shard, endpoint, number of attempts and elapsed time to `error`, and returns it."""
         if error.shard is None and self.shard >= 0:
             error.shard = self.shard
         error.node = self.endpoint
@@ -246,13 +268,15 @@ class RetryState:
         return {endpoint for endpoint, cause in self._causes.items() if cause.reason == Unauthenticated.reason}
 
     def _cause_of(self, failure: CallFailure) -> RaftCacheError:
-        """An attempt that had too little time to connect says less than the one before it."""
+        """Returns the error to report for `failure`. If the attempt had too little time to connect, that is the
+        endpoint's previous error, which says more.
+        """
         if failure.timed_out and failure.definite and self.attempt_timeout < CONNECT_SECONDS / 2:
             return self._causes.get(self.endpoint, failure.error)
         return failure.error
 
     def _describe_causes(self, cause: RaftCacheError) -> str:
-        """What went wrong, by endpoint."""
+        """Returns a message that lists the last error of each endpoint, with `cause` as that of the current one."""
         causes = self._causes | {self.endpoint: cause}
         return "; ".join(
             error.message if endpoint in error.message else f"{endpoint}: {error.message}"
@@ -260,4 +284,5 @@ class RetryState:
         )
 
     def _describe_attempts(self) -> str:
+        """Returns the number of attempts as text, such as "3 attempts"."""
         return "1 attempt" if self.attempts == 1 else f"{self.attempts} attempts"

@@ -2,15 +2,15 @@
 endpoints.
 
 Rules of this file:
-- everything here is a hint. A wrong one costs a hop or a definite refusal, never a wrong answer;
-- any node answers any request. The leader is asked if it is known and answers, else a node with a replica, else any endpoint, the
-  least recently failed first;
-- once an endpoint has failed, those that have answered before are preferred: the address that a node announces may not be reachable
-  from here, as behind NAT;
-- an endpoint that did not answer is left alone for `AVOID_SECONDS`, unless nothing else is left; then one call at a time tries it;
-- an endpoint counts as not answering when attempts have timed out on it for `UNRESPONSIVE_SECONDS` with no success in between, be it
-  one long attempt or many short ones;
-- safe with threads without a lock: single reads and writes of dicts, and a table that is replaced as a whole.
+- everything here is a hint. A wrong one costs a hop or a definite error, never a wrong result;
+- any node can serve any request. The client prefers the leader if it is known and reachable, then a node with a
+  replica, then any endpoint, the least recently failed first;
+- once an endpoint has failed, those that have responded before are preferred. The address that a node advertises may
+  not be reachable from here, as behind NAT;
+- an unreachable endpoint is avoided for `AVOID_SECONDS`, unless no other is left. Then one call at a time tries it;
+- an endpoint also counts as unreachable when attempts have timed out on it for `UNRESPONSIVE_SECONDS` with no success
+  in between, be it one long attempt or many short ones;
+- threads need no lock: there are only single reads and writes of dicts, and the slot table is replaced as a whole.
 """
 
 from dataclasses import dataclass
@@ -24,24 +24,25 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.v1 import shard_map_pb2, types_pb2
 
 AVOID_SECONDS = 1.0
-"""About as long as a process takes to restart."""
+"""How long the client avoids an endpoint that was unreachable. A process takes about as long to restart."""
 UNRESPONSIVE_SECONDS = 1.75
 """How long attempts must time out on an endpoint before the client avoids it. A transport needs 1.5 s to detect a
 silent connection. A client that moved on earlier would try each of its dropped connections in turn, and never detect
 that."""
 
 NO_SHARD = -1
+"""The shard number that stands for an unknown shard, or for a request that belongs to no shard."""
 
 
 class SlotTable:
-    """One shard map, made for looking up."""
+    """A shard map, indexed to look up the shard of a slot and the replica addresses of a shard."""
 
     __slots__ = ("epoch", "replicas", "shards", "slots")
 
     def __init__(self, response: shard_map_pb2.ShardMapResponse) -> None:
         self.epoch = response.epoch
         self.slots = [NO_SHARD] * SLOT_COUNT
-        """Shard by slot."""
+        """The shard that owns each slot, indexed by slot; `NO_SHARD` if none does."""
         addresses = {node.node: node.client_address for node in response.nodes}
         self.replicas: dict[int, tuple[str, ...]] = {}
         """The addresses of the nodes that have a replica, by shard."""
@@ -54,12 +55,15 @@ class SlotTable:
 
 @dataclass(slots=True)
 class LeaderReport:
-    """One endpoint's answer to the question which nodes lead."""
+    """The shard map that a slow write fetched from its endpoint to see whether the leaders have changed, and when it
+    was requested.
+    """
 
     requested_ns: int
     response: shard_map_pb2.ShardMapResponse | None = None
-    """The endpoint's shard map. While a request for it is in flight, this is the previous answer if that is recent, and
-    otherwise None."""
+    """The endpoint's shard map. While a request for it is in flight, this is the previous response if that is recent,
+    and otherwise None.
+    """
 
     def is_recent(self, now_ns: int) -> bool:
         """Returns whether the report was requested recently enough to be newer than every write that counts as slow by
@@ -69,41 +73,47 @@ class LeaderReport:
 
 
 class ClientRoutes:
-    """The routes of one client in one process."""
+    """What one client knows about the cluster's shards, leaders and reachable endpoints. It chooses the endpoint for
+    each request.
+    """
 
     def __init__(self, seeds: tuple[str, ...], *, direct: bool, random: Random) -> None:
         self._direct = direct
         self._random = random
         self.table: SlotTable | None = None
         self.needs_refresh = True
-        """The table is missing, or known to be old: the next flow that needs it fetches it."""
+        """Whether the shard map is missing or known to be out of date. The next call that needs it fetches it."""
         self.cluster = ""
-        """Which one this is: learned at first contact, and held. Invariant: it never changes."""
+        """The id of the cluster, learned at first contact; empty until then. Invariant: once set, it never changes."""
         self.leaders: dict[int, str] = {}
-        """The leader's address by shard, as last heard of."""
+        """The last known address of each shard's leader."""
         self._endpoints = seeds
-        """The configured ones, then those of the table. The first is where requests without a shard go, until it fails; it
-        is chosen at random, so that many clients spread."""
+        """The configured endpoints, followed by the other addresses in the shard map."""
         self.has_other_endpoints = len(seeds) > 1
-        """Whether there is more than one endpoint."""
+        """Whether the client knows more than one endpoint."""
         self._responded: set[str] = set()
-        """Endpoints that have answered this client before."""
+        """The endpoints that have responded to this client before."""
         self._seeds = seeds
         self._default_index = random.randrange(len(seeds))
+        """The index of the endpoint that gets requests without a shard, until it fails. It starts at random, so that
+        clients spread over the nodes.
+        """
         self._failed_ns: dict[str, int] = {}
-        """When an endpoint did not answer, if it has not since."""
+        """The monotonic time at which each endpoint was last found unreachable, if it has not responded since."""
         self._timing_out_since_ns: dict[str, int] = {}
-        """When the first attempt began that timed out on an endpoint, if no attempt has succeeded there since."""
+        """For each endpoint, the start time of the first attempt that timed out since its last response."""
         self.leader_reports: dict[str, LeaderReport] = {}
-        """What each endpoint said about leaders when a slow write last asked it."""
+        """The shard map that each endpoint returned when a slow write last checked its leaders."""
 
     def shard_of(self, slot: int) -> int:
-        """The shard that owns `slot`; `NO_SHARD` where it is not known, or the slot is none."""
+        """Returns the shard that owns `slot`, or `NO_SHARD` if the shard map is missing or `slot` is negative."""
         table = self.table
         return NO_SHARD if table is None or slot < 0 else table.slots[slot]
 
     def endpoint_for(self, shard: int, *, stale: bool, now_ns: int) -> str:
-        """The endpoint to ask."""
+        """Returns the address to which a request for `shard` should go. A `stale` read may go to any replica instead of
+        the leader.
+        """
         failed = self._failed_ns
         if not failed and not stale and self._direct:
             leader = self.leaders.get(shard)
@@ -111,11 +121,14 @@ class ClientRoutes:
                 return leader
         endpoint = self._choose(shard, stale=stale, now_ns=now_ns)
         if endpoint in failed:
-            # This call finds out whether it answers again; others go elsewhere meanwhile.
+            # This call probes the failed endpoint. Other calls go elsewhere meanwhile.
             failed[endpoint] = now_ns
         return endpoint
 
     def _choose(self, shard: int, *, stale: bool, now_ns: int) -> str:
+        """Picks the best available endpoint for `shard`: its leader, else a replica, else any endpoint, else the one
+        that failed longest ago.
+        """
         failed = self._failed_ns
         if self._direct and shard != NO_SHARD:
             if not stale:
@@ -135,7 +148,7 @@ class ClientRoutes:
         for offset in range(count):
             endpoint = endpoints[(first + offset) % count]
             if not failed or self._is_available(endpoint, now_ns):
-                # Stays there: connections that are in use already are better than others.
+                # Stick to this endpoint, so that its open connections are reused.
                 self._default_index = (first + offset) % count
                 return endpoint
         return min(endpoints, key=lambda endpoint: failed.get(endpoint, 0))
@@ -149,7 +162,9 @@ class ClientRoutes:
         self._responded.add(endpoint)
 
     def learn_leader(self, header: types_pb2.ResponseHeader, endpoint: str, *, stale: bool) -> None:
-        """An answer came from `endpoint`, with this header."""
+        """Updates the known leader of a shard from the header of a response that came from `endpoint`. `stale` says
+        that the request was a stale read.
+        """
         self.on_response(endpoint)
         hint = header.leader_address
         if hint:
@@ -158,11 +173,13 @@ class ClientRoutes:
             if table is not None and header.epoch > table.epoch:
                 self.needs_refresh = True
         elif not stale:
-            # No hint and a linearizable answer: it leads.
+            # The node served a linearizable request without naming another leader, so it is the leader.
             self.leaders[header.shard] = endpoint
 
     def on_not_leader(self, shard: int, endpoint: str, hint: str) -> bool:
-        """`endpoint` could not serve `shard`. Returns whether it named another node to ask at once."""
+        """Records that `endpoint` could not serve `shard`; `hint` is the leader that it named, or empty. Returns
+        whether the client can retry at that leader at once.
+        """
         if hint and hint != endpoint:
             self.leaders[shard] = hint
             return self._direct
@@ -173,17 +190,23 @@ class ClientRoutes:
         return False
 
     def on_timeout(self, endpoint: str, *, began_ns: int, now_ns: int) -> bool:
-        """Records that an attempt on `endpoint` has timed out. Returns whether another endpoint should be asked at once."""
+        """Records that an attempt on `endpoint` has timed out. Returns whether the client should try another endpoint
+        at once.
+        """
         since_ns = self._timing_out_since_ns.setdefault(endpoint, began_ns)
         return now_ns - since_ns >= UNRESPONSIVE_SECONDS * NS_PER_SECOND and self.on_unreachable(endpoint, now_ns)
 
     def on_unreachable(self, endpoint: str, now_ns: int) -> bool:
-        """`endpoint` did not answer. Returns whether there is another that may."""
+        """Records that `endpoint` is unreachable, so that calls avoid it for a while. Returns whether another endpoint
+        is available.
+        """
         self._failed_ns[endpoint] = now_ns
         return any(self._is_available(other, now_ns) for other in self._endpoints)
 
     def update_shard_map(self, response: shard_map_pb2.ShardMapResponse, endpoint: str) -> None:
-        """The shard map that `endpoint` gave, unless the one at hand is newer. Raises: `IdentityMismatch` for another cluster's."""
+        """Stores the shard map that `endpoint` returned, unless the current one is newer. Raises: `IdentityMismatch` if
+        it is of another cluster.
+        """
         table = self.table
         cluster = str(response.cluster)
         if self.cluster and cluster != self.cluster:
@@ -203,18 +226,19 @@ class ClientRoutes:
         if table is None or response.epoch > table.epoch:
             self.table = SlotTable(response)
         if self._direct:
-            # In gateway mode the nodes' own addresses may lead nowhere from here.
+            # In gateway mode the nodes' own addresses may be unreachable from here.
             addresses = (node.client_address for node in response.nodes if node.client_address)
             self._endpoints = tuple(dict.fromkeys((*self._seeds, *addresses)))
             self.has_other_endpoints = len(self._endpoints) > 1
 
     def _is_available(self, endpoint: str, now_ns: int) -> bool:
+        """Returns whether `endpoint` may be tried: it has not failed within the last `AVOID_SECONDS`."""
         failed_ns = self._failed_ns.get(endpoint)
         return failed_ns is None or now_ns - failed_ns > AVOID_SECONDS * NS_PER_SECOND
 
 
 def parse_shard_map(response: shard_map_pb2.ShardMapResponse) -> ShardMap:
-    """The routing table as callers see it."""
+    """Converts a protobuf shard map to the `ShardMap` that callers get."""
     addresses = {node.node: node.client_address for node in response.nodes}
     return ShardMap(
         response.epoch,

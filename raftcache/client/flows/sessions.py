@@ -1,17 +1,19 @@
-"""The client's side of exactly-once: one session for each shard, shared by all threads or tasks of a process.
+"""The client's side of exactly-once writes: one session for each shard, shared by all threads or tasks of a process.
 
-A write takes a *ticket*: the session, and the next sequence number in it. It is sent under that stamp, as often as necessary, and the
-shard applies it once. The ticket is given back when the outcome is known, or the caller has given up. The shard may forget all numbers
-below the first one that is still out.
+A write takes a *ticket*, which is the session and its next sequence number. The write is sent with that stamp as often
+as necessary, and the shard applies it once. The ticket is released when the outcome is known, or the caller has given
+up. The shard may forget all sequence numbers below the first one that is still in flight.
 
 Rules of this file:
-- a session is opened by the first write that needs it; others wait for that one;
-- at most `WINDOW` numbers are in use, from the first one out: the shard refuses more. Callers that find the window full wait;
-- a ticket may be given back while a copy of the write is still under way. Each write tells the shard the first number still out, and the
-  shard never applies a lower one;
-- a signal handler may raise between any two lines, so that a ticket is never given back. After that a session whose window is full is
-  replaced instead of waited for. Writes that have its tickets go on using it;
-- sessions are a process's own: two processes that number their writes in one session would get each other's answers.
+- the first write that needs a session opens it, and the others wait;
+- at most `WINDOW` sequence numbers are in use, counted from the first one in flight. The shard refuses more, so callers
+  wait while the window is full;
+- a ticket may be released while a copy of its write is still on the network. Each write tells the shard the first
+  number in flight, and the shard never applies a lower one;
+- a signal handler may raise between any two lines, so that a ticket is never released. After such an interrupt, a
+  session whose window is full is replaced instead of waited for. Writes that have its tickets go on using it;
+- sessions belong to one process. Two processes that numbered their writes in one session would get each other's
+  responses.
 """
 
 from collections import deque
@@ -22,11 +24,15 @@ from typing import NamedTuple
 from raftcache.client.flows.steps import Waiter
 
 WINDOW = 1024
-"""The default of `limits.session_window`. Where it is set lower, the shard says SESSION_WINDOW and the write is sent again."""
+"""The maximum number of sequence numbers that one write session has in use, equal to the default of
+`limits.session_window`. If the server's limit is lower, it responds SESSION_WINDOW and the client retries.
+"""
 
 
 class WriteSession:
-    """One session. Invariant: all numbers below `first_unacked` were given back, and it was not."""
+    """A client's session with one shard. It numbers the writes, so that the shard applies each once even if it is
+    retried.
+    """
 
     __slots__ = ("first_unacked", "id", "in_flight", "interrupted", "next_sequence", "shard")
 
@@ -34,54 +40,67 @@ class WriteSession:
         self.shard = shard
         self.id = session_id
         self.next_sequence = 1
-        """The sequence number of the next ticket."""
+        """The sequence number that the next write gets."""
         self.first_unacked = 1
+        """The lowest sequence number whose write is not finished. Invariant: the tickets of all lower numbers were
+        released.
+        """
         self.in_flight: set[int] = set()
-        """Numbers not given back."""
+        """The sequence numbers of the writes that are not finished."""
         self.interrupted = False
-        """A caller was interrupted, so `first_unacked` may never advance again."""
+        """Whether a caller was interrupted and may have leaked a sequence number, so that `first_unacked` may never
+        advance again.
+        """
 
     def free_tickets(self) -> int:
-        """How many more tickets there are right now."""
+        """Returns how many more writes can get a sequence number before the session's window is full."""
         return self.first_unacked + WINDOW - self.next_sequence
 
 
 class Ticket(NamedTuple):
-    """The right to one write."""
+    """A session and a sequence number in it, reserved for one write and all its retries."""
 
     session: WriteSession
     sequence: int
 
 
 class _ShardSession:
-    """A shard's session, or the lack of one."""
+    """The client's current write session with one shard, if any, and the callers that wait for it to open or to have a
+    free sequence number.
+    """
 
     __slots__ = ("opening", "session", "waiters")
 
     def __init__(self) -> None:
         self.session: WriteSession | None = None
         self.opening = False
-        """Somebody is opening one."""
+        """Whether a caller is opening a session with the shard."""
         self.waiters: deque[Waiter] = deque()
 
     def wake(self, count: int) -> None:
-        """Lets the first `count` waiters try again."""
+        """Wakes the first `count` waiting callers, so that they try again to get a sequence number."""
         for _ in range(min(count, len(self.waiters))):
             self.waiters.popleft().set()
 
 
 class WriteSessions:
-    """All sessions of one client in one process. Safe with threads."""
+    """The write sessions of one client, one for each shard. It hands out the sequence numbers that make writes
+    exactly-once, and is thread-safe.
+    """
 
     def __init__(self, new_waiter: Callable[[], Waiter]) -> None:
         self._new_waiter = new_waiter
-        # Re-entrant: while this is held, the garbage collector may end an abandoned flow, which gives its ticket back.
+        # Re-entrant: while the lock is held, the garbage collector may end an abandoned flow, which releases its
+        # ticket.
         self._lock = RLock()
         self._by_shard: dict[int, _ShardSession] = {}
 
     def take(self, shard: int) -> Ticket | Waiter | None:
-        """A ticket; or what to wait for before trying again; or None: the caller is to open a session, and to call
-        `on_opened` or `on_open_failed` whatever happens."""
+        """Reserves a sequence number for a write to `shard`, and returns it as a `Ticket`.
+
+        Returns a `Waiter` instead if the caller must wait for it and try again. Returns None if the caller must open a
+        session; it must then call `on_opened` or `on_open_failed`, whatever happens.
+        """
         with self._lock:
             state = self._by_shard.get(shard)
             if state is None:
@@ -102,7 +121,9 @@ class WriteSessions:
             return waiter
 
     def can_take(self, shard: int) -> bool:
-        """Whether `take` would, at this moment, give a ticket or ask to open a session, and not to wait."""
+        """Returns whether a write to `shard` could get a sequence number, or start to open a session, without
+        waiting.
+        """
         with self._lock:
             state = self._by_shard.get(shard)
             if state is None or state.session is None:
@@ -110,7 +131,9 @@ class WriteSessions:
             return state.session.free_tickets() > 0
 
     def release(self, ticket: Ticket) -> None:
-        """The write's fate is known, or nobody asks any more. Once for each ticket."""
+        """Releases a write's sequence number, once its outcome is known or its caller has given up. Call it once for
+        each ticket.
+        """
         session, sequence = ticket
         with self._lock:
             session.in_flight.remove(sequence)
@@ -124,7 +147,9 @@ class WriteSessions:
                 state.wake(session.free_tickets())
 
     def stop_waiting(self, shard: int, waiter: Waiter) -> None:
-        """The waiter is not needed any more; if it was woken meanwhile, the next one is in its stead."""
+        """Removes a caller that no longer waits for a sequence number. If it was woken meanwhile, the next caller is
+        woken in its place.
+        """
         with self._lock:
             state = self._by_shard[shard]
             if waiter in state.waiters:
@@ -133,7 +158,7 @@ class WriteSessions:
                 state.wake(1)
 
     def on_opened(self, shard: int, session_id: int) -> None:
-        """The caller of `take` has opened a session."""
+        """Stores the session that a caller has opened with `shard`, and wakes the writes that wait for it."""
         with self._lock:
             state = self._by_shard[shard]
             state.session = WriteSession(shard, session_id)
@@ -141,14 +166,14 @@ class WriteSessions:
             state.wake(WINDOW)
 
     def on_open_failed(self, shard: int) -> None:
-        """The caller of `take` could not, and somebody else may try."""
+        """Records that opening a session with `shard` has failed, and wakes one waiting caller to try again."""
         with self._lock:
             state = self._by_shard[shard]
             state.opening = False
             state.wake(1)
 
     def on_expired(self, session: WriteSession) -> None:
-        """The shard does not know the session (any more): the next write opens another."""
+        """Drops a session that its shard no longer knows, so that the next write opens a new one."""
         with self._lock:
             state = self._by_shard[session.shard]
             if state.session is session:
@@ -156,7 +181,11 @@ class WriteSessions:
                 state.wake(len(state.waiters))
 
     def on_interrupt(self) -> None:
-        """A call has ended with an exception from outside, and may have lost a ticket or the task of opening a session."""
+        """Recovers from an exception such as `KeyboardInterrupt`, after which a call may never release its ticket or
+        finish opening a session.
+
+        It marks all sessions for replacement once their windows are full, and wakes all waiting callers.
+        """
         with self._lock:
             for state in list(self._by_shard.values()):
                 if state.session is not None:
@@ -166,6 +195,6 @@ class WriteSessions:
                 state.wake(len(state.waiters))
 
     def idle(self) -> list[WriteSession]:
-        """The sessions that no write is using."""
+        """Returns the sessions that have no write in flight."""
         with self._lock:
             return [state.session for state in self._by_shard.values() if state.session and not state.session.in_flight]

@@ -1,14 +1,14 @@
-"""What a flow asks of its driver, and nothing else: the border between deciding and doing.
+"""The steps that a flow yields to its driver. They separate deciding from doing.
 
-A *flow* is a generator. It yields a step, the driver does it and sends back what came of it:
+A *flow* is a generator. It yields a step; the driver performs it and sends the result back:
 
-    ClientCall   one request to one endpoint      -> the answer's message, or a CallFailure
-    Together     several requests at once         -> a list of these, in the same order
-    Pause        some time passes                 -> None
-    WaitFor      until `waiter` is set, or later  -> None
+    ClientCall      one request to one endpoint       -> the response message, or a CallFailure
+    ParallelCalls   several requests at once          -> a list of these, in the same order
+    Pause           a delay                           -> None
+    WaitFor         a wait for an event, with timeout -> None
 
-What the flow returns is what the caller gets; what it raises is what the caller sees. Flows never block, and drivers never
-decide: every driver that does these four steps is a complete client.
+The caller gets what the flow returns or raises. Flows never block, and drivers never decide: any driver that performs
+these four steps is a complete client.
 """
 
 from collections.abc import Callable, Generator
@@ -21,12 +21,15 @@ from raftcache.client.model.ops import UnaryMethod
 T = TypeVar("T")
 
 RECHECK_AFTER_SECONDS = 2.0
-"""When a call's `recheck` is first run. By then a leader that is cut off has stepped down."""
+"""How long a write waits for its response before the client first checks whether the leader has changed. By then a
+leader that is cut off has stepped down.
+"""
 RECHECK_EVERY_SECONDS = 0.5
+"""The interval at which the client repeats the check for a leader change while a write is slow."""
 
 
 class Waiter(Protocol):
-    """Something to wait for, of the driver's kind: a `threading.Event` or an `asyncio.Event`."""
+    """An event that a flow can wait for: a `threading.Event` or an `asyncio.Event`, depending on the driver."""
 
     def set(self) -> None: ...
 
@@ -35,44 +38,54 @@ class Waiter(Protocol):
 
 @dataclass(slots=True)
 class ClientCall:
-    """Send one request."""
+    """A step that tells the driver to send one request to one endpoint, and to return the response or a
+    `CallFailure`.
+    """
 
     endpoint: str
-    """`host:port`."""
+    """The node's address, as `host:port`."""
     method: UnaryMethod
     message: Any
-    """The request, a protobuf message of the method's."""
+    """The request, as a protobuf message."""
     timeout: float
-    """How long to wait for the answer; goes with the request as its deadline."""
+    """The seconds to wait for the response. The node receives it as the request's deadline."""
     cluster: str = ""
-    """Which cluster is meant, so that another one refuses; empty while that is not known."""
+    """The id of the client's cluster, so that a node of another cluster refuses the request. Empty until the client has
+    learned it.
+    """
     can_fail_over: bool = False
-    """Somebody else may be asked: a connection is not waited for as long as there is time."""
+    """Whether another endpoint could serve the request. If so, the call fails early when its endpoint is slow to
+    connect.
+    """
     repeatable: bool = False
-    """The request may be sent again, so the call is given up as soon as its connection is silent."""
+    """Whether the request may safely be sent again. If so, the call fails as soon as its connection misses a PING."""
     recheck: "Callable[[ClientCall], Flow[bool]] | None" = None
-    """Makes a flow that the driver runs periodically while the call is slow. If it returns false, the call fails as overdue."""
+    """Creates a flow that the driver runs periodically while the call is slow. If that flow returns False, the call
+    fails as timed out.
+    """
     traceparent: str = field(default_factory=current_traceparent)
     """The W3C trace context of the caller's current span; empty if the application does not trace."""
 
 
 @dataclass(slots=True)
 class ParallelCalls:
-    """Send several requests at once."""
+    """A step that tells the driver to send several requests concurrently, and to return their outcomes in the same
+    order.
+    """
 
     calls: list[ClientCall]
 
 
 @dataclass(slots=True)
 class Pause:
-    """Let time pass."""
+    """A step that tells the driver to wait for `seconds`."""
 
     seconds: float
 
 
 @dataclass(slots=True)
 class WaitFor:
-    """Wait until `waiter` is set, and no longer than `seconds`."""
+    """A step that tells the driver to wait until the event `waiter` is set, for at most `seconds`."""
 
     waiter: Waiter
     seconds: float
@@ -80,3 +93,4 @@ class WaitFor:
 
 Step = ClientCall | ParallelCalls | Pause | WaitFor
 Flow = Generator[Step, Any, T]
+"""A generator that yields I/O steps to a driver, receives their results, and returns the result of a client call."""

@@ -1,10 +1,10 @@
-"""How one request is carried out, as flows (see `steps`): routing, stamps, attempts, answers.
+"""The flows (see `steps`) that send one request: routing, session stamps, attempts and retries.
 
-    perform ── wants a shard ──► refresh          asks for the shard map
-       │       wants a ticket ─► take_ticket      opens the session, or waits for one
-       └────── call ──► answer, or `decide_retry` it and go round again
+    send_with_retries ── needs a shard ───► refresh_shard_map   fetches the shard map
+           │             needs a ticket ──► take_ticket         opens the session, or waits for it
+           └── call ──► a response, or `decide_retry` and the next attempt
 
-Both clients run these same flows; nothing here knows which. `calls` and `batch` have the flows of many requests.
+Both clients run these same flows. `calls` and `batch` have the flows that send many requests.
 """
 
 from collections.abc import Collection, Generator
@@ -26,12 +26,12 @@ from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 T = TypeVar("T")
 
 NO_SLOT = -1
-"""Of a request that any node answers for the whole cluster."""
+"""The slot of a request that is about no single key, and that any node serves for the whole cluster."""
 
 CLUSTER_CHECK_SECONDS = 1.0
-"""Timeout of the question which cluster the endpoints belong to, at first contact."""
+"""The timeout of the requests that check, at first contact, that all endpoints belong to one cluster."""
 CLOSE_SECONDS = 0.5
-"""Timeout for closing sessions. Shards also drop sessions that nobody closes, only later."""
+"""The timeout for closing a client's sessions. Shards eventually drop the sessions that nobody closes."""
 
 
 # --- One operation --------------------------------------------------------------------------------------------------
@@ -40,7 +40,9 @@ CLOSE_SECONDS = 0.5
 def run_operation(
     core: ClientCore, operation: Operation[T], timeout: float | None, consistency: str | None = None
 ) -> Flow[T]:
-    """One operation, and what its caller gets. The operation's message is stamped in place: it must be the caller's own."""
+    """Sends one operation with retries, and returns its result. It modifies the operation's message, so no other call
+    may share the operation.
+    """
     kind, message = operation.kind, operation.message
     stale = False
     if not kind.writes:
@@ -59,7 +61,9 @@ def run_operation(
 
 
 def allows_stale(core: ClientCore, consistency: str | None) -> bool:
-    """Whether a read with this consistency, or the client's own, may be stale. Raises: `ConfigError`."""
+    """Returns whether a read may be stale, by `consistency`, or by the client's default if that is None. Raises:
+    `ConfigError` for an unknown value.
+    """
     if consistency is None:
         return core.options.consistency == "stale"
     check_consistency(consistency)
@@ -69,7 +73,14 @@ def allows_stale(core: ClientCore, consistency: str | None) -> bool:
 def send_with_retries(
     core: ClientCore, retry: RetryState, method: UnaryMethod, message: Any, slot: int, *, writes: bool, stale: bool
 ) -> Flow[Any]:
-    """Sends one request until it is answered for good; returns the answer's message."""
+    """Sends one request to the node that should serve `slot`, retries it until the deadline, and returns the response
+    message.
+
+    A write gets a session stamp if the client uses sessions. A `stale` read may go to any replica.
+
+    Raises: `AmbiguousResult` if a write may have been applied; `DeadlineExceeded`; the node's error if no retry can
+    help.
+    """
     routes = core.routes
     if core.options.namespace and hasattr(message, "namespace"):
         message.namespace = core.options.namespace
@@ -80,7 +91,7 @@ def send_with_retries(
     try:
         while True:
             failure: CallFailure | None = None
-            # The map also says which cluster this is, which every request but the first names.
+            # The shard map also gives the cluster id, which every request but the first must carry.
             if routes.needs_refresh and (by_slot or not (routes.cluster or method is SHARD_MAP)):
                 failure = yield from refresh_shard_map(core, retry)
             if failure is None:
@@ -106,7 +117,7 @@ def send_with_retries(
                 _raise_if_closed(core, retry, failure, writes=writes, unknown=unknown)
                 decision = decide_retry(failure, writes=writes, stamped=ticket is not None, unknown=unknown)
                 if decision is RetryDecision.AMBIGUOUS:
-                    retry.record_failure(failure)  # The next call must not meet the same fate.
+                    retry.record_failure(failure)  # So that the next call avoids this endpoint.
                     raise retry.ambiguous_error(failure.error)
                 if decision is RetryDecision.REFUSED:
                     raise retry.annotate(failure.error)
@@ -139,8 +150,8 @@ def route_attempt(
     writes: bool,
     stale: bool = False,
 ) -> ClientCall:
-    """Picks the endpoint that should serve `shard`, records it in `retry`, and returns the next attempt of the
-    call.
+    """Picks the endpoint that should serve `shard`, records it in `retry`, and returns the step that sends the call's
+    next attempt.
     """
     retry.endpoint = core.routes.endpoint_for(shard, stale=stale, now_ns=core.clock.monotonic_ns())
     return make_attempt(core, retry, retry.endpoint, method, message, (shard,) if writes else ())
@@ -162,27 +173,35 @@ def make_attempt(
 
 
 def stamp(message: Any, ticket: Ticket) -> None:
-    """Puts a ticket on a write."""
+    """Writes the ticket's session id and sequence number into a write request, so that the shard applies it only
+    once.
+    """
     session, sequence = ticket
     target = message.stamp
     target.session, target.sequence, target.first_unacked = session.id, sequence, session.first_unacked
 
 
 def _raise_if_closed(core: ClientCore, retry: RetryState, failure: CallFailure, *, writes: bool, unknown: bool) -> None:
-    """Ends a call under which the client was closed."""
+    """Ends a failed call if the client was closed meanwhile. Raises: `AmbiguousResult` if a write may have been
+    applied, and otherwise `ClientClosed`.
+    """
     if core.closed:
         if writes and (unknown or not failure.definite):
             raise retry.ambiguous_error(failure.error)
         raise retry.annotate(ClientClosed("the client was closed meanwhile"))
 
 
-# --- What a write needs first ---------------------------------------------------------------------------------------
+# --- Shard map and session --------------------------------------------------------------------------------------------
 
 
 def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure | None]:
-    """Fetches the shard map. Returns a failure, a definite one, only if there is no older map to go by."""
+    """Fetches the shard map and stores it in the client's routes. Returns None, or a definite failure if the call
+    cannot go on.
+
+    A failed request is ignored if the client has an older map.
+    """
     routes = core.routes
-    # Other calls go by the old map meanwhile, if there is one.
+    # Other calls use the old map meanwhile, if there is one.
     routes.needs_refresh = routes.table is None
     answer = yield route_attempt(core, retry, SHARD_MAP, shard_map_pb2.ShardMapRequest(), NO_SHARD, writes=False)
     if core.closed:
@@ -199,7 +218,9 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
 def apply_shard_map(
     core: ClientCore, retry: RetryState, response: shard_map_pb2.ShardMapResponse
 ) -> Flow[CallFailure | None]:
-    """Takes over a shard map. A failure is definite."""
+    """Checks a received shard map and stores it in the client's routes. Returns a definite failure if the cluster has
+    no shards yet or is the wrong one, and otherwise None.
+    """
     routes = core.routes
     if not response.shards:
         routes.needs_refresh = True
@@ -220,8 +241,11 @@ def apply_shard_map(
 def _check_same_cluster(
     core: ClientCore, retry: RetryState, response: shard_map_pb2.ShardMapResponse
 ) -> Flow[CallFailure | None]:
-    """At first contact: refuses endpoints that lead to different clusters, of which each client would find another by chance. Those
-    that the shard map lists are known; the others are asked, and an endpoint that does not answer is ignored."""
+    """Checks at first contact that all configured endpoints belong to the cluster of the shard map `response`. Returns
+    a failure if one does not, because each client would then pick a cluster by chance.
+
+    It queries only the endpoints that the map does not list, and ignores those that do not respond.
+    """
     listed = {retry.endpoint, *(node.client_address for node in response.nodes)}
     others = [endpoint for endpoint in core.options.endpoints if endpoint not in listed]
     if not others:
@@ -244,7 +268,11 @@ def _check_same_cluster(
 def take_ticket(
     core: ClientCore, retry: RetryState, sessions: WriteSessions, shard: int, slot: int
 ) -> Generator[Step, Any, Ticket | CallFailure]:
-    """A ticket of the shard's session, which is opened if there is none."""
+    """Reserves a sequence number for a write in the client's session with `shard`. It opens the session if there is
+    none, and waits while its window is full.
+
+    Returns a definite failure if that does not succeed.
+    """
     if shard == NO_SHARD:
         core.routes.needs_refresh = True
         nobody = Unavailable(f"no shard owns slot {slot}, as far as the shard map knows")
@@ -272,12 +300,13 @@ def take_ticket(
 
 
 def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, shard: int) -> Flow[CallFailure | None]:
+    """Opens a write session with `shard` and registers it in `sessions`. Returns None, or a definite failure."""
     session_id = 0
     try:
         request = kv_pb2.OpenSessionRequest(shard=shard)
         answer = yield route_attempt(core, retry, OPEN_SESSION, request, shard, writes=False)
         if type(answer) is CallFailure:
-            # It may have been opened; nobody will use it.
+            # The session may have been opened, but nobody will use it.
             answer.definite = True
             return answer
         core.routes.learn_leader(answer.header, retry.endpoint, stale=False)
@@ -290,11 +319,11 @@ def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, 
             sessions.on_open_failed(shard)
 
 
-# --- The end ---------------------------------------------------------------------------------------------------------
+# --- Closing ----------------------------------------------------------------------------------------------------------
 
 
 def close_sessions(core: ClientCore, idle: list[WriteSession]) -> Flow[None]:
-    """Closes sessions; gives up at the first failure."""
+    """Tells the shards to close the client's `idle` write sessions. It stops at the first failure."""
     retry = RetryState(core, CLOSE_SECONDS)
     for session in idle:
         request = kv_pb2.CloseSessionRequest(shard=session.shard, session=session.id)

@@ -1,6 +1,6 @@
-"""What callers may give for numbers and lists: looked at before anything is sent, and refused by the argument's name.
+"""Checks the numbers and lists that callers pass, before anything is sent. An error names the argument.
 
-Numbers of other libraries are taken where Python takes them for what they are: anything with `__index__` is a whole number.
+Number types of other libraries are accepted wherever Python accepts them: anything with `__index__` is an integer.
 """
 
 from collections.abc import Iterable
@@ -15,13 +15,17 @@ T = TypeVar("T")
 INT64_MIN: Final = -(1 << 63)
 INT64_MAX: Final = (1 << 63) - 1
 UINT64_MAX: Final = (1 << 64) - 1
-"""Of versions and revisions."""
+"""The largest version or revision."""
 SECONDS_MAX: Final = 1e9
-"""Thirty years. Threads cannot wait much longer (`threading.TIMEOUT_MAX`)."""
+"""The longest timeout, about thirty years. Threads cannot wait much longer (`threading.TIMEOUT_MAX`)."""
 
 
 def check_seconds(name: str, value: float) -> float:
-    """A number of seconds; 0 or less means that the time is over. Raises: `InvalidRequest`."""
+    """Returns the argument `name` as a float number of seconds. 0 and negative numbers pass, and mean that the time is
+    over.
+
+    Raises: `InvalidRequest` if it is no number, or too large.
+    """
     if isinstance(value, Real) and -SECONDS_MAX <= value <= SECONDS_MAX:
         return float(value)
     raise InvalidRequest(
@@ -30,7 +34,7 @@ def check_seconds(name: str, value: float) -> float:
 
 
 def check_integer(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_MAX) -> int:
-    """A whole number in `[lo, hi]`. Raises: `InvalidRequest`."""
+    """Returns the argument `name` as an int. Raises: `InvalidRequest` if it is no integer in `[lo, hi]`."""
     try:
         number = index(value)
     except TypeError:
@@ -41,7 +45,9 @@ def check_integer(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_
 
 
 def check_list(name: str, values: Iterable[T], cls: type[T], example: str) -> list[T]:
-    """A list of `cls`, as `example` makes them. Raises: `TypeError`."""
+    """Returns the argument `name` as a list. Raises: `TypeError` unless it is an iterable of `cls`; `example` tells the
+    user how to make such items.
+    """
     wrong: list[object] = [values]
     if hasattr(values, "__iter__"):
         found = list(values)

@@ -1,11 +1,12 @@
-"""From objects to the bytes of a value, and back:
+"""Codecs convert Python objects to the bytes of a value, and back:
 
     from raftcache import codecs
 
     rc.put("user:42", codecs.JSON.encode({"name": "Ada"}))
 
-`BYTES` takes bytes as they are, `JSON` and `MSGPACK` take what their formats can hold. `MSGPACK` needs the package msgpack.
-There is no plain pickle: whoever can write a key could run code in every program that reads it.
+`BYTES` leaves bytes as they are. `JSON` and `MSGPACK` accept what their formats can hold; `MSGPACK` needs the package
+msgpack. There is no codec for plain pickle, because anybody who can write a key could then run code in every program
+that reads it.
 """
 
 import hmac
@@ -24,26 +25,32 @@ __all__ = ["BYTES", "JSON", "MSGPACK", "Codec", "signed_pickle"]
 
 SECRET_BYTES_MIN = 32
 SIGNATURE_BYTES = 32
-"""Both as SHA-256's output (RFC 2104, section 3)."""
+"""The length of an HMAC-SHA256 signature. A secret must be at least as long (RFC 2104, section 3)."""
 _PURPOSE = b"raftcache pickle\0"
-"""Signed with the data, so that nothing else which a program signs with the same secret passes for a pickle."""
+"""A prefix that is signed with each pickle, so that other data signed with the same secret never passes for a
+pickle.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Codec:
-    """A pair of functions; make your own for another format."""
+    """A named pair of functions that convert objects to bytes and back. Make your own for another format."""
 
     name: str
-    """`cached` does not take values that were stored under another name."""
+    """The name of the format. `cached` treats a result that was stored under another codec name as a miss."""
     encode: Callable[[Any], bytes]
+    """Converts an object to bytes."""
     decode: Callable[[bytes], Any]
-    """Raises `ValueError` for bytes that it cannot read."""
+    """Converts bytes to an object. It must raise `ValueError` for bytes that it cannot read."""
 
 
 def signed_pickle(secret: bytes, *older: bytes) -> Codec:
-    """Pickle with an HMAC-SHA256, which is checked before anything is unpickled. Signs with `secret`, and accepts `older` ones too.
+    """Returns a codec that pickles values and signs them with HMAC-SHA256. The signature is checked before anything is
+    unpickled.
 
-    Values are not encrypted, and who can write keys can copy a signed value from one key to another.
+    It signs with `secret`, and also accepts values signed with the `older` secrets. Values are not encrypted, and
+    anybody who can write keys can copy a signed value from one key to another.
+
     Raises: `ConfigError` for a secret of less than 32 bytes.
     """
     secrets = (secret, *older)
@@ -71,6 +78,7 @@ def _signature(secret: bytes, data: bytes) -> bytes:
 
 
 def _msgpack() -> ModuleType:
+    """Imports and returns the optional package msgpack. Raises: `ImportError` that says how to install it."""
     try:
         return import_module("msgpack")
     except ImportError as error:
@@ -78,6 +86,9 @@ def _msgpack() -> ModuleType:
 
 
 def _unpack(data: bytes) -> Any:
+    """Decodes MessagePack. Raises: `ValueError` for bytes that are not valid, or that Python's types cannot
+    represent.
+    """
     try:
         return _msgpack().unpackb(data, strict_map_key=False)
     except TypeError as error:

@@ -1,7 +1,7 @@
-"""The errors that only a client can have: outcomes that the library, and not a node, decides.
+"""The errors that arise in the client library and not on a node.
 
-All others are those of `raftcache.errors`, as the nodes report them. Every error that a client raises carries `reason`,
-`definite`, and, where they are known, `shard`, `node`, `attempts` and `elapsed`.
+Nodes report the errors of `raftcache.errors`. Every error that a client raises has `reason` and `definite`, and also
+`shard`, `node`, `attempts` and `elapsed` if they are known.
 """
 
 from raftcache.client.model.results import Entry, Holder
@@ -9,10 +9,10 @@ from raftcache.errors import RaftCacheError
 
 
 class AmbiguousResult(RaftCacheError):
-    """The write may have been applied, or may be applied later: no answer came in time.
+    """The write may have been applied, or may be applied later: no response came in time.
 
-    Read before you decide, or write again if that does no harm. With sessions (the default) this is rare, because the client retries
-    until the deadline and the cluster applies the write once. `__cause__` is the last error seen.
+    Read the key to find out, or write again if that does no harm. With sessions (the default) this is rare, because the
+    client retries until the deadline and the cluster applies the write once. `__cause__` is the last error seen.
     """
 
     reason = "AMBIGUOUS_RESULT"
@@ -20,7 +20,7 @@ class AmbiguousResult(RaftCacheError):
 
 
 class DeadlineExceeded(RaftCacheError):
-    """The time was over, and the call certainly had no effect. `__cause__` is the last refusal.
+    """The call's timeout passed, and the call certainly had no effect. `__cause__` is the last error seen.
 
     A write that may have been applied raises `AmbiguousResult` instead.
     """
@@ -30,7 +30,9 @@ class DeadlineExceeded(RaftCacheError):
 
 
 class ConditionFailed(RaftCacheError):
-    """A condition of a put or a delete does not hold; nothing was changed. `current` is the stored entry, or None."""
+    """A condition of a put or a delete, or a bound of an increment, does not hold. Nothing was changed. `current` is
+    the stored entry, or None.
+    """
 
     reason = "CONDITION_FAILED"
     definite = True
@@ -54,7 +56,9 @@ class LockHeld(RaftCacheError):
 
 
 class LockLost(RaftCacheError):
-    """The lock was not renewed in time, or was revoked. Work without its token may have overlapped with another holder's."""
+    """The lock was not renewed in time, or was revoked. Work that was not fenced by its token may have overlapped with
+    that of the next holder.
+    """
 
     reason = "LOCK_LOST"
     definite = False

@@ -1,4 +1,4 @@
-"""What callers may give for the TTL of a key, and how it stands in a request."""
+"""Checks the TTLs that callers pass, and writes them into requests."""
 
 import math
 from datetime import datetime, timedelta
@@ -8,16 +8,18 @@ from typing import Any, Final, TypeAlias
 from raftcache.errors import InvalidRequest
 
 Duration: TypeAlias = float | timedelta
-"""A number counts seconds."""
+"""A length of time: a number of seconds or a `timedelta`."""
 Ttl: TypeAlias = float | timedelta | datetime
-"""A duration, or the time at which the key expires; `math.inf`: never."""
+"""When a key expires: after a number of seconds or a `timedelta`, or at a `datetime`. `math.inf` means never."""
 
 TTL_SECONDS_MAX: Final = 100 * 365 * 86_400
-"""As on the server."""
+"""The longest TTL: 100 years, which is the server's limit, too."""
 
 
 def to_milliseconds(name: str, duration: Duration) -> int:
-    """A positive duration, rounded up. Raises: `InvalidRequest`."""
+    """Converts the argument `name` to whole milliseconds, rounded up. Raises: `InvalidRequest` unless it is above 0 and
+    at most 100 years.
+    """
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if isinstance(seconds, Real) and not isinstance(seconds, bool) and 0 < seconds <= TTL_SECONDS_MAX:
         return max(1, math.ceil(round(float(seconds) * 1000, 3)))
@@ -28,7 +30,9 @@ def to_milliseconds(name: str, duration: Duration) -> int:
 
 
 def fill_expiry(message: Any, ttl: Ttl | None, *, sliding: bool, keep_ttl: bool = False) -> None:
-    """Sets the `expiry` of a request. Raises: `InvalidRequest`."""
+    """Sets the expiry fields of a protobuf request from a caller's TTL arguments. Raises: `InvalidRequest` if they are
+    invalid or contradict each other.
+    """
     if keep_ttl and (sliding or ttl is not None):
         raise InvalidRequest("keep_ttl keeps the TTL that the key has: give no other", metadata={"field": "keep_ttl"})
     if sliding:

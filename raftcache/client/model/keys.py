@@ -1,17 +1,19 @@
-"""What callers may give for keys and values.
+"""Checks and encodes the keys, values and key ranges that callers pass.
 
-A key may be a `str`: it is sent as UTF-8. A value may not: which encoding a reader will assume is the caller's to say. Bytes
-of any kind are taken for both.
+A key may be a `str`, which is sent as UTF-8. A value must be bytes, because only the caller knows which encoding its
+readers assume. `bytearray` and `memoryview` are accepted for both.
 """
 
 from raftcache.errors import InvalidRequest
 
 NAME_BYTES_MAX = 200
-"""Of a name that becomes part of a key: half of what a key may have by default."""
+"""The maximum length of a cache key or tag that `cached` embeds in a key: half of the default limit for keys."""
 
 
 def encode_key(key: str | bytes) -> bytes:
-    """The key's bytes. Raises: `TypeError`, `InvalidRequest` for the empty key."""
+    """Returns a key as bytes; a `str` is encoded as UTF-8. Raises: `TypeError` for other types; `InvalidRequest` for
+    the empty key.
+    """
     if type(key) is str:
         key = key.encode()
     elif type(key) is not bytes:
@@ -27,7 +29,7 @@ def encode_key(key: str | bytes) -> bytes:
 
 
 def encode_value(value: bytes) -> bytes:
-    """The value's bytes. Raises: `TypeError`."""
+    """Returns a bytes-like value as `bytes`. Raises: `TypeError` for other types, including `str`."""
     if type(value) is bytes:
         return value
     if isinstance(value, bytes | bytearray | memoryview):
@@ -37,7 +39,9 @@ def encode_value(value: bytes) -> bytes:
 
 
 def range_bounds(prefix: str | bytes | None, start: str | bytes | None, end: str | bytes | None) -> tuple[bytes, bytes]:
-    """A scan's range `[lo, hi)`; an empty bound is open. Raises: `TypeError`."""
+    """Returns the key range `[lo, hi)` for either a prefix, or a start and an end. An empty bound means unbounded.
+    Raises: `TypeError` if both are given.
+    """
     if prefix is not None:
         if start is not None or end is not None:
             raise TypeError("give either prefix, or start and end")
@@ -47,24 +51,28 @@ def range_bounds(prefix: str | bytes | None, start: str | bytes | None, end: str
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key that is greater than all keys with this prefix; empty if there is none."""
+    """Returns the smallest key that is greater than all keys with this prefix, or `b""` if there is none."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
 
 
 def shorten_name(name: str) -> bytes:
-    """A name of any length as part of a key: a long one ends in its hash. Raises: as `encode_key`."""
+    """Encodes a name for use in a key. A name of `NAME_BYTES_MAX` or more is cut to that length, and ends in its
+    SHA-256 hash.
+
+    Raises: `InvalidRequest` for the empty name.
+    """
     data = encode_key(name)
     if len(data) < NAME_BYTES_MAX:
         return data
-    import hashlib  # Here: it loads OpenSSL, which a command of one key does without.
+    import hashlib  # Imported late: it loads OpenSSL, which most commands do not need.
 
     digest = hashlib.sha256(data).hexdigest().encode()
     return data[: NAME_BYTES_MAX - len(digest)] + digest
 
 
 def tag_key(tag: str) -> bytes:
-    """Where `cached` keeps the token of a tag."""
+    """Returns the key under which `cached` stores the random token of an invalidation tag."""
     return b"cached-tag:" + shorten_name(tag)
 
 

@@ -4,12 +4,12 @@
 
     rc.batch([ops.put("a", b"1"), ops.get("b"), ops.incr("hits")])
 
-Each function here is also a method of both clients and both pipelines. An operation is not changed by being sent, so one may be used many
-times.
+Each function here is also a method of both clients and both pipelines. Sending an operation does not change it, so it
+may be used many times.
 """
 
-# These functions say what the methods take, return and raise; `make proto` writes `methods.py` from them. A new operation needs its
-# function, one that reads its answer, and an `OperationKind` with the function's name in capitals.
+# `make proto` generates `methods.py` from the signatures and docstrings of these functions. A new operation needs its
+# function, a function that parses its response, and an `OperationKind` with the function's name in capitals.
 
 import math
 from collections.abc import Callable, Sequence
@@ -59,37 +59,41 @@ Response = TypeVar("Response", bound=Message)
 
 SERVICE = "/raftcache.v1.KvService"
 AGE_UNKNOWN_MS = 0xFFFF_FFFF
-"""See `ResponseHeader.age_ms`."""
+"""The value of `ResponseHeader.age_ms` by which a replica says that it does not know how stale its data is."""
 
 
 class UnaryMethod(NamedTuple):
-    """A method of the service with one request and one answer."""
+    """A gRPC method with one request and one response: its path, and the parser of its response."""
 
     path: str
     parse: Callable[[bytes], Any]
-    """From the answer's bytes."""
+    """Parses the bytes of a response into its protobuf message."""
 
 
 class StreamMethod(NamedTuple, Generic[Request, Response]):
-    """A method of the service with a stream of messages each way."""
+    """A bidirectional streaming gRPC method: its path, and the parser of its responses."""
 
     path: str
     parse: Callable[[bytes], Response]
 
 
 class OperationKind(NamedTuple):
-    """One kind of operation."""
+    """Describes one type of operation, such as get or put: its gRPC method, whether it writes, and how to parse its
+    result.
+    """
 
     field: str
-    """Its name in the messages `Operation` and `OperationResult`."""
+    """The name of this operation's field in the protobuf messages `Operation` and `OperationResult`."""
     method: UnaryMethod
     writes: bool
     parse_result: Callable[[Any, bytes], Any]
-    """From the answer's message, and the key, to the result. Raises: `ConditionFailed`."""
+    """Converts the response message and the key to the caller's result. Raises: `ConditionFailed`."""
 
 
 class Operation(Generic[T_co]):
-    """One operation; made by the functions of this module."""
+    """A request such as a get or a put that is ready to be sent, alone or in a batch or transaction. The functions of
+    `raftcache.ops` create it.
+    """
 
     __slots__ = ("keys", "kind", "message", "size", "slot")
 
@@ -97,13 +101,13 @@ class Operation(Generic[T_co]):
         self.kind = kind
         self.message = message
         self.keys = keys
-        """All keys it names, the first of which decides its slot."""
+        """All keys that the operation names. The first one decides its slot."""
         self.slot: int = slot_of(keys[0])
         self.size = size
-        """Bytes of keys and values."""
+        """The total bytes of the operation's keys and values."""
 
     def parse_result(self, response: Any) -> T_co:
-        """The result that an answer stands for. Raises: `ConditionFailed`."""
+        """Converts this operation's protobuf response to the caller's result. Raises: `ConditionFailed`."""
         result: T_co = self.kind.parse_result(response, self.keys[0])
         return result
 
@@ -116,9 +120,10 @@ class Operation(Generic[T_co]):
 
 
 def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry | None]:
-    """The entry of a key; None if there is no such key.
+    """Reads a key. The result is its entry, or None if the key does not exist.
 
-    With `max_age` the nearest replica answers if it is at most so many seconds behind, else the leader.
+    With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
+    does.
     """
     data = encode_key(key)
     message = kv_pb2.GetRequest(key=data)
@@ -155,12 +160,14 @@ def put(
     lease: SupportsIndex | None = None,
     guard: Guard | None = None,
 ) -> Operation[PutResult]:
-    """Writes a key if all conditions hold. `if_revision` compares `Entry.revision`; 0 means that the key is absent.
+    """Writes a key if all conditions hold. `if_revision` is compared with `Entry.revision`; 0 means that the key is
+    absent.
 
-    The key expires after `ttl` seconds, or at that `datetime`. With `sliding` each read begins the TTL anew. Without `ttl` the key
-    loses the one that it had, unless `keep_ttl`. The same holds for its `lease`. `guard` shows a lock's token.
+    The key expires after `ttl` seconds, or at that `datetime`. With `sliding`, each read restarts the TTL. Without
+    `ttl` the key loses its previous TTL, unless `keep_ttl` is set. The same holds for its `lease`. `guard` is the
+    fencing token of a lock.
 
-    Raises: `ConditionFailed` with what is stored; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
+    Raises: `ConditionFailed` with the stored entry; `LeaseExpired`; `Fenced`; `AmbiguousResult`.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.PutRequest(key=data, value=content)
@@ -198,9 +205,9 @@ def delete(
     return_previous: bool = False,
     guard: Guard | None = None,
 ) -> Operation[DeleteResult]:
-    """Removes a key if all conditions hold. Removing an absent key is not an error; the result says so.
+    """Deletes a key if all conditions hold. Deleting an absent key is not an error; the result says whether it existed.
 
-    Raises: `ConditionFailed` with what is stored; `AmbiguousResult`.
+    Raises: `ConditionFailed` with the stored entry; `AmbiguousResult`.
     """
     data = encode_key(key)
     message = kv_pb2.DeleteRequest(key=data)
@@ -227,6 +234,9 @@ DELETE = OperationKind(
 
 
 def _fill_guard(message: types_pb2.Guard, guard: Guard) -> None:
+    """Writes a lock's name and fencing token into the `guard` field of a request. Raises: `TypeError` if `guard` is no
+    `Guard`.
+    """
     if not isinstance(guard, Guard):
         raise TypeError(f"guard is `lock.guard` or `Guard(name, token)`, and not {guard!r}")
     message.lock, message.token = encode_key(guard.lock), check_integer("token", guard.token, lo=1)
@@ -239,7 +249,9 @@ def _fill_key_conditions(
     if_version: int | None,
     if_revision: int | None,
 ) -> None:
-    """Conditions on the key of the operation itself."""
+    """Adds the `if_...` arguments of a put or delete to its request, as conditions on its own key. `add` appends an
+    empty condition.
+    """
     if if_absent or if_exists:
         if if_absent and if_exists:
             raise InvalidRequest("if_absent and if_exists cannot both hold")
@@ -255,6 +267,9 @@ def _condition_failed(
     key: bytes,
     what: str = "a condition",
 ) -> ConditionFailed:
+    """Builds the `ConditionFailed` error for a write that was refused, with the stored entry from its response. `what`
+    names the failed check.
+    """
     current = parse_entry(response.current) if response.HasField("current") else None
     stored = f"it has version {current.version}, revision {current.revision}" if current else "it is absent"
     error = ConditionFailed(f"{what} on {key!r} does not hold: {stored}; nothing was changed", current=current)
@@ -275,7 +290,11 @@ def cas(
     keep_ttl: bool = False,
     lease: SupportsIndex | None = None,
 ) -> Operation[CasResult]:
-    """Writes a key if its value is `expected`; None expects it to be absent. The TTL is as in `put`. Raises: `AmbiguousResult`."""
+    """Compare-and-swap: writes a key if its value is `expected`, or if it is absent and `expected` is None. The TTL
+    arguments are those of `put`.
+
+    Raises: `AmbiguousResult`.
+    """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.CompareAndSwapRequest(key=data, value=content)
     fill_expiry(message, ttl, sliding=sliding, keep_ttl=keep_ttl)
@@ -314,12 +333,13 @@ def incr(
     ttl: Ttl | None = None,
     sliding: bool = False,
 ) -> Operation[int]:
-    """Adds to the number at a key, stored as decimal digits; an absent key counts as `initial`. Returns the sum.
+    """Adds `delta` to the integer that a key stores as decimal digits, and returns the sum. An absent key counts as
+    `initial`.
 
-    `ttl` counts only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
+    `ttl` applies only if this creates the key. So `incr(key, maximum=100, ttl=60)` limits a rate to 100 a minute.
 
-    Raises: `ConditionFailed`, with what is stored and its TTL, if the sum would pass `minimum` or `maximum`;
-    `InvalidRequest` if the value is not a number or the sum leaves 64 bits; `AmbiguousResult`.
+    Raises: `ConditionFailed`, with the stored entry and its TTL, if the sum would pass `minimum` or `maximum`;
+    `InvalidRequest` if the value is not an integer or the sum overflows 64 bits; `AmbiguousResult`.
     """
     data = encode_key(key)
     message = kv_pb2.IncrementRequest(
@@ -350,9 +370,9 @@ INCR = OperationKind(
 
 
 def append(key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False) -> Operation[int]:
-    """Adds bytes to the end of a value, and returns its new length. An absent key is created, with `ttl`.
+    """Appends bytes to the value of a key, and returns the new length. An absent key is created, with `ttl`.
 
-    Raises: `ValueTooLarge` if the whole would be; `AmbiguousResult`.
+    Raises: `ValueTooLarge` if the new value would exceed the limit; `AmbiguousResult`.
     """
     data, content = encode_key(key), encode_value(value)
     message = kv_pb2.AppendRequest(key=data, value=content)
@@ -372,7 +392,10 @@ APPEND = OperationKind(
 
 
 def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[bool]:
-    """Gives a key another TTL, as `put` takes it; False if there is no such key. Version and revision stay. Raises: `AmbiguousResult`."""
+    """Sets the TTL of a key, in any form that `put` takes. Returns False if the key does not exist.
+
+    The key's version and revision do not change. Raises: `AmbiguousResult`.
+    """
     data = encode_key(key)
     message = kv_pb2.TouchRequest(key=data)
     fill_expiry(message, ttl, sliding=sliding)
@@ -380,7 +403,7 @@ def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[boo
 
 
 def persist(key: str | bytes) -> Operation[bool]:
-    """Removes the TTL of a key; False if there is no such key. Raises: `AmbiguousResult`."""
+    """Removes the TTL of a key. Returns False if the key does not exist. Raises: `AmbiguousResult`."""
     return touch(key, math.inf)
 
 
@@ -390,7 +413,9 @@ TOUCH = PERSIST = OperationKind(
 
 
 def ttl(key: str | bytes) -> Operation[float | None]:
-    """Seconds until a key expires; `math.inf` if it does not, None if there is no such key. Renews no sliding TTL."""
+    """Returns the seconds until a key expires: `math.inf` if it has no TTL, and None if it does not exist. This does
+    not renew a sliding TTL.
+    """
     data = encode_key(key)
     return Operation(TTL, kv_pb2.TimeToLiveRequest(key=data), (data,), len(data))
 
@@ -404,27 +429,30 @@ TTL = OperationKind(
 )
 
 
-# --- Writes that return what they found -----------------------------------------------------------------------------
+# --- Writes that return the previous entry ----------------------------------------------------------------------------
 
 
 def get_and_set(
     key: str | bytes, value: bytes, *, ttl: Ttl | None = None, sliding: bool = False, keep_ttl: bool = False
 ) -> Operation[Entry | None]:
-    """Writes a key as `put` does, and returns what was there. Raises: `AmbiguousResult`."""
+    """Writes a key as `put` does, and returns its previous entry, or None. Raises: `AmbiguousResult`."""
     return _return_previous(GET_AND_SET, put(key, value, ttl=ttl, sliding=sliding, keep_ttl=keep_ttl))
 
 
 def get_and_delete(key: str | bytes) -> Operation[Entry | None]:
-    """Removes a key, and returns what was there: of many callers, one gets it. Raises: `AmbiguousResult`."""
+    """Deletes a key, and returns its previous entry, or None. Among concurrent callers only one gets the entry. Raises:
+    `AmbiguousResult`.
+    """
     return _return_previous(GET_AND_DELETE, delete(key))
 
 
 def get_and_touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[Entry | None]:
-    """Gives a key another TTL, and returns its entry with the TTL that it had. Raises: `AmbiguousResult`."""
+    """Sets the TTL of a key, and returns its entry with the previous TTL, or None. Raises: `AmbiguousResult`."""
     return _return_previous(GET_AND_TOUCH, touch(key, ttl, sliding=sliding))
 
 
 def _return_previous(kind: OperationKind, write: Operation[Any]) -> Operation[Entry | None]:
+    """Changes the operation `write` in place so that its result is the key's previous entry, and returns it."""
     write.kind, write.message.return_previous = kind, True
     return write
 
@@ -464,9 +492,11 @@ def txn(
     *,
     guard: Guard | None = None,
 ) -> Operation[TxnResult[Any]]:
-    """If all conditions hold runs `then`, else `otherwise`, atomically. All keys lie in one slot: give them a common `{tag}`.
+    """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
+    slot: give them a common `{tag}`.
 
-    Raises: `Fenced` if `guard` is outdated, and neither branch runs; `CrossSlot`, `InvalidRequest`, `AmbiguousResult`.
+    Raises: `Fenced` if `guard` is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
+    `AmbiguousResult`.
     """
     message = kv_pb2.TransactionRequest()
     keys: dict[bytes, None] = {}
@@ -492,6 +522,9 @@ def txn(
 
 
 def _parse_txn(kinds: dict[str, list[OperationKind]], response: kv_pb2.TransactionResponse, _: bytes) -> TxnResult:
+    """Converts a transaction's response to a `TxnResult`. `kinds` lists the types of the operations in the branches
+    "then" and "otherwise".
+    """
     results: list[OperationValue] = []
     for kind, item in zip(kinds["then" if response.succeeded else "otherwise"], response.results, strict=False):
         name = item.WhichOneof("result")
@@ -511,21 +544,23 @@ TXN = OperationKind(
     True,
     partial(_parse_txn, {}),
 )
-"""Each transaction has a copy that knows its operations."""
+"""The `OperationKind` of transactions. Each transaction uses a copy whose result parser knows its operations."""
 
 
-# --- What they share ------------------------------------------------------------------------------------------------
+# --- Shared conversions -----------------------------------------------------------------------------------------------
 
 
 def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
-    """Copies an operation into one of many; returns the copy, so that it can be stamped."""
+    """Copies an operation's request into `message`, an element of a batch, pipeline or transaction. Returns the copy,
+    so that the caller can add a session stamp.
+    """
     copy = getattr(message, operation.kind.field)
     copy.CopyFrom(operation.message)
     return copy
 
 
 def parse_entry(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
-    """A key as the answer tells it."""
+    """Converts a protobuf `KeyEntry` to an `Entry`. `age` is the staleness of the read in seconds."""
     left = message.ttl_ms / 1000 or math.inf
     return Entry(
         message.key,
@@ -540,7 +575,9 @@ def parse_entry(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
 
 
 def age_seconds(age_ms: int) -> float:
-    """The age that a header tells, in seconds; infinite where the replica does not know it."""
+    """Converts the staleness in a response header to seconds. The result is infinite if the replica does not know
+    it.
+    """
     return math.inf if age_ms >= AGE_UNKNOWN_MS else age_ms / 1000
 
 

@@ -1,7 +1,8 @@
-"""What a client is told when it is made: where the cluster is, and how to behave. Plain data, checked at once.
+"""The parameters of a client: where the cluster is, and how the client behaves. They are checked when the client is
+created.
 
-Environment variables of `from_env`: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (seconds), RAFTCACHE_TRANSPORT, RAFTCACHE_NAMESPACE,
-RAFTCACHE_CA, RAFTCACHE_CERT and RAFTCACHE_KEY (paths of PEM files).
+`from_env` reads these environment variables: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (seconds), RAFTCACHE_TRANSPORT,
+RAFTCACHE_NAMESPACE, and RAFTCACHE_CA, RAFTCACHE_CERT and RAFTCACHE_KEY (paths of PEM files).
 """
 
 import os
@@ -14,46 +15,63 @@ from raftcache.errors import ConfigError, InvalidRequest
 from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD, TRACEPARENT_FIELD
 
 Routing = Literal["direct", "gateway"]
-"""`direct`: each request goes to the leader of its shard, as the shard map has it, and to any node where it is not known.
-`gateway`: all requests go to one of the endpoints, which forwards them. For clients that reach a load balancer only."""
+"""How a client chooses the node for a request. `direct` sends it to the leader of its shard, or to any node if the
+leader is unknown. `gateway` sends all requests to one of the endpoints, which forwards them; it is for clients that can
+reach only a load balancer.
+"""
 
 Consistency = Literal["linearizable", "stale"]
-"""`linearizable`: a read sees every write that was acknowledged before it. `stale`: any one replica answers from what it
-has; `Entry.age` says how old that may be."""
+"""The consistency of a read. A `linearizable` read sees every write that was acknowledged before it. Any replica may
+serve a `stale` read from its own data; `Entry.age` says how old that may be.
+"""
 
 Transport = Literal["http2", "grpcio", "fast"]
-"""`http2`: HTTP/2 and gRPC of this project's own, in Python. `grpcio`: gRPC's own library. `fast` is an old name of `http2`."""
+"""The library that carries a client's calls: `http2` is this project's own gRPC over HTTP/2 in Python, and `grpcio` is
+gRPC's library. `fast` is an old name of `http2`.
+"""
 TRANSPORTS: tuple[Transport, ...] = ("http2", "grpcio")
 
 DEFAULT_PORT = 7400
 DEFAULT_TIMEOUT_SECONDS = 5.0
-"""A new leader takes one to two seconds; this leaves a margin for a second election and the retries in between."""
+"""The default timeout of a call. An election takes one to two seconds; this leaves a margin for a second election and
+the retries in between.
+"""
 DEFAULT_LEASE_TTL = 15.0
-"""A holder rides out an outage of 8 s, several elections of a shard's leader."""
+"""The default TTL of a lease or lock, in seconds. Its holder survives an outage of 8 s, which is several leader
+elections.
+"""
 DEFAULT_WINDOW = 1_000
-"""Of a pipeline: operations enqueued and not answered. Some 10 ms of work for a cluster, which is a few round trips."""
+"""The default limit on a pipeline's operations that await a response. It is about 10 ms of work for a cluster, or a few
+round trips.
+"""
 PING_AFTER_SECONDS = 0.5
 """A connection is pinged when a call has waited this long and no byte has arrived."""
 PING_TIMEOUT_SECONDS = 1.0
-"""A connection is given up if a PING gets no answer for this long: ten times the longest stall that a node allows itself."""
+"""A connection counts as dead if a PING gets no reply for this long: ten times the longest stall that a node allows
+itself.
+"""
 
 SCHEME = "raftcache://"
 
 RESPONSE_BYTES_MAX = (1 << 30) + (64 << 20)
-"""Of one answer. Answers are bounded by the limits of what was asked (`limits.batch_reply_bytes_max` is at most 1 GiB); a
-smaller bound here could only turn an applied write into an error. This one is for a server that is none of ours."""
+"""The largest response that the client accepts. It only protects against a foreign server: a node's responses are
+bounded by `limits.batch_reply_bytes_max`, at most 1 GiB, and a lower bound here would turn an applied write into an
+error.
+"""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Tls:
-    """TLS towards the nodes. Paths of PEM files, read when a connection is first made."""
+    """The TLS settings of a client, as paths of PEM files. The files are read when the first connection is made."""
 
     ca: str | None = None
-    """The authority that signed the nodes' certificates; None: the system's authorities (with grpcio: its own list)."""
+    """The certificate of the authority that signed the nodes' certificates. None means the system's authorities, or
+    with grpcio its own list.
+    """
     cert: str | None = None
     """The client's certificate, if the cluster asks for one (mutual TLS)."""
     key: str | None = None
-    """Its private key."""
+    """The private key of the client's certificate."""
 
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
@@ -65,21 +83,21 @@ class Tls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientOptions:
-    """A client's settings, checked."""
+    """The validated settings of a client."""
 
     endpoints: tuple[str, ...]
-    """`host:port`, each once; at least one."""
+    """The `host:port` addresses of the nodes to contact first. There is at least one, and none is repeated."""
     routing: Routing = "direct"
     timeout: float = DEFAULT_TIMEOUT_SECONDS
-    """Seconds that one call may take in all, retries included."""
+    """The seconds that one call may take, including its retries."""
     consistency: Consistency = "linearizable"
-    """Of reads that do not say their own."""
+    """The consistency of reads that do not specify their own."""
     sessions: bool = True
-    """Whether writes are exactly-once: repeated until the deadline, and applied once."""
+    """Whether writes are exactly-once: retried until the deadline, and applied at most once."""
     tls: Tls | None = None
     transport: Transport = "http2"
     namespace: str = ""
-    """Of all keys; empty: the default one."""
+    """The namespace of all keys that the client uses. Empty means the default namespace."""
 
     def __post_init__(self) -> None:
         if str(self.namespace) != self.namespace or not self.namespace.isascii():
@@ -101,7 +119,9 @@ class ClientOptions:
             raise ConfigError(f"tls is raftcache.Tls(ca=..., cert=..., key=...), not {self.tls!r}")
 
     def resolve_timeout(self, timeout: float | None) -> float:
-        """The seconds of one call: its own, or else the client's. Raises: `InvalidRequest`."""
+        """Returns the timeout of one call in seconds: `timeout`, or the client's default if that is None. Raises:
+        `InvalidRequest`.
+        """
         return self.timeout if timeout is None else check_seconds("timeout", timeout)
 
 
@@ -115,13 +135,14 @@ def request_metadata(cluster: str, traceparent: str = "") -> tuple[tuple[str, st
 
 
 def check_consistency(consistency: str) -> None:
-    """Raises: `ConfigError` for what is none."""
+    """Raises `ConfigError` unless `consistency` is "linearizable" or "stale"."""
     if consistency not in get_args(Consistency):
         raise ConfigError(f"consistency is {' or '.join(get_args(Consistency))}, not {consistency!r}")
 
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
-    """`host:port` of each endpoint of `"h:p,h:p"`, `"raftcache://h:p,h:p"` or a list; the port is 7400 where none is given.
+    """Parses `"h:p,h:p"`, `"raftcache://h:p,h:p"` or a list into distinct `host:port` addresses. The default port is
+    7400.
 
     Raises: `ConfigError`.
     """
@@ -139,7 +160,7 @@ def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
 
 
 def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
-    """A client's parameters as the environment has them. Raises: `ConfigError`."""
+    """Returns the keyword arguments of a client from the RAFTCACHE_* environment variables. Raises: `ConfigError`."""
     endpoints = environ.get("RAFTCACHE_ENDPOINTS", "")
     if not endpoints:
         raise ConfigError("RAFTCACHE_ENDPOINTS is not set; it names the nodes, as in 'host:7400,host:7400'")
@@ -156,6 +177,9 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _with_port(endpoint: str) -> str:
+    """Returns one endpoint as `host:port`, with the default port if it has none. Raises: `ConfigError` if it is
+    malformed.
+    """
     endpoint = endpoint.removeprefix(SCHEME).rstrip("/")
     host, colon, port = endpoint.rpartition(":")
     # `[::1]` and `host` have no port; `::1` without brackets could be read either way.
@@ -169,7 +193,7 @@ def _with_port(endpoint: str) -> str:
 
 
 class ConfiguredClient:
-    """What both clients have in common before they do anything: how they are made, and how they show themselves."""
+    """The base of `Client` and `AsyncClient` that has their constructor, `from_env` and `repr`."""
 
     def __init__(
         self,
@@ -183,13 +207,13 @@ class ConfiguredClient:
         tls: Tls | None = None,
         transport: Transport = "http2",
     ) -> None:
-        """Checks the parameters; the first call connects.
+        """Checks the parameters. The client connects at its first call.
 
         - `endpoints`: `"host:port,host:port"`, `"raftcache://host:port,host:port"`, or a list
-        - `namespace`: where its keys lie; without it, in the default namespace
-        - `routing`: `"direct"` asks the leader of each shard; `"gateway"` asks the endpoints, which forward
-        - `timeout`: seconds that a call may take, retries included
-        - `consistency`: of reads; `"stale"` is answered by any replica
+        - `namespace`: the namespace of the client's keys; without it, the default namespace
+        - `routing`: `"direct"` sends to the leader of each shard; `"gateway"` sends to the endpoints, which forward
+        - `timeout`: the seconds that a call may take, including retries
+        - `consistency`: the default of reads; any replica may serve a `"stale"` read
         - `sessions`: lets the client retry writes, which are then applied once
 
         Raises: `ConfigError`.
@@ -207,11 +231,13 @@ class ConfiguredClient:
         self._init_state()
 
     def _init_state(self) -> None:
-        """The settings are valid: makes what a client has from the start."""
+        """Lets a subclass create its state. The constructor calls it once the options are validated."""
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
-        """A client with the settings of RAFTCACHE_ENDPOINTS, _TIMEOUT, _TRANSPORT, _NAMESPACE, _CA, _CERT and _KEY. Raises: `ConfigError`."""
+        """Creates a client from the environment variables RAFTCACHE_ENDPOINTS, _TIMEOUT, _TRANSPORT, _NAMESPACE, _CA,
+        _CERT and _KEY. Raises: `ConfigError`.
+        """
         return cls(**from_environment(os.environ if environ is None else environ))
 
     def __repr__(self) -> str:

@@ -1,6 +1,6 @@
-"""What the client's methods return: plain frozen data, nothing of gRPC or protobuf.
+"""The values that the client's methods return. They are frozen dataclasses, with no types of gRPC or protobuf.
 
-Revisions count the mutating commands of one *shard*; those of different shards do not compare.
+A revision counts the commands that changed one shard. Revisions of different shards cannot be compared.
 """
 
 import math
@@ -20,11 +20,11 @@ else:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A key as it is stored."""
+    """A stored key with its value and metadata."""
 
     key: bytes
     value: bytes
-    """Empty with `keys_only`."""
+    """The stored bytes. Empty in a scan with `keys_only`."""
     version: int
     """How often the key was written since it was created; 1 for a new key."""
     revision: int
@@ -32,11 +32,13 @@ class Entry:
     create_revision: int
     """The shard's revision at which the key was created."""
     age: float = 0.0
-    """Of a stale read: how many seconds the answer may be old; infinite if the replica has heard from no leader since its start."""
+    """For a stale read, the seconds by which the entry may be out of date. Infinite if the replica has heard from no
+    leader since it started.
+    """
     ttl: float = field(default=math.inf, compare=False)
     """Seconds that the key had left when it was read; infinite if it does not expire."""
     lease: int = 0
-    """The lease with which the key vanishes; 0: none."""
+    """The id of the lease whose end deletes the key, or 0 if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,20 +49,20 @@ class PutResult:
     """The shard's revision after the write."""
     shard: int
     previous: Entry | None = None
-    """What was stored before, if `return_previous` asked for it and the key existed."""
+    """The entry before the put, if `return_previous` was set and the key existed."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The result of a delete. True if there was a key."""
+    """The result of a delete. It is true if the key existed."""
 
     deleted: bool
     """Whether the key existed."""
     revision: int
-    """The shard's revision after it."""
+    """The shard's revision after the delete."""
     shard: int
     previous: Entry | None = None
-    """What was stored before, if `return_previous` asked for it and the key existed."""
+    """The deleted entry, if `return_previous` was set and the key existed."""
 
     def __bool__(self) -> bool:
         return self.deleted
@@ -73,9 +75,9 @@ class CasResult:
     succeeded: bool
     """Whether the value was the expected one and was replaced."""
     current: Entry | None
-    """If not: what is stored, or None."""
+    """The stored entry if the comparison failed. None if the key is absent or the swap succeeded."""
     revision: int
-    """The shard's revision after it."""
+    """The shard's revision after the compare-and-swap."""
     shard: int
 
     def __bool__(self) -> bool:
@@ -84,14 +86,17 @@ class CasResult:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult(Generic[V_co]):
-    """The result of a transaction. True if all conditions held. Its type says what the results are, if all operations are of one kind: `TxnResult[Entry | None]`."""
+    """The result of a transaction. It is true if all conditions held.
+
+    If all operations are of one type, the type parameter is that of their results, as in `TxnResult[Entry | None]`.
+    """
 
     succeeded: bool
     """True: all conditions held and `then` ran. False: `otherwise` ran."""
     results: tuple[V_co, ...]
-    """One for each operation that ran."""
+    """The result of each operation of the branch that ran, in order."""
     revision: int
-    """The shard's revision after it."""
+    """The shard's revision after the transaction."""
     shard: int
 
     def __bool__(self) -> bool:
@@ -99,24 +104,27 @@ class TxnResult(Generic[V_co]):
 
 
 OperationValue: TypeAlias = Entry | PutResult | DeleteResult | CasResult | TxnResult | bool | int | float | None
-"""What one operation returns: a get `Entry | None`, an incr `int`."""
+"""The result of any single operation, such as `Entry | None` for a get and `int` for an incr."""
 Value = TypeVar("Value", Entry | None, PutResult, DeleteResult, CasResult, TxnResult, bool, int, float | None)
-"""What operations of one kind return. Invariant: together they are `OperationValue`."""
+"""The result type of a batch or transaction whose operations are all of one type. Invariant: the union of its
+constraints is `OperationValue`.
+"""
 EventKind: TypeAlias = Literal["put", "delete", "expired", "evicted"]
-"""What a watcher is told of a key."""
+"""The type of change that a watch reports for a key."""
 Outcome: TypeAlias = OperationValue | RaftCacheError
-"""What became of one operation of a batch."""
+"""The result of one operation of a batch, or the error with which it failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
-    """A lease that lives."""
+    """The remaining time and the keys of a lease that has not expired."""
 
     ttl: float
-    """Seconds that it has left."""
+    """The seconds until the lease expires."""
     granted_ttl: float
+    """The TTL in seconds that each renewal restores."""
     keys: tuple[bytes, ...]
-    """Of all namespaces."""
+    """The keys that are attached to the lease, in all namespaces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,17 +132,21 @@ class Holder:
     """The holder of a lock, or the leader of an election."""
 
     value: bytes
-    """What it said of itself."""
+    """The bytes that the holder passed as `value` to identify itself."""
     token: int
-    """Its fencing token."""
+    """The holder's fencing token, which is higher than that of every earlier holder."""
     lease: int
+    """The id of the lease that keeps the lock held."""
     waiting: int
-    """Claims behind it."""
+    """The number of clients that wait for the lock."""
 
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """For `guard=`: the write's slot keeps the highest token that it has seen of this lock, and refuses lower ones."""
+    """A lock's name and fencing token, to pass as `guard=` to a write.
+
+    The write's slot remembers the highest token that it has seen for this lock, and refuses writes with a lower one.
+    """
 
     lock: str | bytes
     token: int
@@ -142,34 +154,34 @@ class Guard:
 
 @dataclass(frozen=True, slots=True)
 class Pong:
-    """The answer to a ping."""
+    """The result of `ping`: which node responded, and how long it took."""
 
     address: str
-    """The address that was asked."""
+    """The address that the ping was sent to."""
     node: int
-    """The id of the node that answered."""
+    """The id of the node that responded."""
     cluster: int
-    """The cluster it belongs to; 0 if it is in none yet."""
+    """The id of the node's cluster, or 0 if it has joined none yet."""
     seconds: float
-    """From request to answer, retries included."""
+    """The time from the request to the response, including retries."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardInfo:
-    """Where one shard is."""
+    """One shard in a `ShardMap`: its slots, its leader and its replicas."""
 
     shard: int
     ranges: tuple[tuple[int, int], ...]
-    """The slots it owns, as `[lo, hi)`."""
+    """The ranges of slots that the shard owns, each as `[lo, hi)`."""
     leader: str
-    """The client address of its leader; empty if the answering node does not know it."""
+    """The client address of the shard's leader. Empty if the responding node does not know it."""
     replicas: tuple[str, ...]
     """The client addresses of all nodes that hold a replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """Where one node is."""
+    """One node in a `ShardMap`: its id, name and client address."""
 
     node: int
     name: str
@@ -178,16 +190,16 @@ class NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class ShardMap:
-    """The routing table as one node knows it."""
+    """The cluster's routing table as one node knows it: which shard owns each slot, and where its replicas are."""
 
     epoch: int
-    """Grows with every change of the table. Leaders change without a new epoch."""
+    """The version of the table, which grows with every change. A change of leader does not count as one."""
     cluster: int
     shards: tuple[ShardInfo, ...]
     nodes: tuple[NodeInfo, ...]
 
     def shard_of(self, key: str | bytes) -> ShardInfo:
-        """The shard that owns a key. Raises: `LookupError` if none does."""
+        """Returns the shard that owns a key. Raises: `LookupError` if none does."""
         slot = slot_of(key.encode() if isinstance(key, str) else key)
         for shard in self.shards:
             if any(lo <= slot < hi for lo, hi in shard.ranges):

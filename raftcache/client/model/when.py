@@ -18,13 +18,13 @@ __all__ = ["absent", "create_revision", "exists", "revision", "value", "version"
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One comparison on one key; made by the functions of this module."""
+    """One comparison on one key, for a transaction. The functions of `raftcache.when` create it."""
 
     key: bytes
     target: str
-    """`exists`, `version`, `mod_revision`, `create_revision` or `value`."""
+    """The property of the key that is compared: `exists`, `version`, `mod_revision`, `create_revision` or `value`."""
     comparison: str
-    """`==`, `!=`, `>` or `<`."""
+    """The comparison operator: `==`, `!=`, `>` or `<`."""
     operand: bool | int | bytes
 
 
@@ -37,17 +37,17 @@ _COMPARISONS = {
 
 
 def fill_condition(message: types_pb2.Condition, condition: Condition) -> None:
-    """Writes a condition into its message."""
+    """Copies a condition into its protobuf message."""
     message.key = condition.key
     message.comparison = _COMPARISONS[condition.comparison]
     setattr(message, condition.target, condition.operand)
 
 
 class _NumberOperand:
-    """A number of a key, waiting to be compared."""
+    """Stands for the version or a revision of a key. Comparing it with a number gives a transaction's `Condition`."""
 
     __slots__ = ("_key", "_target")
-    # What compares to a condition must not be a key of a dict by accident.
+    # `==` returns a `Condition`, so an instance must not become a dict key by accident.
     __hash__ = None  # type: ignore[assignment]
 
     def __init__(self, key: bytes, target: str) -> None:
@@ -68,7 +68,7 @@ class _NumberOperand:
 
 
 class _ValueOperand:
-    """The value of a key, waiting to be compared."""
+    """Stands for the value of a key. Comparing it with bytes gives a transaction's `Condition`."""
 
     __slots__ = ("_key",)
     __hash__ = None  # type: ignore[assignment]
@@ -90,30 +90,34 @@ class _ValueOperand:
 
 
 def exists(key: str | bytes) -> Condition:
-    """The key is there."""
+    """Returns the condition that the key exists."""
     return Condition(encode_key(key), "exists", "==", True)
 
 
 def absent(key: str | bytes) -> Condition:
-    """The key is not there."""
+    """Returns the condition that the key does not exist."""
     return Condition(encode_key(key), "exists", "==", False)
 
 
 def version(key: str | bytes) -> _NumberOperand:
-    """How often the key was written since it was created."""
+    """Stands for the number of writes to the key since its creation. Compare it to get a condition: `version(key) ==
+    3`.
+    """
     return _NumberOperand(encode_key(key), "version")
 
 
 def revision(key: str | bytes) -> _NumberOperand:
-    """The shard's revision at which the key was last written: `Entry.revision`."""
+    """Stands for the shard's revision at which the key was last written (`Entry.revision`). Compare it to get a
+    condition.
+    """
     return _NumberOperand(encode_key(key), "mod_revision")
 
 
 def create_revision(key: str | bytes) -> _NumberOperand:
-    """The shard's revision at which the key was created."""
+    """Stands for the shard's revision at which the key was created. Compare it to get a condition."""
     return _NumberOperand(encode_key(key), "create_revision")
 
 
 def value(key: str | bytes) -> _ValueOperand:
-    """The key's value, as bytes."""
+    """Stands for the key's value. Compare it with bytes to get a condition: `value(key) == b"1"`."""
     return _ValueOperand(encode_key(key))

@@ -1,4 +1,4 @@
-"""Makes the calls of tasks, on their own event loop, of whatever kind that is."""
+"""The transport of `AsyncClient`. It makes calls on the caller's own event loop, which may be asyncio's or uvloop."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -14,7 +14,7 @@ from raftcache.client.transport.http2.exchange import CallOutcome, PendingCall, 
 
 
 class TaskCall(PendingCall):
-    """A call that a task awaits."""
+    """A unary gRPC call whose outcome an asyncio task awaits as a future."""
 
     __slots__ = ("future",)
 
@@ -23,13 +23,15 @@ class TaskCall(PendingCall):
         self.future = future
 
     def settle(self, outcome: CallOutcome) -> None:
-        # The task may have been cancelled in this same turn, and will abandon the call.
+        # The task may have been cancelled in this same event-loop iteration, and will abandon the call.
         if not self.future.done():
             self.future.set_result(outcome)
 
 
 class AsyncTransport:
-    """The channels of one loop, which are opened by the first call."""
+    """Sends the gRPC calls and streams of an `AsyncClient` on one event loop. It creates its connections at the first
+    call.
+    """
 
     channels_class: type[AsyncChannels] = Http2Channels
 
@@ -41,7 +43,7 @@ class AsyncTransport:
         self._closed = False
 
     async def call(self, call: ClientCall) -> Any:
-        """The answer's message, or a `CallFailure`. Raises: `ConfigError`, `ClientClosed`."""
+        """Sends a call, and returns the response message or a `CallFailure`. Raises: `ConfigError`, `ClientClosed`."""
         channels = self._channels or await self._open_channels()
         pending = TaskCall(call, self._loop.create_future())
         channels.start(pending)
@@ -53,13 +55,13 @@ class AsyncTransport:
         return parse_response(call, outcome)
 
     async def call_all(self, calls: list[ClientCall]) -> list[Any]:
-        """As `call`, several at once; in their order."""
+        """Sends several calls concurrently, and returns the response message or `CallFailure` of each, in order."""
         channels = self._channels or await self._open_channels()
         pending = [TaskCall(call, self._loop.create_future()) for call in calls]
         for one in pending:
             channels.start(one)
         try:
-            # They run since they were started; one is awaited after the other.
+            # All calls are already running, so they can be awaited in order.
             return [parse_response(call, await one.future) for call, one in zip(calls, pending, strict=True)]
         except BaseException:
             for one in pending:
@@ -69,23 +71,29 @@ class AsyncTransport:
     async def open_stream(
         self, endpoint: str, method: StreamMethod[Request, Response], cluster: str
     ) -> AsyncMessageStream[Request, Response]:
-        """Begins a stream, meant for a cluster. Raises: `ConfigError`, `ClientClosed`."""
+        """Opens a bidirectional stream of `method` to `endpoint`. `cluster` is the id of the cluster that the node must
+        belong to. Raises: `ConfigError`, `ClientClosed`.
+        """
         channels = self._channels or await self._open_channels()
         return AsyncMessageStream(channels.open_stream(endpoint, method.path, cluster), method)
 
     async def channels(self) -> AsyncChannels:
-        """The channels themselves. Raises: `ConfigError`, `ClientClosed`."""
+        """Returns the transport's connections to the nodes, and creates them on first use. Raises: `ConfigError`,
+        `ClientClosed`.
+        """
         return self._channels or await self._open_channels()
 
     async def close(self) -> None:
-        """Closes all connections; calls in flight end."""
+        """Closes all connections, which ends the calls in flight."""
         self._closed = True
         guard, self._guard = self._guard, None
         if guard is not None:
             await guard.aclose()
 
     async def _open_channels(self) -> AsyncChannels:
-        """The channels. Raises: `ConfigError`, `ClientClosed`."""
+        """Creates and returns the object that holds the connections, and arranges for it to be closed when the event
+        loop ends. Raises: `ConfigError`, `ClientClosed`.
+        """
         if self._closed:
             raise ClientClosed("the client is closed")
         channels = self._channels = self.channels_class(self._tls, self._loop)
@@ -95,8 +103,11 @@ class AsyncTransport:
 
 
 async def _close_on_shutdown(channels: AsyncChannels) -> AsyncGenerator[None, None]:
-    """Closes the channels of a client that nobody closes: an event loop finishes its generators when it ends, as `asyncio.run` does,
-    and when nothing refers to them any more."""
+    """An async generator that closes `channels` when it is finalized, for a client that nobody closes.
+
+    An event loop finalizes its generators when it shuts down, as in `asyncio.run`, and when nothing refers to them any
+    more.
+    """
     try:
         yield
     finally:

@@ -1,9 +1,9 @@
-"""The way to the nodes, whichever library speaks HTTP/2: `asyncio_channel` (this project's own) or `grpcio_transport`.
+"""The interface of a client's connections on an event loop. `http2.asyncio_channel` and `grpcio_transport` implement
+it.
 
-Both carry bytes. What the bytes mean is in `ops`: a `UnaryMethod` for single calls, a `StreamMethod` for streams, which are generic in
-their messages:
+Both carry bytes. A `UnaryMethod` or `StreamMethod` of `model.ops` says how to parse them:
 
-    stream = MessageStream(channels.open_stream(endpoint, method.path, cluster), method)
+    stream = AsyncMessageStream(channels.open_stream(endpoint, method.path, cluster), method)
     await stream.write(request)
     response = await stream.read()
 """
@@ -21,37 +21,41 @@ from raftcache.client.model.options import Tls
 from raftcache.client.transport.http2.exchange import PendingCall
 
 GRACEFUL_CLOSE_SECONDS = 1.0
-"""For connections to close in an orderly way."""
+"""How long a closing client waits for its connections to shut down in an orderly way, before it aborts them."""
 
 
 class AsyncChannels(Protocol):
-    """The connections of one client on one event loop."""
+    """The connections of one client to all nodes, on one event loop."""
 
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
-        """Raises: `ConfigError` for files of TLS that cannot be used."""
+        """Creates the channels without connecting. Raises: `ConfigError` if the TLS files cannot be used."""
         ...
 
     def start(self, call: PendingCall) -> None:
-        """Sends a call. It is settled in time, whatever happens, unless it is abandoned."""
+        """Sends a unary call. Its `settle` method gets the outcome within its timeout, whatever happens, unless the
+        caller abandons it.
+        """
         ...
 
     def open_stream(self, endpoint: str, path: str, cluster: str) -> AsyncByteStream:
-        """Begins a stream, meant for a cluster."""
+        """Opens a bidirectional stream of the gRPC method `path`. `cluster` is the id of the cluster that the node must
+        belong to.
+        """
         ...
 
     async def close(self) -> None:
-        """Ends all calls, streams and connections; what comes later fails. May be called again."""
+        """Ends all calls, streams and connections. Later calls fail. It may be called again."""
         ...
 
 
 class AsyncByteStream(Protocol):
-    """Messages both ways, for one task that writes and one that reads."""
+    """A bidirectional stream of messages as bytes. One task may write and one may read."""
 
     failure: CallFailure | None
-    """Why the stream ended, after `read` has returned None; None: well."""
+    """Why the stream ended, or None if it ended normally. It is valid once `read` has returned None."""
 
     async def write(self, message: bytes) -> bool:
-        """Sends a message. Returns when the next may be sent; false: the stream is over."""
+        """Sends a message, and waits until the next may be sent. Returns False if the stream has ended."""
         ...
 
     def end(self) -> None:
@@ -59,16 +63,18 @@ class AsyncByteStream(Protocol):
         ...
 
     async def read(self) -> bytes | None:
-        """The next message; None: there are no more."""
+        """Waits for the next message and returns it, or None if the stream has ended."""
         ...
 
     def cancel(self, why: str) -> None:
-        """Ends the stream, unless it has ended."""
+        """Aborts the stream with the reason `why`, unless it has ended."""
         ...
 
 
 class AsyncMessageStream(Generic[Request, Response]):
-    """A `AsyncByteStream` of protobuf messages."""
+    """A bidirectional stream of protobuf messages for asyncio, which it encodes and parses on top of an
+    `AsyncByteStream`.
+    """
 
     def __init__(self, stream: AsyncByteStream, method: StreamMethod[Request, Response]) -> None:
         self._stream = stream
@@ -78,15 +84,17 @@ class AsyncMessageStream(Generic[Request, Response]):
 
     @property
     def failure(self) -> CallFailure | None:
-        """Why the stream ended, after `read` has returned None; None: well."""
+        """Why the stream ended, or None if it ended normally. It is valid once `read` has returned None."""
         return self._stream.failure
 
     async def write(self, request: Request) -> bool:
-        """Sends a message. Returns when the next may be sent; false: the stream is over."""
+        """Sends a request, and waits until the next may be sent. Returns False if the stream has ended."""
         return await self._stream.write(request.SerializeToString())
 
     async def read(self) -> Response | None:
-        """The next message; None: there are no more."""
+        """Waits for the next response and returns it, or None if the stream has ended. A malformed response cancels the
+        stream.
+        """
         data = await self._stream.read()
         if data is not None:
             try:

@@ -1,9 +1,11 @@
-"""The channels of `transport="grpcio"`: one to each endpoint, replaced when it has fallen silent or the TLS files have changed.
+"""The channels of `transport="grpcio"`: one to each endpoint, replaced when it has fallen silent or the TLS files have
+changed.
 
-grpcio does not say whether a call was sent. The one exception is a connection that could not be made, which it says in words; if
-they change, the outcome counts as unknown, which is the safe side (a test compares them with the installed library).
+grpcio does not say whether a failed call was sent. The one exception is a failure to connect, which it reports with a
+certain message. If that message changes, the outcome counts as unknown, which is safe (a test compares it with the
+installed library).
 
-Caveat: it says UNKNOWN, INTERNAL or CANCELLED as well when a connection breaks in the middle of a call.
+Caveat: grpcio also reports UNKNOWN, INTERNAL or CANCELLED when a connection breaks in the middle of a call.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from raftcache.net.http2 import grpc_wire
 
 DETAILS_TRAILER: Final = grpc_wire.DETAILS_TRAILER.decode()
 NEVER_CONNECTED: Final = "failed to connect to all addresses"
-"""How gRPC's core begins the details of a call that found no connection, and so was never sent."""
+"""The start of the message by which gRPC's core reports a call that found no connection, and so was never sent."""
 SILENCE_NS: Final = int((PING_AFTER_SECONDS + PING_TIMEOUT_SECONDS) * NS_PER_SECOND)
 """A channel is replaced when its calls have timed out for this long. grpcio's own pings miss calls that are short and rare."""
 
@@ -38,27 +40,28 @@ OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
-    # Retries are ours: gRPC's own knows nothing of definite and indefinite.
+    # The client retries by itself, because gRPC's retries cannot tell definite from indefinite failures.
     ("grpc.enable_retries", 0),
-    # Answers are bounded by the limits of what was asked. A bound here could only turn an applied write into an error.
+    # The server's limits bound the responses. A bound here could only turn an applied write into an error.
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
-    # Connections of this process and client alone: the global pool would hand a forked child its parent's.
+    # Keep connections private to this client: the global pool would give a forked child its parent's.
     ("grpc.use_local_subchannel_pool", 1),
-    # `http_proxy` is meant for the web. Nodes are asked directly.
+    # `http_proxy` is meant for the web. The client connects to nodes directly.
     ("grpc.enable_http_proxy", 0),
 )
+"""The arguments with which every grpcio channel is created."""
 
 
 @dataclass(slots=True, eq=False)
 class _PooledChannel:
-    """A grpcio channel in the pool, with its number of users and the time since which it has not answered."""
+    """A grpcio channel in the pool, with its number of users and the time since which its calls time out."""
 
     channel: Any
     users: int = 0
     """The number of calls and streams that are using the channel."""
     timing_out_since_ns: int | None = None
-    """The start time of the first call that timed out since the last answer, or None if there was no such call."""
+    """The start time of the first call that timed out since the last response, or None if there was no such call."""
 
 
 class ChannelPool:
@@ -73,7 +76,7 @@ class ChannelPool:
         self._clock = SystemClock()
         self._lock = threading.RLock()
         self._entries: dict[tuple[str, Any], _PooledChannel] = {}
-        """By endpoint and library: `grpc` or `grpc.aio`."""
+        """The current channels, by endpoint and library (`grpc` or `grpc.aio`)."""
         self._retired: list[_PooledChannel] = []
         """Replaced channels that are not closed yet."""
         self.closed = False
@@ -126,6 +129,9 @@ class ChannelPool:
                 self._retire([key for key, each in self._entries.items() if each is entry or not each.users])
 
     def _is_dead(self, entry: _PooledChannel, failure: CallFailure, began_ns: int) -> bool:
+        """Returns whether a failed call shows that its channel must be replaced: the connection broke, or calls have
+        timed out for `SILENCE_NS`.
+        """
         if entry not in self._entries.values():
             return False
         if not failure.timed_out:
@@ -135,6 +141,7 @@ class ChannelPool:
         return self._clock.monotonic_ns() - entry.timing_out_since_ns >= SILENCE_NS
 
     def _retire(self, keys: list[tuple[str, Any]]) -> None:
+        """Takes the channels with these keys out of use. They are closed once their calls have ended."""
         self._retired += [self._entries.pop(key) for key in keys]
 
     def _new_channel(self, endpoint: str, library: Any) -> Any:
@@ -175,14 +182,16 @@ class ChannelReservation:
 
 
 def load_credentials(tls: Tls) -> grpc.ChannelCredentials:
-    """gRPC's credentials from the files. Raises: `ConfigError`."""
+    """Reads the TLS files and returns grpcio's credentials. Raises: `ConfigError` if the files cannot be used."""
     client_context(tls)  # gRPC would go on with files that it cannot use, and fail at every connection
     ca, cert, key = (Path(path).expanduser().read_bytes() if path else None for path in (tls.ca, tls.cert, tls.key))
     return grpc.ssl_channel_credentials(root_certificates=ca, private_key=key, certificate_chain=cert)
 
 
 def failure_from_call(endpoint: str, call: Any) -> CallFailure:
-    """What the status of a call means, which is also what it raises."""
+    """Converts the status of a failed grpcio call to a `CallFailure`. `call` is the call object or the `RpcError` that
+    it raised.
+    """
     code, message, trailers = call.code(), call.details() or "", call.trailing_metadata()
     if code is grpc.StatusCode.UNAVAILABLE and message.startswith(NEVER_CONNECTED):
         return never_sent(endpoint, message)

@@ -28,7 +28,9 @@ from raftcache.client.transport.grpcio_pool import ChannelPool, ChannelReservati
 from raftcache.client.transport.http2.exchange import CallOutcome, PendingCall, parse_response
 
 UNREAD_MESSAGES_MAX: Final = 64
-"""Of one stream; then the node has to wait. As many as a pipeline may have unanswered."""
+"""The number of received messages that one grpcio stream buffers before it stops reading. A pipeline may have as many
+requests in flight.
+"""
 
 
 class GrpcioTransport:
@@ -131,7 +133,7 @@ class GrpcioChannels:
         future.add_done_callback(lambda _: _call_on_loop(self._loop, self._on_done, call))
 
     def abandon(self, call: PendingCall) -> None:
-        """Nobody waits for the call any more."""
+        """Cancels a call whose caller no longer waits for it, and releases its channel."""
         use, future = self._in_flight.pop(call)
         with use:
             future.cancel()
@@ -141,12 +143,13 @@ class GrpcioChannels:
 
     async def close(self) -> None:
         await _close_all(self.pool.close())
-        # gRPC's threads would tell of these calls, perhaps after the loop has ended.
+        # gRPC's threads would report these calls, but perhaps after the loop has ended.
         for call in list(self._in_flight):
             self._in_flight.pop(call)
             call.fail(client_closed(sent=True))
 
     def _on_done(self, call: PendingCall) -> None:
+        """Completes a call on the event loop after grpcio has finished it, unless it was abandoned."""
         if call in self._in_flight:
             use, done = self._in_flight.pop(call)
             call.done = True
@@ -155,6 +158,7 @@ class GrpcioChannels:
 
 
 async def _close_all(channels: list[Any]) -> None:
+    """Closes grpcio channels, and awaits the closing of those of grpc.aio."""
     for channel in channels:
         closing = channel.close()
         if closing is not None:  # grpc.aio's
@@ -162,7 +166,7 @@ async def _close_all(channels: list[Any]) -> None:
 
 
 class GrpcioAsyncTransport(AsyncTransport):
-    """For tasks."""
+    """The transport that makes the calls of one `AsyncClient` through grpcio. Single calls use grpc.aio."""
 
     channels_class = GrpcioChannels
 
@@ -208,6 +212,7 @@ class _GrpcioStream:
         self._process_id = os.getpid()
         self._requests: SimpleQueue[bytes | None] = SimpleQueue()
         self._read_credits = Semaphore(UNREAD_MESSAGES_MAX)
+        """A semaphore that counts how many more messages the reading thread may buffer."""
         self._done = False
         try:
             method = use.channel.stream_stream(path)
@@ -225,6 +230,9 @@ class _GrpcioStream:
             self._call.cancel()
 
     def _read_all(self, use: ChannelReservation, deliver: Callable[[bytes | None], None]) -> None:
+        """Passes each received message to `deliver`, and None at the end of the stream. It runs in the reading
+        thread.
+        """
         with use:
             try:
                 for message in self._call:
@@ -283,6 +291,6 @@ class _AsyncGrpcioStream(_GrpcioStream):
 
 
 def _call_on_loop(loop: asyncio.AbstractEventLoop, what: Callable[..., object], about: object) -> None:
-    """Calls `what` on the loop, from a thread of gRPC's; not at all if the loop is closed."""
+    """Schedules `what(about)` on the event loop from one of gRPC's threads. It does nothing if the loop is closed."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(what, about)

@@ -23,14 +23,14 @@ from tests.framework.fakes.clock import ManualClock
 T = TypeVar("T")
 
 Answer = Any
-"""A message, a `CallFailure`, or a function of the call that returns one."""
+"""A scripted response: a message, a `CallFailure`, or a function of the call that returns one."""
 
 SEEDS = ("a:1", "b:1", "c:1")
 CLUSTER = 7
 
 
 def table(epoch: int = 1, leaders: tuple[str, ...] = ("a:1", "b:1"), cluster: int = CLUSTER) -> Any:
-    """A map of equal shards, 1 to n, with replicas on all three nodes."""
+    """Returns a shard map of equal shards, 1 to n, with replicas on all three nodes."""
     response = shard_map_pb2.ShardMapResponse(epoch=epoch, cluster=cluster, answered_by=1)
     width = 16384 // len(leaders)
     for number, leader in enumerate(leaders, start=1):
@@ -42,35 +42,35 @@ def table(epoch: int = 1, leaders: tuple[str, ...] = ("a:1", "b:1"), cluster: in
 
 
 def header(shard: int = 1, revision: int = 5, leader: str = "", epoch: int = 0) -> types_pb2.ResponseHeader:
-    """Where an answer comes from."""
+    """Returns the header of a response from `shard`."""
     return types_pb2.ResponseHeader(shard=shard, index=9, revision=revision, leader_address=leader, epoch=epoch)
 
 
 def put_answer(shard: int = 1, revision: int = 5) -> kv_pb2.PutResponse:
-    """A put that succeeded."""
+    """Returns the response to a put that succeeded."""
     return kv_pb2.PutResponse(header=header(shard, revision), succeeded=True)
 
 
 def get_answer(value: bytes = b"v", shard: int = 1) -> kv_pb2.GetResponse:
-    """A get that found something."""
+    """Returns the response to a get that found `value`."""
     entry = types_pb2.KeyEntry(key=b"k", value=value, version=1, create_revision=3, mod_revision=5)
     return kv_pb2.GetResponse(header=header(shard), entry=entry)
 
 
 def refused(error: RaftCacheError, retry_after: float = 0.0) -> CallFailure:
-    """The node refused; it certainly had no effect."""
+    """Returns the failure of a request that the node refused, and that certainly had no effect."""
     shard = error.metadata.get("shard")
     error.shard = int(shard) if shard else None
     return CallFailure(error, definite=True, retryable=error.retryable, retry_after=retry_after)
 
 
 def lost(error: RaftCacheError, *, timed_out: bool = False) -> CallFailure:
-    """Nobody knows how far the request came."""
+    """Returns the failure of a request whose outcome is unknown."""
     return CallFailure(error, definite=False, retryable=True, unreachable=not timed_out, timed_out=timed_out)
 
 
 class Scripted:
-    """Runs flows against answers given in advance."""
+    """A driver that runs flows against responses given in advance."""
 
     def __init__(self, *answers: Answer, **options: Any) -> None:
         self.clock = ManualClock(monotonic_ns=1_000)
@@ -92,7 +92,7 @@ class Scripted:
 
     @property
     def endpoints(self) -> list[str]:
-        """Whom the flow asked, in order."""
+        """The endpoints that the flow sent requests to, in order."""
         return [call.endpoint for call in self.calls]
 
     @property

@@ -91,7 +91,7 @@ class WireNode:
 
 
 def when_complete(do: Callable[[Peer, Http2Stream], None]) -> On:
-    """Does something when a request is complete."""
+    """Returns an event handler that calls `do` when a request has arrived completely."""
 
     def on_event(peer: Peer, event: HeadersReceived | DataReceived) -> None:
         if event.ended:
@@ -101,7 +101,7 @@ def when_complete(do: Callable[[Peer, Http2Stream], None]) -> On:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Waits for something of this loop, or of another thread, to become true."""
+    """Waits until `condition()` is true. This event loop or another thread may make it so."""
     async with asyncio.timeout(PATIENCE_SECONDS):
         while not condition():  # noqa: ASYNC110 # conditions are about whatever objects
             await asyncio.sleep(0.001)

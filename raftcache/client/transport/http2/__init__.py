@@ -1,1 +1,22 @@
-"""The client's own implementation of gRPC over HTTP/2, for threads and for asyncio."""
+"""The client's own gRPC over HTTP/2, for threads and for asyncio. The framing is that of `raftcache.net.http2`.
+
+For threads:
+
+- `blocking_transport`: makes calls in the caller's thread.
+- `blocking_pool`: the connections to one endpoint.
+- `blocking_connection`: one connection on a non-blocking socket.
+
+For asyncio:
+
+- `asyncio_channel`: the connections to each endpoint, and the deadlines of calls.
+- `asyncio_connection`: one connection on an event loop.
+- `asyncio_stream`: a bidirectional stream that tasks await.
+
+Shared by both:
+
+- `connection_state`: the calls on one connection, and the PINGs that detect a dead one. It does no I/O.
+- `exchange`: one gRPC call on one HTTP/2 stream.
+- `stream_state`: the messages of one bidirectional stream.
+- `reconnect`: the backoff between attempts to connect.
+- `tls`: loads and reloads the client's certificates.
+"""

@@ -1,15 +1,16 @@
-"""The asyncio transport of `transport="http2"`: it connects to endpoints, queues calls that have no connection, and
+"""The asyncio transport of `transport="http2"`. It connects to endpoints, queues calls that have no connection, and
 enforces deadlines.
 
-    start ─► a connection with room ─► begin
-       └── none: waiting ─► dial ─► begin, or `never_sent`
+    start ─► a connection with a free stream ─► start_call
+       └── none: wait ─► dial ─► start_call, or `never_sent`
 
 Rules of this file:
-- an endpoint is dialled when a call needs it, under the rules of `redial`;
-- a connection that falls silent closes the idle ones to all endpoints: a firewall that dropped one has dropped them all;
-- one connection carries as many calls as the node allows (1,000); more calls open more connections, up to `CONNECTIONS_MAX`, and then
-  wait;
-- one timer serves all deadlines: calls stand in buckets of a few milliseconds, and leave them when they are answered.
+- an endpoint is dialled when a call needs it, under the rules of `reconnect`;
+- when a connection misses a PING, the idle connections to all endpoints are closed: a firewall that dropped one has
+  dropped them all;
+- one connection carries as many calls as the node allows (1,000). More calls open more connections, up to
+  `CONNECTIONS_MAX`, and then wait;
+- one timer serves all deadlines. Calls are kept in buckets of a few milliseconds, and are removed when they end.
 """
 
 from __future__ import annotations
@@ -33,25 +34,30 @@ from raftcache.net.dial import dial
 from raftcache.net.tls_alerts import sending_alert
 
 CONNECTIONS_MAX: Final = 4
-"""To one endpoint. The node takes 20,000 calls at a time by default, of all clients."""
+"""The maximum number of connections to one endpoint. By default a node takes 20,000 calls at a time, from all clients
+together.
+"""
 TURNS_TO_ABORT: Final = 3
+"""The number of event-loop iterations that asyncio needs to close the socket of an aborted transport."""
 BUCKET_NS: Final = 8 * NS_PER_MS
-"""Resolution of deadlines: a call may end this much late."""
+"""The width of one bucket of deadlines. A call may time out this much late."""
 
 
 class DeadlineTimer:
-    """When calls are overdue."""
+    """Times out the calls of one client with a single event-loop timer, by grouping their deadlines into buckets."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
         self._loop = loop
         self._clock = clock
         self._buckets: dict[int, set[Exchange]] = {}
-        """By tick. Invariant: while there are any, the timer is set for the first."""
+        """The calls by their deadline, counted in units of `BUCKET_NS`. Invariant: while there are buckets, the timer
+        is set for the earliest.
+        """
         self._timer: asyncio.TimerHandle | None = None
         self._first = 0
 
     def add(self, call: Exchange) -> None:
-        """Watches a call, from now on."""
+        """Starts a call's timeout, counted from now. A call without a timeout is ignored."""
         if call.timeout is None:
             return
         now_ns = self._clock.monotonic_ns()
@@ -65,25 +71,27 @@ class DeadlineTimer:
             self._set_timer(bucket_index, now_ns)
 
     def discard(self, call: Exchange) -> None:
-        """The call is over."""
+        """Cancels the timeout of a call that has ended."""
         bucket = self._buckets.get(call.deadline_bucket)
         if bucket is not None:
             bucket.discard(call)
 
     def stop(self) -> None:
-        """Watches nothing any more."""
+        """Cancels the timer and the timeouts of all calls."""
         self._buckets.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def _set_timer(self, bucket_index: int, now_ns: int) -> None:
+        """Sets the event-loop timer to fire at the deadline of the given bucket."""
         if self._timer is not None:
             self._timer.cancel()
         self._first = bucket_index
         self._timer = self._loop.call_later(max(bucket_index * BUCKET_NS - now_ns, 0) / NS_PER_SECOND, self._on_timer)
 
     def _on_timer(self) -> None:
+        """Fails the calls whose deadlines have passed, and sets the timer for the next bucket."""
         self._timer = None
         now_ns = self._clock.monotonic_ns()
         for bucket_index in sorted(
@@ -97,13 +105,14 @@ class DeadlineTimer:
 
 
 def _expire(call: Exchange) -> None:
-    # On a connection counts as sent, even if it still waits to be written: it will be, followed by its reset, and the node may be
-    # faster than that.
+    """Fails a call as timed out."""
+    # A call that has a connection counts as sent, even if it still waits to be written. It will be written, followed by
+    # its reset, and the node may execute it before it sees the reset.
     call.give_up(attempt_timed_out(call.endpoint, sent=call.connection is not None))
 
 
 class Http2Channel:
-    """All connections to one endpoint."""
+    """The asyncio connections of one client to one endpoint, and the calls that wait for one."""
 
     def __init__(
         self,
@@ -114,9 +123,7 @@ class Http2Channel:
         tls: ReloadableTls[ssl.SSLContext] | None,
         on_silent: Callable[[], None],
     ) -> None:
-        """Creates the channel without connecting. `on_silent` is called when one of its connections fails to answer a
-        PING.
-        """
+        """Creates the channel without connecting. `on_silent` is called when one of its connections misses a PING."""
         self._report_silence = on_silent
         self.authority = endpoint
         self.scheme = "http" if tls is None else "https"
@@ -128,18 +135,22 @@ class Http2Channel:
         self._host, self._port = host.removeprefix("[").removesuffix("]"), port
         self._tls = tls
         self._connections: list[AsyncioConnection] = []
-        """Those that take calls, perhaps once another call has ended."""
+        """The connections that accept new calls, as soon as they have a free HTTP/2 stream."""
         self._open: set[AsyncioConnection] = set()
-        """Those, and others that are still being set up or only finish their calls."""
+        """All open connections, including those that are still being set up or are only finishing their calls."""
         self._waiting: deque[Exchange] = deque()
-        """Calls for which no connection has room; some may be over."""
+        """The calls that wait for a connection with a free HTTP/2 stream. Some of them may have ended meanwhile."""
         self._dialling: asyncio.Task[None] | None = None
         self._history = reconnect.DialHistory()
         self._failover_timer: asyncio.TimerHandle | None = None
-        """Runs while the first connection is being made."""
+        """The timer that runs while the first connection is being made. When it fires, waiting calls fail over to other
+        endpoints.
+        """
 
     def start(self, call: Exchange) -> None:
-        """Sends a call, now or when there is a connection for it."""
+        """Sends a call, now or when a connection has a free stream. It fails the call at once if the endpoint is known
+        to be unreachable.
+        """
         if call.timeout is not None and call.timeout <= 0:
             call.fail(attempt_timed_out(call.endpoint, sent=False))
             return
@@ -168,7 +179,7 @@ class Http2Channel:
             connection.close()
 
     async def close(self) -> None:
-        """Ends everything."""
+        """Fails the waiting calls, and closes all connections to the endpoint."""
         if self._dialling is not None:
             self._dialling.cancel()
         self._fail_waiting(None)
@@ -181,18 +192,19 @@ class Http2Channel:
             connection.abort()
         if self._dialling is not None:
             await asyncio.wait([self._dialling])
-        # A transport that is aborted, or cut off in its handshake, closes its socket in one of the next turns.
+        # A transport that is aborted, or cut off in its handshake, closes its socket in one of the next event-loop
+        # iterations.
         for _ in range(TURNS_TO_ABORT):
             await asyncio.sleep(0)
 
     # --- Called by connections ----------------------------------------------------------------------------------------
 
     def on_open(self, connection: AsyncioConnection) -> None:
-        """A connection is open, and not yet ready for calls."""
+        """Registers a connection whose socket is open, but that is not ready for calls yet."""
         self._open.add(connection)
 
     def dispatch_waiting(self, connection: AsyncioConnection) -> None:
-        """Something arrived on a connection, perhaps the end of a call."""
+        """Starts waiting calls on `connection` while it has free HTTP/2 streams."""
         waiting = self._waiting
         while waiting and connection.http2.streams_available > 0 and connection in self._connections:
             call = waiting.popleft()
@@ -200,14 +212,14 @@ class Http2Channel:
                 connection.start_call(call)
 
     def on_draining(self, connection: AsyncioConnection) -> None:
-        """A connection takes no more calls."""
+        """Stops giving new calls to a connection that is shutting down, and dials a new one if calls are waiting."""
         if connection in self._connections:
             self._connections.remove(connection)
             if self._waiting:
                 self._dial()
 
     def on_silent(self, connection: AsyncioConnection) -> None:
-        """Marks the endpoint as unresponsive because `connection` has not answered a PING, and stops using that
+        """Marks the endpoint as unresponsive because `connection` has missed a PING, and stops using that
         connection.
         """
         self._history.unresponsive = True
@@ -215,25 +227,35 @@ class Http2Channel:
         self._report_silence()
 
     def on_closed(self, connection: AsyncioConnection) -> None:
-        """A connection is closed."""
+        """Forgets a connection whose socket has closed."""
         self.on_draining(connection)
         self._open.discard(connection)
 
     # --- Dialling -----------------------------------------------------------------------------------------------------
 
     def _dial(self) -> None:
+        """Starts a task that connects to the endpoint, unless one is running or there are `CONNECTIONS_MAX`
+        connections.
+        """
         if self._dialling is None and len(self._connections) < CONNECTIONS_MAX:
-            # Not in a TaskGroup: no coroutine lives as long as the channel does. It is named, held here, and ends in time.
+            # There is no TaskGroup, because no coroutine lives as long as the channel. The task is held here, and has a
+            # timeout.
             self._dialling = self.loop.create_task(self._connect(), name=f"raftcache-dial {self.authority}")
             if not self._connections:
                 self._failover_timer = self.loop.call_later(reconnect.FAILOVER_DELAY_SECONDS, self._on_failover_timer)
 
     def _on_failover_timer(self) -> None:
+        """Fails the waiting calls that can go to another endpoint, if there is still no connection after
+        `FAILOVER_DELAY_SECONDS`.
+        """
         if not self._connections:
             self._history.unresponsive = True
             self._fail_waiting(reconnect.UNRESPONSIVE, failover_only=True)
 
     async def _connect(self) -> None:
+        """Makes one attempt to connect to the endpoint. It starts the waiting calls on the new connection, or records
+        the failure.
+        """
         connection: AsyncioConnection | None = None
         try:
             async with asyncio.timeout(reconnect.CONNECT_SECONDS):
@@ -249,8 +271,8 @@ class Http2Channel:
                     )
                 await connection.ready
         except (OSError, ValueError, OverflowError) as error:
-            # `TimeoutError`, `ssl.SSLError` and failures to resolve a name are all `OSError`s; the others are about addresses that
-            # are none.
+            # `TimeoutError`, `ssl.SSLError` and failures to resolve a name are all `OSError`s. The other two come from
+            # malformed addresses.
             why = reconnect.describe_dial_error(error, connected=connection is not None)
             self._on_failed(why, timed_out=isinstance(error, TimeoutError))
             return
@@ -270,12 +292,17 @@ class Http2Channel:
             self._dial()
 
     def _on_failed(self, why: str, *, timed_out: bool = False) -> None:
+        """Records a failed attempt to connect, and fails the waiting calls if there is no other connection."""
         self._history.on_failed(why, self.clock.monotonic_ns(), timed_out=timed_out)
-        # Where there are connections, they will have room.
+        # Existing connections will have free streams for the waiting calls.
         if not self._connections:
             self._fail_waiting(why)
 
     def _fail_waiting(self, why: str | None, *, failover_only: bool = False) -> None:
+        """Fails the calls that wait for a connection with the reason `why`, or as "client closed" if `why` is None.
+
+        With `failover_only`, it fails only the calls that can go to another endpoint.
+        """
         waiting, self._waiting = self._waiting, deque()
         for call in waiting:
             if failover_only and not call.can_fail_over:
@@ -285,7 +312,9 @@ class Http2Channel:
 
 
 class Http2Channels:
-    """All channels of one client on one loop. Is a `Channels`."""
+    """The implementation of `AsyncChannels` over the client's own HTTP/2. It has one `Http2Channel` for each
+    endpoint.
+    """
 
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

@@ -1,8 +1,8 @@
 """One client connection on an event loop. It passes bytes between asyncio's transport and `ConnectionState`.
 
 Rules of this file:
-- calls of one turn of the loop leave in one write, or in one for each `CALLS_PER_WRITE_MAX` of them;
-- one timer serves the checks for silence and the keepalive.
+- the calls of one event-loop iteration are sent in one write, or in one for each `CALLS_PER_WRITE_MAX` of them;
+- one timer serves both the check for a silent node and the keepalive.
 """
 
 from __future__ import annotations
@@ -23,36 +23,45 @@ if TYPE_CHECKING:
 KEEPALIVE_SECONDS: Final = 20.0
 """An idle connection is pinged after this time. NAT and load balancers drop idle connections silently after some minutes, or less."""
 CHECK_DELAY_SECONDS: Final = 0.01
-"""The delay between the timer and the check for silence. The event loop reads its sockets meanwhile, because the answer
-to a PING may be waiting there if the loop was blocked."""
+"""The delay between the timer and the check for a silent node. The event loop reads its sockets meanwhile, because the
+acknowledgement of a PING may be waiting there if the loop was blocked.
+"""
 WRITE_BUFFER_BYTES: Final = 256 << 10
-"""Bytes that asyncio's transport may hold before it pushes back: some ms of a gigabit link."""
+"""The bytes that asyncio's transport may buffer before it pauses writing: a few milliseconds of a gigabit link."""
 CALLS_PER_WRITE_MAX: Final = 32
-"""Maximum calls in one write. With more, client and node take turns, one idle while the other works through hundreds of calls: at 64
-outstanding reads that cost more than a third of the throughput."""
+"""The maximum number of calls in one write. With more, client and node alternate, one idle while the other works
+through hundreds of calls. At 64 outstanding reads that cost more than a third of the throughput.
+"""
 
 
 class AsyncioConnection(ConnectionState, asyncio.Protocol):
-    """One connection; made by its channel."""
+    """One HTTP/2 connection to a node, as an asyncio protocol. It reports changes of its state to the channel that
+    created it.
+    """
 
     def __init__(self, channel: Http2Channel) -> None:
         super().__init__(channel.scheme, channel.authority, channel.clock)
         self.channel = channel
         self._loop = channel.loop
         self.ready: asyncio.Future[None] = channel.loop.create_future()
-        """Done when the node's first SETTINGS have arrived; `OSError` if the other end speaks something else, or hangs up."""
+        """A future that completes when the node's first HTTP/2 SETTINGS have arrived. It fails with `OSError` if the
+        other end speaks another protocol, or disconnects.
+        """
         self.disconnected: asyncio.Future[None] = channel.loop.create_future()
+        """A future that completes when the socket has closed."""
         self._transport: asyncio.Transport | None = None
         self._flushing = False
-        """A flush is scheduled."""
+        """Whether a call of `flush` is scheduled on the event loop."""
         self._timer: asyncio.TimerHandle | None = None
         self._idle = True
-        """The timer is set for the keepalive, which is too late to notice that a call gets no answer."""
+        """Whether the timer is set for the keepalive of an idle connection, which is too late to notice that a call
+        gets no response.
+        """
 
     # --- Calls --------------------------------------------------------------------------------------------------------
 
     def start_call(self, call: Exchange) -> None:
-        """Sends a call. There must be room for it."""
+        """Sends a call on a new HTTP/2 stream. The connection must be below its limit of streams."""
         self.open(call)
         if self._idle:
             self._set_timer(PING_AFTER_SECONDS, idle=False)
@@ -118,16 +127,19 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self.end((describe_connection_error(exc) if exc is not None else "") or "the connection was closed")
         if not self.ready.done():
             self.ready.set_exception(ConnectionError(self.ended))
-            self.ready.exception()  # read, whether or not anybody waits
+            self.ready.exception()  # Marks the exception as retrieved, in case nobody waits.
         self.disconnected.set_result(None)
         self.channel.on_closed(self)
 
     def flush(self) -> None:
-        """Writes what there is, as one piece."""
+        """Writes all queued bytes to the socket now."""
         self._flushing = False
         self._write()
 
     def _write(self) -> None:
+        """Writes the queued bytes, and closes the socket if the connection has ended or has finished its last call
+        after a GOAWAY.
+        """
         transport = self._transport
         if transport is None or not self._is_usable():
             return
@@ -141,11 +153,12 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         return self._transport is not None and not self._transport.is_closing()
 
     def close(self) -> None:
-        """Closes the connection with a GOAWAY; calls on it are lost."""
+        """Closes the connection with a GOAWAY. The calls on it fail."""
         self.end("the client was closed")
         self.flush()
 
     def _close_transport(self, transport: asyncio.Transport) -> None:
+        """Closes the socket: gracefully if it has no TLS and the node still responds, and otherwise at once."""
         if self.channel.scheme == "http" and not self.silent:
             transport.close()
         else:
@@ -154,7 +167,7 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             transport.abort()
 
     def abort(self) -> None:
-        """Cuts the connection off."""
+        """Closes the socket at once, without sending what is buffered."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -168,6 +181,9 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self.schedule_write()
 
     def _set_timer(self, seconds: float, *, idle: bool) -> None:
+        """Schedules the next check of the node's liveness in `seconds`. `idle` says that no response is expected until
+        then.
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._idle = idle
@@ -177,6 +193,7 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self._timer = self._loop.call_later(CHECK_DELAY_SECONDS, self._check)
 
     def _check(self) -> None:
+        """Sends a keepalive PING if one is due, checks whether the node has fallen silent, and sets the timer again."""
         now_ns = self._clock.monotonic_ns()
         until_keepalive = KEEPALIVE_SECONDS - (now_ns - self.last_received_ns) / NS_PER_SECOND
         if until_keepalive <= 0:
@@ -185,5 +202,5 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         if seconds is None:
             self._set_timer(max(until_keepalive, PING_AFTER_SECONDS), idle=True)
         else:
-            # An answer may arrive meanwhile, and the next PING be due before this one would have been overdue.
+            # A response may arrive meanwhile, and the next PING be due before this one would have been overdue.
             self._set_timer(min(seconds, PING_AFTER_SECONDS), idle=False)

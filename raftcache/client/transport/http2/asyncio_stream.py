@@ -1,4 +1,4 @@
-"""Streams of messages over HTTP/2 on an event loop: what `AsyncPipeline` and `AsyncWatch` run on."""
+"""The bidirectional HTTP/2 stream on an event loop, which `AsyncPipeline` and `AsyncWatch` use."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""One connection to a node without an event loop: a non-blocking socket, and `ConnectionState`.
+"""One connection to a node without an event loop: a non-blocking socket, and a `ConnectionState`.
 
 Rules of this file:
-- a connection is used by one thread at a time; `blocking_pool` sees to that. Only `interrupt` may be called by any thread;
-- a thread blocks only in `poll_sockets`, which is `poll`. gevent replaces `poll`, so a greenlet blocks nobody else;
+- one thread at a time uses a connection, which `blocking_pool` ensures. Only `interrupt` may be called by any thread;
+- a thread blocks only in `poll_sockets`. gevent replaces `poll`, so a greenlet does not block the others;
 - a connection belongs to the process that made it. In a forked child it fails without touching the socket.
 """
 
@@ -25,13 +25,15 @@ if TYPE_CHECKING:
     import ssl
 
 READ_BYTES: Final = 64 << 10
-"""Bytes of one read: more than a TLS record, so that OpenSSL keeps nothing back that `poll` cannot see."""
+"""The size of one read from the socket. It is more than a TLS record, so that OpenSSL buffers nothing that `poll`
+cannot see.
+"""
 
 
 class BlockingConnection(ConnectionState):
     """One HTTP/2 connection to a node, used without an event loop.
 
-    `on_silent(connection)` is called when the node fails to answer a PING in time.
+    `on_silent(connection)` is called when the node does not acknowledge a PING in time.
     """
 
     def __init__(
@@ -47,9 +49,11 @@ class BlockingConnection(ConnectionState):
         self.socket = connected
         self.closed = False
         self.polled = False
-        """A background thread waits for the socket. `close` then leaves the descriptor to it, because the number may be reused."""
+        """Whether a background thread is polling the socket. If so, `close` leaves the descriptor open for that thread
+        to close, because its number could be reused.
+        """
         self.unsent: bytes | memoryview = b""
-        """Bytes that the socket did not take yet."""
+        """The outgoing bytes that the socket has not accepted yet."""
         self._report_silence = on_silent
         self._process_id = os.getpid()
         self._interrupted = ""
@@ -71,7 +75,7 @@ class BlockingConnection(ConnectionState):
         except self._would_block:
             pass
         except OSError as error:
-            # The node's last answers, or its TLS alert, may have arrived before the reset.
+            # The node's last responses, or its TLS alert, may have arrived before the reset.
             while self.read():
                 pass
             self._fail(error)
@@ -116,6 +120,7 @@ class BlockingConnection(ConnectionState):
                 socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
 
     def _fail(self, error: OSError) -> None:
+        """Closes the connection because of a socket error."""
         from raftcache.client.transport.http2.tls import describe_connection_error
 
         self.close(describe_connection_error(error) or "the connection was closed")
@@ -208,7 +213,7 @@ def countdown(clock: Clock, until_ns: int) -> Callable[[], float]:
 
 
 def _first_to_connect(waiting: deque[tuple[int, object]], seconds_left: Callable[[], float]) -> socket.socket:
-    """Returns a socket that is connected to whichever address answers first (RFC 8305).
+    """Returns a socket that is connected to whichever address accepts first (RFC 8305).
 
     `waiting` holds `(address family, address)` pairs, and is consumed. Raises: `OSError` if all fail or the time is up.
     """

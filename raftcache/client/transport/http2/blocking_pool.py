@@ -1,16 +1,18 @@
-"""The connections of `Client` to one endpoint.
+"""The connections of a `Client` to one endpoint.
 
-    idle ──lend──► lent       one caller writes and reads the socket in its own thread, without a lock
-      └──submit──► shared     many calls and streams; a background thread serves the socket until the last one has ended
+    idle ──checkout──► checked out   one caller writes and reads the socket in its own thread, without a lock
+      └────submit────► shared        many calls and streams; a background thread serves the socket until the last one ends
 
-A call normally borrows an idle connection. It shares one if `CHECKED_OUT_MAX` are lent or none is idle, and a stream always does. So the pool
-is bounded, and yet no call waits behind calls that take long, such as those of threads that wait for a lock.
+A call normally checks out an idle connection. It shares one if `CHECKED_OUT_MAX` are checked out or none is idle, and a
+stream always does. So the pool is bounded, and yet no call waits behind long calls, such as those of threads that wait
+for a lock.
 
 Rules of this file:
 - `BlockingPool.lock` guards the pool and its shared connections, and nobody waits for the network while holding it;
-- connections are made by background threads, under the rules of `redial`. A call whose timeout is shorter than a handshake fails, and
-  the next one finds the connection;
-- a connection that falls silent discredits the idle ones to all endpoints: a firewall that dropped one has dropped them all.
+- background threads make the connections, under the rules of `reconnect`. A call whose timeout is shorter than a
+  handshake fails, and the next call finds the connection;
+- when a connection misses a PING, the idle connections to all endpoints are discarded: a firewall that dropped one has
+  dropped them all.
 """
 
 from __future__ import annotations
@@ -42,12 +44,17 @@ if TYPE_CHECKING:
     from raftcache.client.transport.http2.tls import ReloadableTls
 
 CHECKED_OUT_MAX: Final = 4
-"""Connections that callers read themselves at one time. More calls than that are cheaper on one connection, where one read brings many
-answers."""
+"""The maximum number of connections to one endpoint that threads use exclusively at one time. More calls than that are
+cheaper on one shared connection, where one read brings many responses.
+"""
 CONNECTIONS_MAX: Final = CHECKED_OUT_MAX + 4
-"""Connections to one endpoint that take calls. Each shared one carries up to 1,000 calls; further calls wait."""
+"""The maximum number of usable connections to one endpoint. Each shared one carries up to 1,000 calls; further calls
+wait.
+"""
 IDLE_SECONDS_MAX: Final = 60.0
-"""An idle connection is not used again after this time. It answers no PING, so the node closes it 20 s later."""
+"""A connection that was idle for this long is not used again. It acknowledges no PING while idle, so the node closes it
+20 s later.
+"""
 _CLIENT_CLOSED: Final = "the client was closed"
 
 
@@ -58,7 +65,9 @@ class PoolContext:
     clock: Clock
     tls: ReloadableTls[ssl.SSLContext] | None
     silence_ns: int = 0
-    """When a connection last turned out to be silent. Idle connections that have heard nothing since then are not used again."""
+    """The monotonic time at which a connection last missed a PING. Idle connections that have received nothing since
+    then are not used again.
+    """
     closed: bool = False
 
 
@@ -80,17 +89,17 @@ class BlockingPool:
         self._woken: set[BlockingConnection] = set()
         """The shared connections whose threads have been woken, and have not run since."""
         self._waiting: deque[Exchange] = deque()
-        """Calls for which no connection has room; some may be over."""
+        """The calls that wait for a connection with a free HTTP/2 stream. Some of them may have ended meanwhile."""
         self._history = reconnect.DialHistory()
         self._dialling_ns: int | None = None
         """When the current attempt to connect began; None if there is none."""
 
-    # --- Lent connections ---------------------------------------------------------------------------------------------
+    # --- Checked-out connections --------------------------------------------------------------------------------------
 
     def checkout(self) -> BlockingConnection | None:
-        """Lends an idle connection to the calling thread, which must return it with `checkin`.
+        """Returns an idle connection for the exclusive use of the calling thread, which must return it with `checkin`.
 
-        Returns None if no connection is idle or too many are lent. The caller then uses `submit`.
+        Returns None if no connection is idle or too many are checked out. The caller then uses `submit`.
         """
         while True:
             with self.lock:
@@ -109,7 +118,7 @@ class BlockingPool:
                 return connection
 
     def checkin(self, connection: BlockingConnection) -> None:
-        """Takes back a lent connection, which has no calls on it and may be closed."""
+        """Returns a checked-out connection to the pool. It must have no calls on it, and may be closed."""
         with self.lock:
             self._checked_out.discard(connection)
             self._make_idle(connection)
@@ -126,7 +135,7 @@ class BlockingPool:
             self._waiting.append(call)
             self._dispatch()
             if call.timeout is not None and not self._idle and len(self._checked_out) < CHECKED_OUT_MAX:
-                self._maybe_dial()  # The next call can borrow this connection.
+                self._maybe_dial()  # The next call can check this connection out.
 
     def check_waiting(self) -> None:
         """Fails the calls that have waited too long for a connection."""
@@ -174,7 +183,7 @@ class BlockingPool:
             return
         self._maybe_dial()
         if self._open_connections():
-            return  # One of them will have room.
+            return  # One of them will have a free stream.
         if self._dialling_ns is None:
             self._fail_waiting(self._history.last_error)
         elif self._history.unresponsive:
@@ -238,7 +247,7 @@ class BlockingPool:
                         self._dispatch()
                     connection.write()
                     self._woken.discard(connection)
-                    # While no connection can be lent, the next call will soon need this one.
+                    # While no connection can be checked out, the next call will soon need this one.
                     wanted = len(self._checked_out) >= CHECKED_OUT_MAX and connection.http2.streams_available > 0
                     if not (connection.http2.streams or wanted):
                         self._unshare(connection, woken)
@@ -258,6 +267,7 @@ class BlockingPool:
             raise
 
     def _unshare(self, connection: BlockingConnection, woken: socket.socket) -> None:
+        """Removes a connection from the shared ones, and closes the socket pair that woke its thread."""
         woken.close()
         self._woken.discard(connection)
         if (wake := self._shared.pop(connection, None)) is not None:
@@ -271,7 +281,7 @@ class BlockingPool:
             connection.close(_CLIENT_CLOSED)
         else:
             if connection.waiting_since_ns is not None:
-                # Its last call got no answer. The next user finds out from this PING whether the connection is dead.
+                # Its last call got no response. The next user finds out from this PING whether the connection is dead.
                 connection.ping(self._clock.monotonic_ns())
                 connection.write()
             self._idle.append(connection)
@@ -291,6 +301,9 @@ class BlockingPool:
         return connection.http2.streams_available > 0
 
     def _on_silent(self, connection: BlockingConnection) -> None:
+        """Records that a connection has missed a PING, so that the endpoint counts as unresponsive and idle connections
+        are discarded.
+        """
         self._context.silence_ns = self._clock.monotonic_ns()
         self._history.unresponsive = True
 
@@ -311,7 +324,7 @@ class BlockingPool:
             seconds = (now_ns - self._dialling_ns) / NS_PER_SECOND
             history.unresponsive = history.unresponsive or seconds >= reconnect.FAILOVER_DELAY_SECONDS
             if seconds >= 2 * reconnect.CONNECT_SECONDS:
-                # The thread keeps its own time, except in the resolver, which can hang for half a minute.
+                # The thread enforces its own timeout, except in the DNS resolver, which can hang for half a minute.
                 self._dialling_ns = None
                 history.on_failed("the name is not resolved in time", now_ns, timed_out=True)
         elif history.may_dial(now_ns) and not self._context.closed and self._open_connections() < CONNECTIONS_MAX:

@@ -101,7 +101,7 @@ class BlockingTransport:
         self, waiting: list[_BlockingCall], checked_out: dict[BlockingPool, BlockingConnection], run: RunFlow | None
     ) -> None:
         """Blocks until there is network activity or a timer of one of the `waiting` calls is due, then ends those that
-        are overdue.
+        have timed out.
         """
         now_ns = self._clock.monotonic_ns()
         seconds = PING_AFTER_SECONDS
@@ -119,8 +119,8 @@ class BlockingTransport:
                 self._check_timeout(one, run)
 
     def _exchange(self, connections: list[BlockingConnection], seconds: float) -> None:
-        """Sends the queued bytes of connections that this thread has borrowed, waits at most `seconds`, and processes
-        what has arrived.
+        """Sends the queued bytes of connections that this thread has checked out, waits at most `seconds`, and
+        processes what has arrived.
         """
         readable, writable = [], []
         for connection in connections:
@@ -141,7 +141,7 @@ class BlockingTransport:
                 connection.check_silence(now_ns)
 
     def _check_timeout(self, one: _BlockingCall, run: RunFlow | None) -> None:
-        """Fails an unanswered call as overdue if its deadline has passed, or if its `recheck` is due and returns
+        """Fails an unfinished call as timed out if its deadline has passed, or if its `recheck` is due and returns
         False.
         """
         if one.connection is None:
@@ -157,6 +157,9 @@ class BlockingTransport:
 
 
 def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnection]) -> None:
+    """Starts a call on a connection that this thread checks out and records in `checked_out`, or else on a shared
+    connection.
+    """
     if one.call.timeout <= 0:
         one.expire()
         return
@@ -170,6 +173,7 @@ def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnectio
 
 
 def _disconnect(pools: dict[str, BlockingPool], process_id: int) -> None:
+    """Closes the connections of all pools, unless this is a forked child of the process `process_id`."""
     # In a forked child, the lock of a pool may be held by a thread that does not exist there.
     if process_id == os.getpid():
         for pool in list(pools.values()):
@@ -177,7 +181,7 @@ def _disconnect(pools: dict[str, BlockingPool], process_id: int) -> None:
 
 
 class _BlockingCall(PendingCall):
-    """A call that a thread waits for."""
+    """A unary gRPC call that a thread blocks on, with its connection pool and its deadline."""
 
     __slots__ = ("call", "deadline_ns", "due_ns", "outcome", "pool", "settled")
 
@@ -186,7 +190,9 @@ class _BlockingCall(PendingCall):
         self.call = call
         self.pool = pool
         self.deadline_ns = self.due_ns = now_ns + int(call.timeout * NS_PER_SECOND)
-        """`due_ns` is the time of the next recheck, or else the deadline."""
+        """The monotonic time at which the call times out. `due_ns` is the time of its next recheck, or else this
+        deadline.
+        """
         if call.recheck is not None:
             self.due_ns = min(self.due_ns, now_ns + int(RECHECK_AFTER_SECONDS * NS_PER_SECOND))
         self.outcome: CallOutcome | None = None
@@ -199,7 +205,7 @@ class _BlockingCall(PendingCall):
         self.settled.release()
 
     def expire(self) -> None:
-        """Fails the call as overdue, unless it has already ended."""
+        """Fails the call as timed out, unless it has already ended."""
         if not self.done:
             self.give_up(attempt_timed_out(self.endpoint, sent=self.connection is not None))
 
@@ -246,6 +252,7 @@ class BlockingStream(StreamState):
         self._changed.notify_all()
 
     def _change(self, change: Callable[[], None]) -> None:
+        """Calls `change`, which modifies this stream, under the pool's lock. It does nothing in a forked child."""
         if self._process_id == os.getpid():
             self._pool.update_call(self, change)
 

@@ -1,14 +1,15 @@
-"""The state of one connection to a node, without I/O. `asyncio_connection` (asyncio) and `blocking_connection` add the socket.
+"""The state of one connection to a node, without I/O. `asyncio_connection` and `blocking_connection` add the socket.
 
-    begin ─► ClientConnection.open, sender.request ─► data_to_send
-    receive ─► ClientConnection.receive ─► events ─► calls ─► settled
+    open ─► HTTP/2 frames ─► data_to_send
+    receive ─► HTTP/2 events ─► calls ─► their outcomes
 
 Rules of this file:
-- a call is *definitely* without effect if no byte of it was, or still will be, handed to the socket, or if the node says that it has
-  not processed it. The outcome of every other call that fails is unknown;
-- a PING tells a slow node from a dead connection. It is sent when a call has waited for `PING_AFTER_SECONDS` and no byte has arrived.
-  The wait is measured on the connection, so many short calls that time out count like one long call;
-- a connection whose PING is overdue is *silent*. It takes no more calls, and those on it fail after their `grace_seconds`.
+- a failed call *definitely* had no effect if no byte of it was or will be written to the socket, or if the node says
+  that it has not processed it. The outcome of every other failed call is unknown;
+- a PING tells a slow node from a dead connection. It is sent when a call has waited for `PING_AFTER_SECONDS` and no
+  byte has arrived. The wait is measured on the connection, so many short calls that time out count like one long call;
+- a connection whose PING is overdue is *silent*. It takes no more calls, and those on it fail after their
+  `grace_seconds`.
 """
 
 from __future__ import annotations
@@ -37,39 +38,45 @@ from raftcache.net.http2.stream import (
 )
 
 CONNECTION_WINDOW: Final = 16 << 20
+"""The HTTP/2 flow-control window of a whole connection, in bytes."""
 SLOW_LINK_BYTES_PER_SECOND: Final = 1 << 20
-"""A PING queues behind the requests that were written before it. Its timeout grows by the time that they need at this rate, and by
-one second at most."""
+"""The assumed rate of a slow network. A PING queues behind the requests that were written before it, so its timeout
+grows by the time that they need at this rate, and by one second at most.
+"""
 _PING_PAYLOAD: Final = b"alive?  "
 
 
 class ConnectionState:
-    """The calls on one connection, and whether the node at its other end still answers."""
+    """The state of one HTTP/2 connection to a node, without I/O: the calls on it, and the PINGs that check whether the
+    node is alive.
+    """
 
     def __init__(self, scheme: str, authority: str, clock: Clock) -> None:
         self._scheme = scheme
         self._authority = authority
         self._clock = clock
         self.last_received_ns = now_ns = clock.monotonic_ns()
-        """When the last bytes arrived."""
+        """The monotonic time at which bytes last arrived from the node."""
         self.http2 = Http2ClientConnection(
             Http2Limits(stream_window=STREAM_WINDOW, connection_window=CONNECTION_WINDOW), now_ns
         )
         self.ended = ""
-        """Why the connection is over; empty while it is not."""
+        """The reason why the connection has ended; empty while it is open."""
         self.silent = False
-        """A PING was not answered in time, so the connection takes no more calls."""
+        """Whether the node has failed to acknowledge a PING in time, so that the connection takes no more calls."""
         self._last_written_stream_id = 0
-        """The last stream of which something was handed to the socket."""
+        """The highest HTTP/2 stream id of which bytes may have been written to the socket."""
         self._shapes: dict[tuple[str, int | None, str], RequestTemplate] = {}
         self.waiting_since_ns: int | None = None
-        """Since when bytes from the node are expected and none have arrived; None: none are expected."""
+        """The monotonic time since which bytes from the node are expected and none have arrived, or None if none are
+        expected.
+        """
         self.ping_deadline_ns: int | None = None
-        """When the PING that is under way is overdue; None: none is under way."""
+        """The monotonic time at which the outstanding PING is overdue, or None if there is no such PING."""
         self._next_ping_ns = now_ns
         """The earliest time of the next PING. Servers close connections that ping too often."""
         self._unconfirmed_bytes = 0
-        """Bytes that were written since the last bytes arrived."""
+        """The number of bytes that were written since bytes last arrived from the node."""
 
     # --- What a subclass provides -------------------------------------------------------------------------------------
 
@@ -77,14 +84,14 @@ class ConnectionState:
         """Tells the subclass that new bytes are queued, so that it can schedule a write."""
 
     def _is_usable(self) -> bool:
-        """Whether bytes that wait to be written may still reach the node."""
+        """Returns whether bytes that wait to be written may still reach the node."""
         raise NotImplementedError
 
     def _on_draining(self) -> None:
         """Tells the subclass that the connection takes no more calls."""
 
     def _on_silent(self) -> None:
-        """Tells the subclass, once, that the node has not answered a PING in time."""
+        """Tells the subclass, once, that the node has not acknowledged a PING in time."""
         raise NotImplementedError
 
     # --- Calls --------------------------------------------------------------------------------------------------------
@@ -133,7 +140,7 @@ class ConnectionState:
     # --- Bytes --------------------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
-        """Processes bytes from the node, and settles the calls that they answer."""
+        """Processes bytes from the node, and completes the calls whose responses they contain."""
         if not self.http2.settings_received and data.startswith(b"HTTP/"):
             self.end("it speaks HTTP/1")
             return
@@ -188,7 +195,7 @@ class ConnectionState:
         return min((call.grace_seconds - late for call in calls if not call.done), default=None)
 
     def ping(self, now_ns: int) -> None:
-        """Queues a PING, unless one is under way or was sent a moment ago."""
+        """Queues a PING, unless one is outstanding or was sent a moment ago."""
         if self.ping_deadline_ns is not None or now_ns < self._next_ping_ns:
             return
         if self.waiting_since_ns is None:
@@ -202,8 +209,11 @@ class ConnectionState:
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def _on_events(self, events: list[Http2Event]) -> None:
+        """Passes each HTTP/2 event to the call on its stream, or to the subclass if it concerns the whole
+        connection.
+        """
         if events and type(last := events[-1]) is ConnectionEnded:
-            # Calls that are lost are told why.
+            # Set the reason first, so that the failures of the lost calls include it.
             self.ended = self.ended or f"the other end broke HTTP/2: {last.reason}"
         for event in events:
             match event:
@@ -231,6 +241,9 @@ class ConnectionState:
                     assert_never(event)
 
     def _lose(self, call: Exchange, why: str) -> None:
+        """Fails a call whose stream was reset. The failure is definite only if no byte of the request was sent or can
+        still be sent.
+        """
         assert call.stream is not None, "it was opened on this connection"
         # A request that still waits to be written leaves with the next write, even after its stream has ended.
         may_leave = call.stream.id <= self._last_written_stream_id or self._is_usable()

@@ -1,12 +1,12 @@
-"""gRPC calls over HTTP/2, each between the caller that waits for it and the HTTP/2 stream that carries it.
+"""One gRPC call on one HTTP/2 stream, between the caller that waits for it and the connection that carries it.
 
-    start ─► ConnectionState.open ─► stream ... on_head, on_data, on_trailers ─► settle(bytes | CallFailure)
+    start ─► connection.open ─► on_head, on_data, on_trailers ─► settle(bytes | CallFailure)
 
 Rules of this file:
-- a call is *over* once it is settled or abandoned; from then on it does nothing;
-- every call that was started is settled exactly once, unless its caller abandoned it. `CallFailure.definite` then says whether the
-  node can have seen the request;
-- an answer that arrives in one piece, as most do, is never buffered.
+- a call is *done* once it has its outcome or was abandoned. From then on it does nothing;
+- every call that was started gets exactly one outcome through `settle`, unless its caller abandoned it.
+  `CallFailure.definite` then says whether the node can have seen the request;
+- a response that arrives in one piece, as most do, is never buffered.
 """
 
 from __future__ import annotations
@@ -38,19 +38,24 @@ if TYPE_CHECKING:
     from raftcache.net.http2.stream import Http2Stream
 
 STREAM_WINDOW: Final = 1 << 20
-"""Bytes of an answer that the node may send before we have read any. It grows for a message that is known to be larger."""
+"""The HTTP/2 flow-control window of one stream: the bytes that the node may send before the client has read any. It
+grows for a message that is known to be larger.
+"""
 UNREPEATABLE_GRACE_SECONDS: Final = 20.0
-"""How long a call that must not be sent twice waits on a silent connection. Only its answer can tell its outcome."""
+"""How long a call that must not be sent twice keeps waiting after its connection has missed a PING. Only its response
+can tell its outcome.
+"""
 
 _AGENT: Final = f"raftcache-python/{VERSION}"
 _OK: Final = object()
-"""The `meaning` of trailers that say so."""
+"""The marker that is cached as the `meaning` of trailers with gRPC status OK, so that they are parsed only once."""
 
 CallOutcome = bytes | CallFailure
+"""The outcome of a call: the bytes of its response message, or its failure."""
 
 
 class Exchange:
-    """What a single call and a stream of messages have in common: one HTTP/2 stream."""
+    """One gRPC call on one HTTP/2 stream. It is the base of unary calls and of bidirectional streams."""
 
     __slots__ = (
         "can_fail_over",
@@ -72,35 +77,38 @@ class Exchange:
         self.cluster = cluster
         self.path = path
         self.timeout = seconds
-        """How long it may take; None: without limit."""
+        """The call's timeout in seconds, or None if it has none."""
         self.can_fail_over = False
-        """It fails if there is no connection soon: another endpoint can be asked."""
+        """Whether another endpoint could serve the call. If so, it fails early when its endpoint is slow to connect."""
         self.grace_seconds = 0.0
-        """How long the call keeps waiting after its connection has failed to answer a PING."""
+        """How long the call keeps waiting after its connection has missed a PING."""
         self.done = False
+        """Whether the call has its outcome or was abandoned."""
         self.deadline_bucket = 0
-        """When it is overdue; see `DeadlineTimer`."""
+        """The bucket of the `DeadlineTimer` in which the call's deadline falls."""
         self.connection: ConnectionState | None = None
         self.stream: Http2Stream | None = None
-        """None: not a byte of it was written."""
+        """The call's HTTP/2 stream, or None if no byte of the call was written."""
         self.head: ResponseHead | None = None
         self.reader: MessageReader | None = None
 
     def send(self, connection: ConnectionState, stream: Http2Stream) -> None:
-        """Writes the request to a stream that was opened for it."""
+        """Queues the call's request on the HTTP/2 stream that was opened for it."""
         raise NotImplementedError
 
     def settle(self, outcome: CallOutcome) -> None:
-        """Tells the caller what became of it."""
+        """Delivers the call's outcome to its caller."""
         raise NotImplementedError
 
     def fail(self, failure: CallFailure) -> None:
-        """The call ends before it has an HTTP/2 stream."""
+        """Ends the call with a failure before it has an HTTP/2 stream."""
         self.done = True
         self.settle(failure)
 
     def abandon(self) -> None:
-        """The caller waits no longer. A node that has the request is told."""
+        """Ends the call without an outcome, because its caller no longer waits. If it has an HTTP/2 stream, that is
+        reset.
+        """
         if self.done:
             return
         self.done = True
@@ -108,33 +116,35 @@ class Exchange:
             self.connection.abandon(self)
 
     def on_sent(self) -> None:
-        """Everything queued has left."""
+        """Tells the subclass that all of the call's queued bytes were handed to the socket."""
 
     def on_head(self, event: HeadersReceived) -> None:
-        """The reply has begun, and often that is all of it."""
+        """Handles the response's headers. The event often contains the data and the trailers, too."""
         raise NotImplementedError
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        """More of it."""
+        """Handles more bytes of the response. `ended` says that the stream has ended without trailers."""
         raise NotImplementedError
 
     def on_trailers(self, trailers: HeaderList) -> None:
-        """The end of it."""
+        """Handles the response's trailers, which end the stream and carry the gRPC status."""
         raise NotImplementedError
 
     def finish(self, outcome: CallOutcome) -> None:
-        """The HTTP/2 stream has ended."""
+        """Detaches the call from its HTTP/2 stream, which has ended, and delivers the outcome."""
         assert self.connection is not None, "an answer comes on a connection"
         self.connection.detach(self)
         self.settle(outcome)
 
     def give_up(self, failure: CallFailure) -> None:
-        """The rest of the answer is of no use."""
+        """Resets the call's HTTP/2 stream, if it has one, and delivers `failure` to the caller."""
         self.abandon()
         self.settle(failure)
 
     def parse_head(self, headers: HeaderList) -> ResponseHead:
-        """What the head means, kept with it."""
+        """Parses the response's headers, stores the result in `head`, and returns it. The result is cached on
+        `headers`, which responses share.
+        """
         head: ResponseHead | None = headers.parsed
         if head is None:
             head = headers.parsed = parse_response_head(headers)
@@ -142,7 +152,9 @@ class Exchange:
         return head
 
     def feed(self, data: bytes) -> MessageReader:
-        """Buffers `data`. Raises: `WireError`."""
+        """Adds bytes of the response to the call's message reader, and returns the reader. Raises: `WireError` if they
+        are malformed.
+        """
         reader = self.reader
         if reader is None:
             assert self.head is not None, "DATA before HEADERS is HTTP/2's to refuse"
@@ -151,19 +163,19 @@ class Exchange:
         return reader
 
     def status(self, trailers: HeaderList) -> ErrorStatus | None:
-        """How the call ended; None: well."""
+        """Returns the gRPC error status in the response's trailers, or None if the status is OK."""
         head = self.head
         assert head is not None, "the head of a reply comes first"
         if trailers.parsed is _OK and head.error_status is None:
             return None
         refusal = status_of(trailers.fields, head)
-        if refusal is None and trailers.parsed is None:  # where a head is all there is, its meaning is that of a head
+        if refusal is None and trailers.parsed is None:  # A trailers-only response keeps the meaning of its head.
             trailers.parsed = _OK
         return refusal
 
 
 class PendingCall(Exchange):
-    """One request and its one answer. Subclasses know who waits for it."""
+    """A unary gRPC call: one request and its one response. Subclasses deliver the outcome to a thread or a task."""
 
     __slots__ = ("request", "traceparent")
 
@@ -193,7 +205,7 @@ class PendingCall(Exchange):
                 self.finish(message)
                 return
         if head.error_status is not None and trailers is None and (data or not event.ended):
-            # No gRPC: the rest is a page for people.
+            # This is no gRPC response: the rest is an error page for people.
             self.give_up(failure_from_refusal(self.endpoint, head.error_status))
         elif data or event.ended:
             self._on_body(data, event.ended, trailers or (event.headers if event.ended else None))
@@ -205,6 +217,9 @@ class PendingCall(Exchange):
         self._on_body(b"", True, trailers)
 
     def _on_body(self, data: bytes, ended: bool, last: HeaderList | None) -> None:
+        """Buffers bytes of the response, and completes the call if the stream has `ended`. `last` holds the trailers,
+        if there are any.
+        """
         try:
             reader = self.feed(data)
             if not ended:
@@ -226,12 +241,14 @@ class PendingCall(Exchange):
 
 
 def failure_from_refusal(endpoint: str, refusal: ErrorStatus) -> CallFailure:
-    """What a status means."""
+    """Converts a gRPC error status from `endpoint` to a `CallFailure`."""
     return failure_from_status(endpoint, refusal.code, refusal.message, refusal.details)
 
 
 def parse_response(call: ClientCall, outcome: CallOutcome) -> Any:
-    """The answer's message, or a `CallFailure`."""
+    """Parses a call's response bytes into its protobuf message. Returns a `CallFailure` if the call failed or the bytes
+    are malformed.
+    """
     if type(outcome) is not bytes:
         return outcome
     try:
@@ -241,7 +258,9 @@ def parse_response(call: ClientCall, outcome: CallOutcome) -> Any:
 
 
 def request_shape(scheme: str, authority: str, path: str, milliseconds: int | None, cluster: str) -> RequestTemplate:
-    """The head of requests for a method of a cluster with so much time."""
+    """Returns the reusable HTTP/2 headers of requests to the gRPC method `path`, with a timeout of `milliseconds` and
+    the cluster id `cluster`.
+    """
     metadata = tuple((name.encode(), value.encode()) for name, value in request_metadata(cluster))
     head = build_request_headers(
         path, milliseconds, authority=authority, scheme=scheme, agent=_AGENT, metadata=metadata

@@ -1,8 +1,10 @@
-"""When a client connects to an endpoint again, and how long calls wait for that. Both HTTP/2 transports follow these rules.
+"""Decides when a client connects to an endpoint again, and how long calls wait for that. Both HTTP/2 transports follow
+these rules.
 
-- After a failed attempt, calls fail at once for `RECONNECT_SECONDS_MIN` or longer.
-- A call that can go to another endpoint waits `FAILOVER_DELAY_SECONDS` for a connection, and not at all if the last attempt took longer.
-  The attempt goes on without it. So endpoints are tried side by side, each a little later than the one before, as in RFC 8305.
+- After a failed attempt to connect, calls fail at once for `RECONNECT_SECONDS_MIN` or longer.
+- A call that can go to another endpoint waits `FAILOVER_DELAY_SECONDS` for a connection, and not at all if the last
+  attempt took longer. The attempt goes on without it. So endpoints are tried side by side, each a little later than the
+  one before, as in RFC 8305.
 """
 
 from typing import Final
@@ -10,39 +12,43 @@ from typing import Final
 from raftcache.clock import NS_PER_SECOND
 
 CONNECT_SECONDS: Final = 2.0
-"""For connection, TLS and the first SETTINGS; one lost packet of TCP costs a second."""
+"""The timeout for the TCP connection, the TLS handshake and the node's first HTTP/2 SETTINGS together. One lost TCP
+packet costs a second.
+"""
 FAILOVER_DELAY_SECONDS: Final = 0.5
 """How long a call waits for a connection before it goes to another endpoint. RFC 8305 §8 gives TCP 250 ms; this includes TLS and the
 first SETTINGS."""
 RECONNECT_SECONDS_MIN: Final = 0.1
 RECONNECT_SECONDS_MAX: Final = 1.0
-"""A node that restarts is back in a second or two."""
+"""The longest backoff between two attempts to connect. A node that restarts is back in a second or two."""
 UNRESPONSIVE: Final = f"no connection within {FAILOVER_DELAY_SECONDS:g} s"
-"""The reason of calls that do not wait for an unresponsive endpoint."""
+"""The error message of calls that fail over to another endpoint instead of waiting for a slow connection."""
 
 
 class DialHistory:
-    """The outcome of the latest attempts to connect to one endpoint."""
+    """The outcome of the latest attempts to connect to one endpoint, and the backoff that follows from it."""
 
     def __init__(self) -> None:
         self.failures = 0
-        """Failed attempts in a row."""
+        """The number of consecutive failed attempts to connect."""
         self.last_error = ""
-        """Why the last attempt failed."""
+        """The message that says why the last attempt to connect failed."""
         self.unresponsive = False
-        """The last attempt took longer than `FAILOVER_DELAY_SECONDS`, or the last connection fell silent."""
+        """Whether the last attempt to connect took longer than `FAILOVER_DELAY_SECONDS`, or the last connection missed
+        a PING.
+        """
         self._next_ns = 0
 
     def may_dial(self, now_ns: int) -> bool:
-        """Whether the backoff after the last failure is over."""
+        """Returns whether the backoff after the last failed attempt to connect is over."""
         return not self.failures or now_ns >= self._next_ns
 
     def on_connected(self) -> None:
-        """Records an attempt that succeeded."""
+        """Records a successful attempt to connect, which resets the backoff."""
         self.failures, self.unresponsive = 0, False
 
     def on_failed(self, why: str, now_ns: int, *, timed_out: bool = False) -> None:
-        """Records an attempt that failed, and starts the backoff."""
+        """Records a failed attempt to connect, and starts the backoff."""
         self.failures += 1
         self.last_error = why
         self.unresponsive = self.unresponsive and timed_out
@@ -55,7 +61,7 @@ def describe_dial_error(error: Exception, *, connected: bool) -> str:
 
     `connected` says that the socket was connected, and the failure came before the node's first SETTINGS frame.
     """
-    # Imported by the first failure: a command without TLS starts faster without them.
+    # Imported late: a command without TLS starts faster without them.
     import ssl
 
     from raftcache.client.transport.http2.tls import describe_connection_error

@@ -1,6 +1,8 @@
-"""The state of one stream of messages over HTTP/2, without I/O. `asyncio_stream` (asyncio) and `blocking_transport` add the waiting.
+"""The state of one bidirectional gRPC stream over HTTP/2, without I/O. `asyncio_stream` and `blocking_transport` add
+the waiting.
 
-Both directions push back: a writer can wait until its message has left, and the node stops sending while `UNREAD_BYTES_MAX` are unread.
+Both directions have backpressure: a writer can wait until its message is sent, and the node stops sending while
+`UNREAD_BYTES_MAX` are unread.
 """
 
 from __future__ import annotations
@@ -18,13 +20,17 @@ if TYPE_CHECKING:
     from raftcache.net.http2.stream import HeadersReceived, Http2Stream
 
 UNREAD_BYTES_MAX: Final = 4 << 20
-"""Of messages that nobody has read yet."""
+"""The bytes of received messages that a stream buffers before it stops extending the node's flow-control window."""
 STREAM_GRACE_SECONDS: Final = 1.0
-"""How long a stream outlasts the silence of its connection. It waits longer than a call, because a pipeline cannot be repeated."""
+"""How long a stream keeps waiting after its connection has missed a PING. It waits longer than a unary call, because a
+pipeline cannot be retried.
+"""
 
 
 class StreamState(Exchange):
-    """The messages of one stream, in both directions."""
+    """The queued and the received messages of one bidirectional gRPC stream. Subclasses add the waiting, for threads or
+    for asyncio.
+    """
 
     __slots__ = ("_ended", "_ending", "_messages", "_queued_before_connect", "_unread", "failure")
 
@@ -34,19 +40,19 @@ class StreamState(Exchange):
         self.failure: CallFailure | None = None
         self._messages: deque[bytes] = deque()
         self._unread = 0
-        """Their bytes."""
+        """The total bytes of the received messages that the user has not read."""
         self._ended = False
-        """There will be no more messages."""
+        """Whether the stream has ended, so that no more messages will arrive."""
         self._queued_before_connect: list[bytes] = []
         """Messages that were queued before the stream had a connection."""
         self._ending = False
-        """The user has no more to send."""
+        """Whether the user has said that it has no more messages to send."""
 
     def on_readable(self) -> None:
         """Tells the subclass that a message may have arrived, or the stream may have ended."""
         raise NotImplementedError
 
-    # --- What its user does -------------------------------------------------------------------------------------------
+    # --- Called by the stream's user ----------------------------------------------------------------------------------
 
     def queue(self, message: bytes) -> None:
         """Queues a message for sending. Does nothing once the stream is over or `end` was called."""
@@ -72,7 +78,7 @@ class StreamState(Exchange):
             self.connection.schedule_write()
 
     def is_readable(self) -> bool:
-        """Whether there is a message, or the stream has ended."""
+        """Returns whether a read would not have to wait: a message is buffered, or the stream has ended."""
         return bool(self._messages) or self._ended
 
     def take(self) -> bytes | None:
@@ -94,12 +100,12 @@ class StreamState(Exchange):
             self.connection.schedule_write()
 
     def cancel(self, why: str) -> None:
-        """Ends the stream, unless it has ended."""
+        """Aborts the stream with the reason `why`, unless it has ended."""
         if not self.done:
             meant = never_sent if self.connection is None else response_lost
             self.give_up(meant(self.endpoint, why))
 
-    # --- What the connection does -------------------------------------------------------------------------------------
+    # --- Called by the connection -------------------------------------------------------------------------------------
 
     def send(self, connection: ConnectionState, stream: Http2Stream) -> None:
         sender = connection.http2.sender

@@ -1,7 +1,7 @@
-"""TLS towards the nodes, from the files that `Tls` names, for either transport.
+"""Loads the client's TLS files, which `Tls` names, for both the HTTP/2 and the grpcio transport.
 
-Files are read, and refused if they are unusable, before the first connection is made. Renewed files are read for the next connection:
-programs outlive their certificates.
+The files are read and checked before the first connection is made. Changed files are read again for the next
+connection, because programs outlive their certificates.
 """
 
 import ssl
@@ -17,18 +17,22 @@ T = TypeVar("T")
 
 
 class ReloadableTls(Generic[T]):
-    """An object made from the files of `Tls`, and made again when they change."""
+    """Holds a TLS context or credentials that were built from certificate files, and rebuilds them when the files
+    change.
+    """
 
     def __init__(self, tls: Tls, make: Callable[[Tls], T]) -> None:
-        """Raises: `ConfigError`, as `make` does."""
+        """Builds the first context or credentials with `make`. Raises: `ConfigError` if the files cannot be used."""
         self._tls = tls
         self._make = make
         self._loaded_versions = self._file_versions()
         self.current = make(tls)
 
     def reload(self) -> bool:
-        """Makes it again if the files have changed; returns whether it did. While they do not fit together, the old one stays: they are
-        replaced one after the other."""
+        """Rebuilds `current` if the certificate files have changed, and returns whether it did.
+
+        The old object stays while the files do not fit together, because they are replaced one after the other.
+        """
         seen = self._file_versions()
         if seen == self._loaded_versions:
             return False
@@ -40,13 +44,15 @@ class ReloadableTls(Generic[T]):
         return True
 
     def _file_versions(self) -> list[tuple[int, int, int] | None]:
+        """Returns the inode, size and modification time of each certificate file, to detect a change."""
         return [_file_version(path) for path in (self._tls.ca, self._tls.cert, self._tls.key) if path is not None]
 
 
 def client_context(tls: Tls) -> ssl.SSLContext:
-    """TLS 1.2 or newer, HTTP/2 by ALPN. Without authorities named, the system's.
+    """Returns an SSL context for TLS 1.2 or newer that negotiates HTTP/2 by ALPN. Without `tls.ca` it trusts the
+    system's authorities.
 
-    Raises: `ConfigError` for a file that cannot be read, or is not what it should be.
+    Raises: `ConfigError` if a file cannot be read or has the wrong content.
     """
     context = AlertKeepingContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -72,12 +78,16 @@ def client_context(tls: Tls) -> ssl.SSLContext:
 
 
 def describe_connection_error(error: BaseException) -> str:
-    """Why there is no connection; of certificates, whose it was."""
+    """Returns a message that says why a connection to a node failed. For a refused certificate it says which side's it
+    was.
+    """
     return describe_dial_error(error, us="this client", them="the node")
 
 
 def _file_version(path: str) -> tuple[int, int, int] | None:
-    """What differs once a file was replaced or written anew."""
+    """Returns the inode, size and modification time of a file, which change when it is replaced or rewritten. Returns
+    None if it is missing.
+    """
     try:
         found = Path(path).expanduser().stat()
     except OSError:
