@@ -1,1 +1,20 @@
-"""The deterministic state machine: operations, their bytes, and what a log of them amounts to."""
+"""The deterministic state machine of one shard: log entries go in, results and stored records come out.
+
+Nothing here does I/O, reads a clock or draws random numbers, so every replica that applies the same log reaches the
+same state. A *record* is one stored key-value pair with a checksum. A *command* is one write operation in the log, and
+a log entry holds a batch of commands. The *revision* is a shard's counter of writes, as in etcd. *Shard time* is a
+millisecond clock that advances only through the log; TTLs are measured in it.
+
+- `machine`: `StateMachine`, which applies entries, serves reads and flushes its state. Start here.
+- `codec`: the binary format of log entries and of forwarded operations.
+- `scan`: reads one page of a range scan.
+- `scrub`: checks the records of a running replica, a few at a time.
+- `verification`: checks all records of a closed checkpoint.
+- `logical_dump`: all records as a stream that does not depend on the storage engine.
+- `operations`: one class for each read and write, including expiry and eviction.
+- `tables`: the replicated state: keys, leases, sessions, namespaces and the state hash.
+- `indexes`: in-memory structures that are derived from the records, such as the expiry index and the eviction policies.
+- `model`: plain data types, limits and the format of records.
+
+Imports point down this list.
+"""

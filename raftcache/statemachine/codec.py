@@ -1,15 +1,15 @@
-"""Bytes of log entries, commands and operations: what stands in the log, and what nodes forward to each other.
+"""The binary format of log entries, and of the operations that nodes forward to each other.
 
-A batch is one log entry: a version, the shard's time, the time of day, and its commands one after the other. `fields.py` says how a
-command or an operation stands in it.
+The payload of a log entry is a *batch*: a version, the shard time, the wall-clock time, and its commands in order.
+`operations/fields.py` has the layout of one command.
 
 Rules of this file:
-- decoding is strict and canonical: what decodes encodes back to the same bytes. Anything else raises `MalformedBytes`,
-  and a version above ours `UnsupportedVersion`; nothing else is ever raised, whatever the bytes;
-- a new tag, flag or field needs a new version: a release that knows the version knows all of it;
-- encoding values that do not fit their fields raises `ValueError`; `Operation.check` has refused them before.
+- Decoding is strict and canonical: whatever decodes encodes back to the same bytes. Other input raises
+  `MalformedBytes`, or `UnsupportedVersion` for a newer version, and never anything else.
+- A new tag, flag or field needs a new version, so a release that knows a version knows all of it.
+- Encoding a value that does not fit its field raises `ValueError`. `Operation.check` refuses such values earlier.
 
-All integers are big-endian. Results are encoded in `result_codec.py`, and re-exported here.
+All integers are big-endian. The codec of results is in `model/result_codec.py`, and is re-exported here.
 """
 
 from collections.abc import Sequence
@@ -49,18 +49,18 @@ BATCH_VERSION = 2
 OPERATION_VERSION = 1
 
 COMMANDS_PER_BATCH_MAX = 1 << 20
-"""A session's id is its log index and its position in the batch, of which this many fit (see `sessions.py`)."""
+"""The most commands that one log entry may hold."""
 
 _BATCH: Final = Struct(">BQI")
-"""Version, proposed_ms, count of commands."""
+"""The header of a batch: version, shard time of the proposal in milliseconds, and number of commands."""
 _TIME_OF_DAY: Final = Struct(">QQ")
-"""The earliest and the latest time of day that it can be, by the wall clocks of the voters."""
+"""The lower and upper bound of the wall-clock time at a proposal, according to the voters' clocks."""
 _COMMANDS_AT: Final = _BATCH.size + _TIME_OF_DAY.size
 _PUT: Final = TAG_BY_OPERATION[Put]
 _PUT_MANY: Final = TAG_BY_OPERATION[PutMany]
 
 _NO_STAMP: Final = (-1, 0, 0)
-"""Unlike every stamp that can be decoded."""
+"""A placeholder session stamp that differs from every stamp that can be decoded."""
 
 _head, _head_from = HEAD.pack, HEAD.unpack_from
 _stamp, _stamp_from = STAMP.pack, STAMP.unpack_from
@@ -68,24 +68,26 @@ _stamp, _stamp_from = STAMP.pack, STAMP.unpack_from
 
 @dataclass(slots=True)
 class PutRun:
-    """Plain puts that are neighbours in the log and have consecutive sequence numbers of one session. They are separate
-    commands; applied together they take half the CPU time."""
+    """Adjacent unconditional puts in a log entry that have consecutive sequence numbers of one client session.
+
+    They are separate commands, but applying them together takes half the CPU time.
+    """
 
     keys: list[bytes]
     values: list[bytes]
     slots: list[Slot]
-    """As the log claims them; empty where it does not."""
+    """The slot of each key as the log entry states it. The list is empty if the entry states no slots."""
     stamp: SessionStamp
-    """Of the first."""
+    """The session stamp of the first put. Each later put has the next sequence number."""
     by_column: bool = False
     """Whether the log stores these puts as one list of keys and one of values under a single stamp, instead of as
     separate commands."""
     ttl_ms: int = 0
     namespace: int = 0
-    """Both of each; by column only."""
+    """The namespace of all puts. It and `ttl_ms` can be nonzero only if `by_column` is set."""
 
     def commands(self) -> list[Command]:
-        """One by one."""
+        """Returns the puts as separate commands, each with its own slot and sequence number."""
         stamp, slots = self.stamp, self.slots or list(map(slot_of, self.keys))
         return [
             Command(
@@ -98,7 +100,9 @@ class PutRun:
 
 
 def put_run_of(puts: PutMany, first: SessionStamp) -> PutRun:
-    """The puts under consecutive numbers of a session."""
+    """Converts a batch of puts into a `PutRun`, whose puts are numbered consecutively from the session stamp
+    `first`.
+    """
     return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
 
 
@@ -164,9 +168,11 @@ def _encode_run(parts: list[bytes], run: PutRun) -> None:
 
 
 def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
-    """The time of a log entry and its commands, in order, with plain puts of one session put together.
+    """Decodes the payload of a log entry, and returns its shard time in milliseconds and its commands in order.
 
-    Raises: `MalformedBytes`, or `UnsupportedVersion` for a newer release's batch.
+    Consecutive unconditional puts of one session are merged into a `PutRun`.
+
+    Raises: `MalformedBytes`, or `UnsupportedVersion` if a newer release wrote the entry.
     """
     try:
         if data[0] != BATCH_VERSION:
@@ -180,7 +186,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
         commands: list[Command | PutRun] = []
         run: PutRun | None = None
         before: Command | None = None
-        # The last command's. A run goes on with the next number.
+        # The stamp of the previous command. A put with the next sequence number continues its run.
         last = _NO_STAMP
         for _ in range(count):
             tag, flags, slot, key_bytes, value_bytes = _head_from(data, at)
@@ -234,6 +240,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
 
 
 def _start_run(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
+    """Returns a `PutRun` that consists of the put command `first` and a second put of `key`."""
     put, stamp = first.operation, first.stamp
     assert isinstance(put, Put), type(put)
     assert stamp is not None, "a run begins without a stamp"
@@ -241,24 +248,33 @@ def _start_run(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
 
 
 def adds_data(data: bytes) -> bool:
-    """Whether a command of an entry may add to the state. Mostly its first byte tells: a full disk asks again and again."""
+    """Returns whether any command in the log entry `data` may make the state larger.
+
+    A node with a full disk asks this often, so the first command's tag is checked before the whole entry is decoded.
+    """
     if len(data) > _COMMANDS_AT and OPERATION_BY_TAG[data[_COMMANDS_AT]].grows():
         return True
     return any(isinstance(command, PutRun) or command.operation.grows() for command in decode_batch(data)[1])
 
 
 def shard_time_of(data: bytes) -> int:
-    """The shard time at which an entry was proposed. Reads no commands, and never raises."""
+    """Returns the shard time in milliseconds at which the log entry `data` was proposed. It never raises."""
     return int.from_bytes(data[1:9])
 
 
 def time_of_day_of(data: bytes) -> tuple[int, int]:
-    """The earliest and the latest time of day at which a well-formed entry was proposed; zeros where it does not say."""
+    """Returns the lower and upper bound of the wall-clock time at which the log entry `data` was proposed.
+
+    Both are milliseconds since 1970, or 0 if unknown. The entry must be well-formed.
+    """
     return _TIME_OF_DAY.unpack_from(data, _BATCH.size)
 
 
 def encode_operation(operation: Operation) -> bytes:
-    """One operation by itself, reads included: what a gateway forwards. Raises: `ValueError` as `encode_batch`."""
+    """Serializes one read or write, for forwarding to another node.
+
+    Raises: `ValueError` if a number does not fit its field.
+    """
     parts = [bytes([OPERATION_VERSION])]
     try:
         write_operation(FieldWriter(parts), operation)
@@ -268,7 +284,7 @@ def encode_operation(operation: Operation) -> bytes:
 
 
 def decode_operation(data: bytes) -> Operation:
-    """The inverse of `encode_operation`. Raises: `MalformedBytes`, `UnsupportedVersion`."""
+    """Decodes one forwarded operation that `encode_operation` wrote. Raises: `MalformedBytes`, `UnsupportedVersion`."""
     try:
         if data[0] != OPERATION_VERSION:
             raise _version_error("the operation", found=data[0], known=OPERATION_VERSION)

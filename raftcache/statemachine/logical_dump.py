@@ -1,6 +1,6 @@
-"""The logical record stream: a shard's records as bytes that any release, engine and page size can read.
+"""The logical dump: a shard's records as a byte stream that does not depend on storage engine, page size or byte order.
 
-For snapshots between nodes whose files differ.
+Snapshots use it between nodes whose LMDB files are incompatible.
 
     header      magic 8 bytes | format version u16 | reserved u16
     chunk       payload bytes u32 | CRC-32 of the payload u32 | payload
@@ -8,11 +8,11 @@ For snapshots between nodes whose files differ.
     end         0 u32 | count of records u64 | BLAKE2b-256 over the header, all payloads and the count
 
 Rules of this file:
-- keys ascend strictly, over the whole stream; the last chunk is followed by the end, and the end by nothing;
-- a reader must not *use* anything before `load` has returned: only then is the digest known to be right;
-- records travel sealed, as they are stored, so damage at the sender is found at the latest by the receiver's
-  verification. The sender should have verified what it sends;
-- buffers are bounded by one chunk.
+- Keys ascend strictly over the whole stream. The end follows the last chunk, and nothing follows the end.
+- A reader must not use any record before `load` has returned, because only then is the digest verified.
+- Records keep their checksums, so the receiver's verification finds damage that happened at the sender. The sender
+  should verify what it sends.
+- At most one chunk is buffered.
 """
 
 from collections.abc import Iterable, Iterator
@@ -30,10 +30,15 @@ MAGIC = b"rcstream"
 STREAM_VERSION = 1
 
 CHUNK_BYTES = 256 << 10
-"""A chunk is closed at this size. Small enough to keep no loop for long, large enough that its head costs nothing."""
+"""The size at which a chunk of a dump ends. It is small enough to be handled quickly, and large enough to amortize its
+header.
+"""
 CHUNK_BYTES_MAX = CHUNK_BYTES + SESSION_REPLY_BYTES_CEILING + TRANSACTION_REPLY_BYTES_CEILING + (4 << 20)
-"""What a reader accepts. The last record of a chunk may go over its size, and the largest record is a session's: the
-replies it may keep, one more that went over, and 4 MiB for the numbers and keys of all of them."""
+"""The largest chunk that a reader accepts.
+
+The last record of a chunk may exceed `CHUNK_BYTES`. The largest record is a session: its cached replies, one more reply
+that went over the limit, and 4 MiB for their numbers and keys.
+"""
 DIGEST_BYTES = 32
 
 _HEADER = Struct(">8sHH")
@@ -45,7 +50,7 @@ _COUNT = Struct(">Q")
 
 @dataclass(slots=True)
 class StreamSummary:
-    """What was loaded."""
+    """The record count, payload size and digest of a logical dump that was loaded."""
 
     record_count: int
     payload_bytes: int
@@ -53,7 +58,10 @@ class StreamSummary:
 
 
 def dump(records: Records, *, tables: bytes | None = None) -> Iterator[bytes]:
-    """The stream of all records, or of the tables whose bytes stand in `tables` (`b"D"` = keys only)."""
+    """Yields the records as a logical dump, piece by piece.
+
+    `tables` limits the dump to the tables with these prefix bytes; `b"D"` selects only user keys.
+    """
     header = _HEADER.pack(MAGIC, STREAM_VERSION, 0)
     digest = blake2b(header, digest_size=DIGEST_BYTES)
     yield header
@@ -77,10 +85,10 @@ def dump(records: Records, *, tables: bytes | None = None) -> Iterator[bytes]:
 
 
 def load(chunks: Iterable[bytes], records: Records) -> StreamSummary:
-    """Put a stream's records into `records`, which should be empty. The bytes may come in pieces of any size.
+    """Writes the records of a logical dump into `records`, which should be empty. The `chunks` may have any sizes.
 
-    Raises: `Corruption` where the stream is damaged, cut short or goes on; `UnsupportedVersion` where it is of a newer
-    release. After either, and before it returns, `records` are to be discarded.
+    Raises: `Corruption` if the dump is damaged, truncated or too long; `UnsupportedVersion` if a newer release wrote
+    it. The caller must then discard `records`.
     """
     source = _ChunkReader(chunks)
     header = source.take(_HEADER.size, "the header")
@@ -88,7 +96,7 @@ def load(chunks: Iterable[bytes], records: Records) -> StreamSummary:
     if magic != MAGIC:
         raise Corruption(f"this is no stream of records: it begins with {magic!r}, not {MAGIC!r}")
     if version > STREAM_VERSION:
-        # No checksum has covered the version yet. Whoever gives the bytes may have one, and checks it behind the last.
+        # No checksum has covered the version yet. Read to the end, where the source may verify a checksum of its own.
         source.skip_rest()
         raise newer_version_error("the stream of records", found=version, known=STREAM_VERSION)
     if version != STREAM_VERSION or reserved:
@@ -150,16 +158,19 @@ def _records_of(payload: bytes, start: int) -> Iterator[tuple[bytes, bytes]]:
 
 
 class _ChunkReader:
-    """Bytes that come in pieces, taken in the sizes that the format wants."""
+    """Reads exact numbers of bytes from an iterable of pieces that have arbitrary sizes."""
 
     def __init__(self, pieces: Iterable[bytes]) -> None:
         self._pieces = iter(pieces)
         self._parts: list[bytes] = []
         self._held = 0
         self.position = 0
-        """Offset in the stream of the next byte to be taken."""
+        """The offset in the stream of the next byte to be read."""
 
     def take(self, size: int, what: str) -> bytes:
+        """Returns the next `size` bytes. Raises: `Corruption`, which names `what` was being read, if the stream ends
+        first.
+        """
         while self._held < size:
             piece = next(self._pieces, None)
             if piece is None:

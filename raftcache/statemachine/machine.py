@@ -1,30 +1,29 @@
-"""The state machine of one shard: a log in, results and records out, the same on every replica.
+"""The state machine of one shard: it applies the log and produces the same results and records on every replica.
 
-`apply` takes the entries of the log one by one, in order. A command is first evaluated against the state, and written
-only when nothing can refuse it any more; a command that is refused changes nothing, and its `Failure` is its result,
-equal on every replica. Around that stand the shard's revision, its clock, the slots it owns, its sessions, and the
-state hash, all of them functions of the log.
+`apply` takes the log's entries one by one. Each command is first evaluated against the state, and written only when
+nothing can refuse it any more. A refused command changes nothing, and its result is a `Failure`. The shard's revision,
+clock, owned slots, sessions and state hash all depend only on the log.
 
-A small entry may cause much work, such as a thousand appends to a large value. So `apply` can pause between two commands, or
-while the keys of a lease are removed, and `resume` goes on. Where it pauses changes no result.
-Meanwhile the machine may be read, and shows the commands so far; it cannot be flushed.
+A small entry may cause much work, such as a thousand appends to a large value. So `apply` can pause between two
+commands, or while it removes the keys of a lease, and `resume` continues. Pauses change no result. During a pause,
+reads see the commands so far, and the state cannot be flushed.
 
 Rules of this file:
-- deterministic: no clock, no randomness, no order but that of the log and of keys. Failure messages may quote state,
-  and never what differs between nodes, such as settings;
-- three kinds of trouble, apart. A *command* that cannot be: a `Failure`, and the log goes on. *Bytes* that cannot be, in
-  the log or in the records: `Corruption` or `UnsupportedVersion`, and this replica stops, because skipping an entry
-  that others apply is how replicas part silently. A *bug*: whatever it raises goes through. After either of the latter
-  two the records may hold half an entry, the machine refuses to go on, and its owner discards both;
-- what is written waits in a memtable (`memtable.py`). The stored records are a state of the shard only after a flush, at
-  `flushed`; in between they are a mixture, which only this process may use.
+- It is deterministic: it uses no clock, no randomness, and no order but that of the log and of keys. Failure messages
+  may quote state, but nothing that differs between nodes, such as settings.
+- There are three kinds of errors. An invalid *command* returns a `Failure`, and the log goes on. Invalid *bytes* in the
+  log or the records raise `Corruption` or `UnsupportedVersion` and stop this replica, because skipping an entry would
+  let replicas diverge silently. A *bug* raises whatever it raises. After an exception the records may hold half an
+  entry, so the state machine refuses further calls, and its owner discards both.
+- Writes wait in a memtable. The stored records are a consistent state only right after a flush, at `flushed`. Between
+  flushes they mix old and new records, and only this process may use them.
 
-The entry that no release can decode is thus a poison pill, and stops every replica of the shard. It cannot come from a
-client: entries are encoded by the leader from checked operations. It means a bug, or a release that broke the rule of
-`codec.py` that new tags need a new version; stopping keeps the data as they were until a release that can read it.
+An entry that cannot be decoded therefore stops every replica of the shard. A client cannot cause this, because the
+leader encodes entries from checked operations. It means a bug, or a release that added a tag without a new version.
+Stopping keeps the data intact until a release can read the entry.
 
-Invariants, checked by `verify`: record counts and hashes per slot are those of the records; `applied_index` rises by 1
-with each entry; `revision` rises by 1 with each command that changed a key; `clock_ms` never falls.
+Invariants: the record counts and hashes per slot match the records (`verify` checks this); `applied_index` rises by 1
+with each entry; `revision` rises by 1 with each command that changes a key; `clock_ms` never decreases.
 """
 
 from collections.abc import Iterator, Sequence
@@ -113,22 +112,27 @@ from raftcache.statemachine.tables.state_hash import StateHash
 from raftcache.statemachine.tables.write_set import WriteSet
 
 FINGERPRINTS_AT_ONCE = 4096
-"""A state with fewer keys is covered before it serves anything."""
+"""How many keys one call of `extend_fingerprints` handles. A smaller state is fully fingerprinted before it serves
+anything.
+"""
 STORE_RECORDS = 24
 STORE_BYTES = 256 << 10
-"""Of one `store_some`: small records take 2 us each, and 10 where each is alone on its page; large ones 1 us per KiB."""
+"""The most bytes that one `store_some` writes. A small record takes 2 us, or 10 us if alone on its page; large ones
+take 1 us per KiB.
+"""
 STORE_PAGES = 6
+"""The most pages of the state hash that one `store_some` writes. Each takes 40 us."""
 STORE_SESSIONS = 16
-"""The same of what a flush adds: a page of hashes takes 40 us, and a session 10 us for each 50 replies that it keeps."""
+"""The most sessions that one `store_some` writes. A session takes 10 us for every 50 cached replies."""
 PUTS_AT_ONCE: Final = 64
 """The number of puts in one group. Apply checks the quota and prefetches the records once for each group."""
 COMMAND_STEP_BYTES: Final = 4 << 20
-"""A command that can be interrupted, which is the end of leases, does at least so much work before each pause."""
+"""The least work, in `KeyTable.work_bytes`, that a command does on removing the keys of leases before it may pause."""
 
 
 @dataclass(slots=True, frozen=True)
 class FlushedPosition:
-    """Which state the stored records are."""
+    """The log position and Raft configuration of the consistent state that the last flush stored."""
 
     index: Index
     term: Term
@@ -136,12 +140,18 @@ class FlushedPosition:
 
 
 class StateMachine:
-    """One shard's state machine over its records."""
+    """The replicated state machine of one shard.
+
+    It applies committed log entries to the shard's keys, leases and sessions, serves reads, and flushes its state to a
+    `Records` store.
+    """
 
     def __init__(self, records: Records, limits: KvLimits) -> None:
-        """Take up the state that the records hold. `limits` bound what reads return; they decide no state.
+        """Loads the flushed state in `records`. `limits` only bound the size of read results, and never affect the
+        state.
 
-        Raises: `Corruption` where a record is damaged or missing, or parts do not belong together; `UnsupportedVersion`.
+        Raises: `Corruption` if a record is damaged, missing or inconsistent; `UnsupportedVersion` if a newer release
+        wrote it.
         """
         self._records = Memtable(records)
         self._limits = limits
@@ -167,19 +177,23 @@ class StateMachine:
         self._keys = KeyTable(self._records, StateHash.load(records), state.revision, inventory.usage)
         self._keys.clock_ms = state.clock_ms
         self._term = state.applied_term
-        """Of the entry that is being applied."""
+        """The term of the entry that is being applied."""
         self.flushed: FlushedPosition | None = self._position()
-        """What the stored records are, if they are one state."""
+        """The position of the stored records if they are a consistent state, or None while they mix old and new
+        records.
+        """
         self._flushing: tuple[FlushedPosition, AppliedState] | None = None
-        """What they will be when all that is frozen is stored, and what is to be stored last."""
+        """The flush in progress: the position that it will reach, and the state record that it writes last."""
         self._subscribers: list[ChangeSubscriber] = []
         self._sessions = SessionTable.load(records, self.shard, state.session_number)
         self._halted = False
-        """Set during a step of apply; still set after one that raised."""
+        """Whether a step of apply is running. It stays true if the step raised, which blocks all further use."""
         self._steps: Iterator[None] | None = None
-        """What is left to do of an entry that has paused."""
+        """The generator that applies the rest of a paused entry, or None between entries."""
         self.pauses = 0
-        """How often that entry has paused; 0 between entries. Together with `applied_index` it tells what a read has seen."""
+        """How often the current entry has paused; 0 between entries. With `applied_index` it identifies the state that
+        a read saw.
+        """
         self._results: list[Result] = []
         """The results of the current step."""
         self._pause_at = NO_PAUSE
@@ -208,12 +222,13 @@ class StateMachine:
         revision: Revision = Revision(0),
         clock_ms: int = 0,
     ) -> None:
-        """Write the first state of a shard: the same records for the same arguments, on every first member.
+        """Writes the initial state of a new shard into `records`. Equal arguments give equal records on every founding
+        replica.
 
-        `limits` gives the limits of sessions, for good, and therefore must be the same on all members: leave it out, or
-        take it from what they have in common. Key records that are there already (of a restored backup) are counted
-        in; `revision` is then raised to the newest of theirs.
-        Raises: `InvalidRequest` for bad ranges, `Corruption` for a damaged record.
+        `limits` fixes the shard's session limits for ever, so it must be equal on all replicas, or be left out. Key
+        records that already exist are counted in, and `revision` is raised to their newest one.
+
+        Raises: `InvalidRequest` for bad slot ranges, `Corruption` for a damaged record.
         """
         check_ranges(ranges)
         hashes = StateHash()
@@ -239,62 +254,67 @@ class StateMachine:
             session_hash=0,
         ).store(records)
 
-    # --- What it is ---
+    # --- State --------------------------------------------------------------------------------------------------------
 
     @property
     def revision(self) -> Revision:
-        """Rises by 1 with each command that changes a key."""
+        """The shard's revision, which rises by 1 with each command that changes a key."""
         return self._keys.revision
 
     @property
     def clock_ms(self) -> int:
-        """Shard time, as of the last entry."""
+        """The shard time in milliseconds as of the last applied entry. This clock advances only through the log."""
         return self._keys.clock_ms
 
     @property
     def expiring(self) -> int:
-        """Keys with a TTL."""
+        """The number of keys with a TTL."""
         return self._keys.expiring
 
     @property
     def expiries(self) -> ExpiryIndex:
-        """The same keys, soonest first."""
+        """The index of the keys with a TTL, ordered by expiry."""
         return self._keys.expiries
 
     @property
     def namespaces(self) -> NamespaceTable:
-        """Their settings, what they hold, and their statistics."""
+        """The shard's namespaces, with their settings, quota shares, usage and statistics."""
         return self._keys.namespaces
 
     @property
     def table(self) -> KeyTable:
-        """The keys, for whoever chooses victims. Only entries may write them."""
+        """The shard's key table, for read-only use such as choosing keys to evict. Only applied entries may write to
+        it.
+        """
         return self._keys
 
     @property
     def record_count(self) -> int:
-        """Keys in the shard, of all namespaces."""
+        """The number of stored keys in all namespaces, including expired keys that are not removed yet."""
         return self._keys.hashes.record_count()
 
     def keys_in(self, namespace: int) -> int:
-        """The same of one namespace."""
+        """Returns the number of stored keys in `namespace`, including expired keys that are not removed yet."""
         used = self._keys.usage.get(namespace)
         return 0 if used is None else used.keys
 
     @property
     def state_hash(self) -> int:
-        """The state hash, 128 bits. Sums over the slots that hold records: for comparisons, not for every entry."""
+        """The 128-bit hash over all keys, which replicas compare. It sums over all used slots, so do not read it for
+        every entry.
+        """
         return self._keys.hashes.total()
 
     @property
     def session_count(self) -> int:
-        """Open sessions."""
+        """The number of open client sessions."""
         return len(self._sessions)
 
     def table_hashes(self) -> bytes:
-        """What the state hash does not cover, 8 bytes each: sessions (a sample), namespaces, and slots and members.
+        """Returns three 8-byte hashes of the state that `state_hash` does not cover, for comparison between replicas.
 
-        Replicas of different releases compare these, so a change needs a feature level.
+        They cover a sample of the sessions, the namespaces, and the owned slots with the Raft configuration. Replicas
+        of different releases compare them, so a change needs a new feature level.
         """
         tables = (
             self._sessions.sample(xxh32_intdigest(self.applied_index.to_bytes(8, "big"))),
@@ -304,30 +324,34 @@ class StateMachine:
         return b"".join([xxh3_64_digest(table) for table in tables])
 
     def sessions_to_close(self, *, opening: int) -> list[int]:
-        """For a leader: see `SessionTable.to_close`."""
+        """Returns the ids of the sessions that the leader should close to stay within the session limits.
+
+        `opening` is n before the n-th new session of a batch, and 0 for the check of cached reply bytes once per batch.
+        """
         return self._sessions.to_close(opening=opening)
 
     @property
     def configuration(self) -> bytes:
-        """The newest applied configuration of the group, as its log entry had it."""
+        """The newest applied Raft configuration, encoded as in its log entry."""
         return self._configuration.data
 
     @property
     def configuration_index(self) -> Index:
-        """The log index of `configuration`."""
+        """The log index of the newest applied Raft configuration."""
         return self._configuration.index
 
     # --- Apply ---
 
     def apply(self, index: Index, term: Term, data: bytes, work_bytes_max: int = NO_PAUSE) -> list[Result]:
-        """Apply one entry of commands. Returns one result per command, in order; the puts of a `PutRun` may have one
-        `PutManyResult` together. The result of a command that is refused is a `Failure`.
+        """Applies one committed log entry of commands, and returns their results in order.
 
-        It pauses once it has done `work_bytes_max` (see `KeyTable.work_bytes`), and then returns the results so far. `mid_entry` says
-        whether `resume` must be called.
+        A refused command's result is a `Failure`. The puts of a `PutRun` may share one `PutManyResult`.
 
-        Raises: `Corruption` (bytes that cannot be, in `data` or in a record that was read) and `UnsupportedVersion`:
-        stop the replica, discard the records' uncommitted writes, and never answer the entry.
+        It pauses after `work_bytes_max` of work (about 1 ms per MiB), and returns the results so far. `mid_entry` then
+        says that `resume` must be called.
+
+        Raises: `Corruption` or `UnsupportedVersion` if the entry or a record cannot be read. The caller must then stop
+        the replica, discard its unflushed writes, and send no response for the entry.
         """
         self._begin(index, term)
         try:
@@ -338,7 +362,7 @@ class StateMachine:
                 f"replica stops. If its peers stop at the same entry, it is a defect of this release: do not remove "
                 f"data, and report it"
             ) from error
-        # The log orders time: a leader whose clock is behind does not turn it back.
+        # Shard time never goes back, even if the leader's clock is behind.
         keys = self._keys
         passed_ms = max(0, proposed_ms - keys.clock_ms)
         keys.clock_ms += passed_ms
@@ -366,6 +390,9 @@ class StateMachine:
         return self._step(work_bytes_max)
 
     def _step(self, work_bytes_max: int) -> list[Result]:
+        """Runs the current entry until it ends or has done `work_bytes_max` of work, and returns the results that are
+        ready.
+        """
         assert self._steps is not None, f"no entry after {self.applied_index} has begun"
         self._pause_at = self._keys.work_bytes + work_bytes_max
         index = Index(self.applied_index + 1)
@@ -427,7 +454,9 @@ class StateMachine:
         keys.pending_work = None
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
-        """Executes a command of a session, or returns the result that its first attempt had."""
+        """Executes a command that carries a session stamp. For a retry it returns the first attempt's cached result
+        instead.
+        """
         admitted = self._sessions.admit(stamp, index, position)
         if not isinstance(admitted, ShardSession):
             self._keys.work_bytes += value_bytes(admitted)
@@ -438,7 +467,7 @@ class StateMachine:
         return result
 
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
-        """Applies each put of a `PutMany` as if it were sent alone, and appends their one result to `results`.
+        """Applies each put of a `PutMany` as if it were sent alone, and appends their combined result to `results`.
 
         It yields whenever the work limit is reached.
         """
@@ -467,7 +496,8 @@ class StateMachine:
                 else:
                     refused.append(at)
                     failure = failure or over_quota
-        # A result has one reason. `WrongShard` is right for all: each put is sent again, and learns its own.
+        # A result has only one reason. `WrongShard` is safe for all: each refused put is retried and gets its own
+        # reason.
         if not all(owned[slots[at]] for at in refused):
             failure = None
         results.append(PutManyResult(table.revision, len(keys), tuple(refused), failure))
@@ -523,12 +553,14 @@ class StateMachine:
         return self._sessions.admit_run(run.stamp, len(run.keys), index, position)
 
     def apply_empty(self, index: Index, term: Term) -> None:
-        """Apply an entry without commands."""
+        """Applies a log entry that has no commands, such as a new leader's first entry. Only the applied index and term
+        advance.
+        """
         self._begin(index, term)
         self._end(index, term)
 
     def apply_configuration(self, index: Index, term: Term, data: bytes) -> None:
-        """Apply a configuration entry: remember it for checkpoints."""
+        """Applies a Raft configuration entry by remembering `data`, so that checkpoints include it."""
         self._begin(index, term)
         self._configuration = StoredConfiguration(index, term, data)
         self._configuration_touched = True
@@ -536,7 +568,7 @@ class StateMachine:
 
     @property
     def changed_locks(self) -> dict[bytes, None]:
-        """Names of the locks whose queues have changed since the owner last cleared this."""
+        """The names of the locks whose queues have changed since the caller last cleared this dict."""
         return self._keys.changed_locks
 
     def subscribe(self, subscriber: ChangeSubscriber) -> None:
@@ -551,34 +583,41 @@ class StateMachine:
 
     @property
     def unstored_bytes(self) -> int:
-        """Memory that recent records take, roughly."""
+        """The approximate memory in bytes of the records that wait in the memtable."""
         return self._records.bytes
 
     @property
     def unstored_removals(self) -> int:
-        """Keys that were removed since the last freeze. Scans pass over each of them."""
+        """The number of tombstones in the active memtable. Scans have to skip each of them."""
         return self._records.removed
 
     @property
     def removed_together(self) -> int:
-        """The most of them that lie among a few dozen neighbouring keys."""
+        """The most keys removed from one range of a few dozen adjacent keys since the memtable was last frozen."""
         return self._keys.fingerprints.removed_together
 
     @property
     def storing(self) -> bool:
-        """Whether `store_some` has something to do."""
+        """Whether a memtable write-back or a flush is in progress, so that `store_some` has work to do."""
         return bool(self._records.frozen) or self._flushing is not None
 
     def begin_storing(self) -> None:
-        """From here on `store_some` stores what was written so far. What was to be stored before must be stored."""
+        """Freezes the memtable, so that later calls of `store_some` write it to the store.
+
+        This frees memory, but unlike `begin_flush` it does not produce a consistent stored state. `storing` must be
+        false.
+        """
         assert not self.storing, f"at index {self.applied_index} earlier records are not stored yet"
         self._mark_inconsistent()
         self._keys.hashes.delete_stored_pages(self._records.stored)
         self._records.freeze()
 
     def begin_flush(self) -> None:
-        """The same with hashes, sessions and all else that belongs to the state: when it is stored, `flushed` is the present
-        position."""
+        """Starts to store a consistent state at the current applied index: keys, hashes, sessions and metadata.
+
+        Call `store_some` until `storing` is false; `flushed` is then this position. `storing` and `mid_entry` must be
+        false before.
+        """
         assert not self._halted, f"flush after an entry past {self.applied_index} was half applied"
         assert not self.mid_entry, f"flush in the middle of the entry after {self.applied_index}"
         assert not self.storing, f"at index {self.applied_index} earlier records are not stored yet"
@@ -610,7 +649,10 @@ class StateMachine:
         self._flushing = self._position(), state
 
     def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
-        """Stores the next records, for about half a millisecond. The owner commits them. Returns what they took in memory."""
+        """Writes the next records of a write-back or flush to the store, for about 0.5 ms. The caller commits them.
+
+        Returns the bytes of memtable memory that this freed.
+        """
         records = self._records
         if records.frozen:
             return records.write_back(records_max, bytes_max)
@@ -624,7 +666,9 @@ class StateMachine:
         return 0
 
     def flush(self) -> None:
-        """Makes the stored records the present state, in one go. The owner commits them right after."""
+        """Stores the whole current state as a consistent one, in a single blocking call. The caller then commits the
+        store.
+        """
         while self.storing:
             self.store_some()
         self.begin_flush()
@@ -632,7 +676,9 @@ class StateMachine:
             self.store_some()
 
     def _mark_inconsistent(self) -> None:
-        """The stored records are about to become a mixture. Without this record nobody takes them for a state."""
+        """Deletes the stored state record before a write-back begins, so that a half-written store can never be
+        loaded.
+        """
         self._records.stored.delete(STATE_KEY)
         self._keys.fingerprints.forget_removals()
         self.flushed = None
@@ -640,17 +686,20 @@ class StateMachine:
     def _position(self) -> FlushedPosition:
         return FlushedPosition(self.applied_index, self.applied_term, self._configuration.data)
 
-    # --- Misses ---
+    # --- Fingerprints -------------------------------------------------------------------------------------------------
 
     @property
     def checks_all_misses(self) -> bool:
-        """Whether `extend_fingerprints` is done. Until then, misses of keys that it has not reached are not checked."""
+        """Whether all keys have fingerprints, so that every lookup miss is checked for corruption. It is false shortly
+        after a load.
+        """
         return self._keys.fingerprints.complete
 
     def extend_fingerprints(self) -> None:
-        """Take the fingerprints of the next `FINGERPRINTS_AT_ONCE` keys, to check misses with. Takes about a millisecond.
+        """Fingerprints the next `FINGERPRINTS_AT_ONCE` stored keys, so that misses of them can be checked. It takes
+        about 1 ms.
 
-        Raises: `Corruption` where the records have lost keys since they were loaded.
+        Raises: `Corruption` if the store has fewer or more keys than were written.
         """
         assert not self._halted, f"fingerprints after an entry past {self.applied_index} was half applied"
         self._keys.fingerprints.extend(FINGERPRINTS_AT_ONCE)
@@ -664,15 +713,17 @@ class StateMachine:
 
     @property
     def hid_early(self) -> bool:
-        """Whether the last `read` missed a key that is expired by its `now_ms`, and not yet by the log."""
+        """Whether the last `read` hid a key that is expired at the read's `now_ms`, but not yet by the log's clock."""
         return self._keys.hid_early
 
     def read(self, operation: Operation, slot: Slot, now_ms: int = 0) -> Result:
-        """Answer a read from the state as applied; the caller has made sure that it is fresh enough. Keys that expire by the shard time
-        `now_ms` are missed.
+        """Executes a read on the applied state, and returns its result or a `Failure`.
 
-        A scan concerns the shard (`slot` -1), or is refused where the shard does not own `slot`; its limits are cut to
-        those of this node. Raises: `Corruption`, `UnsupportedVersion`.
+        The caller must have made sure that the state is fresh enough. Keys that expire by the shard time `now_ms` count
+        as absent. The read is refused if the shard does not own `slot`; a scan of the whole shard passes `SHARD_WIDE`.
+        Scan pages are capped by this node's limits.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         assert not self._halted, f"read after an entry past {self.applied_index} was half applied"
         self._keys.ahead_ms, self._keys.hid_early = max(0, now_ms - self._keys.clock_ms), False
@@ -712,7 +763,7 @@ class StateMachine:
         return self.namespaces.failure_if_missing(operation.namespace) or scan(self._keys, operation, self._limits)
 
     def first_keys(self, namespace: int, most: int) -> list[bytes]:
-        """For a leader: stored keys of a namespace, expired or not. Raises: `Corruption`."""
+        """Returns the first `most` stored keys of `namespace`, including expired ones. Raises: `Corruption`."""
         found = self._records.keys(data_prefix(namespace), data_prefix(namespace + 1), most)
         return [record_key[DATA_PREFIX_BYTES:] for record_key in found]
 
@@ -733,6 +784,7 @@ class StateMachine:
         self._end_step(index)
 
     def _end_step(self, index: Index) -> None:
+        """Ends a step of apply, and passes its changes to the subscribers."""
         self._halted = False
         changes = self._keys.changes
         if changes is not None and changes.keys:
@@ -743,7 +795,9 @@ class StateMachine:
     # --- Commands ---
 
     def _execute(self, command: Command, index: Index, position: int) -> Result:
-        """Evaluate a command, then write. What it returns as a `Failure` has changed nothing."""
+        """Checks and executes one command, and returns its result. A command that returns a `Failure` has changed
+        nothing.
+        """
         operation, keys = command.operation, self._keys
         # Most writes of a cache are plain puts.
         if type(operation) is Put and operation.is_plain():
@@ -800,7 +854,10 @@ class StateMachine:
                 raise AssertionError(f"{type(operation).__name__} cannot be executed")
 
     def _evaluate(self, operation: KeyOperation | Transaction | OptimisticCommit) -> Result:
-        """Raises: `InvalidRequest`, before anything is written."""
+        """Runs an operation on a `WriteSet`, checks the quota, and commits the writes.
+
+        Raises: `InvalidRequest`, `LeaseExpired` or `Fenced`, before anything is written.
+        """
         if absence := self.namespaces.failure_if_missing(operation.namespace):
             return absence
         state = WriteSet(self._keys, operation.namespace)
@@ -837,6 +894,7 @@ class StateMachine:
         )
 
     def _failed_check(self, operation: Operation) -> Failure:
+        """Returns the `Failure` for an operation that is already known to fail its own `check`."""
         try:
             operation.check(CEILINGS, internal=True)
         except InvalidRequest as refusal:
@@ -845,7 +903,7 @@ class StateMachine:
 
 
 def _is_final(operation: Operation, result: Result) -> bool:
-    """Whether a session keeps the result. Otherwise the sequence number stays free for another attempt."""
+    """Returns whether a session caches this result. If not, the sequence number stays free for another attempt."""
     if type(result) is Failure:
         return result.reason not in (WrongShard.reason, Unavailable.reason)
     return not (isinstance(operation, OptimisticCommit) and type(result) is WriteResult and not result.succeeded)

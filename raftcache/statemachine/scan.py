@@ -1,7 +1,7 @@
-"""One page of a scan over a shard's keys.
+"""Reads one page of a range scan over a shard's keys.
 
-Rules of this file: every record is verified, even if only keys or their number are asked for, and so is that no key is
-missing; a page has at least one entry, or has passed over expired keys, so that paging always makes progress.
+Every record is verified, even if only keys or their count are requested, and the fingerprints confirm that no key is
+missing. A page has at least one entry, or has skipped expired keys, so paging always makes progress.
 """
 
 from raftcache.statemachine.model.layout import (
@@ -16,14 +16,18 @@ from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 
 EXPIRED_KEYS_MAX = 2048
-"""A page ends after so many expired keys, a few milliseconds: a million may wait for their removal."""
+"""A page of a scan ends after skipping this many expired keys, which takes a few milliseconds. A million may await
+removal.
+"""
 SKIPPED_BYTES_MAX = 8 << 20
-"""A page also ends after so many bytes of values that it verifies and does not show: those of expired keys, and all values if only
-keys or their number are asked for."""
+"""A page of a scan ends after verifying this many bytes of records without returning their values, as for expired keys
+or a keys-only scan.
+"""
 
 
 def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
-    """Read keys in `[lo, hi)` of the namespace, up to the operation's limits or this node's, whichever is less.
+    """Returns one page of the keys in the range of `operation`, limited by the operation's limits and by this node's
+    `limits`.
 
     Raises: `Corruption`, `UnsupportedVersion`.
     """

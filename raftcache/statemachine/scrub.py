@@ -1,13 +1,14 @@
-"""One pass over the records of a live state, a few at a time, while entries are applied in between.
+"""The scrub of a running replica's records: one pass, a few records at a time, while entries are applied in between.
 
-    each record     has its checksum, is found by a lookup, and stands in the expiry index if it expires
-    each stretch    has all the keys that the fingerprints know
-    all together    add up to the state hash. Only this finds an older version of a record, which a lost write leaves behind
+    each record     has a valid checksum, is found by a lookup, and is in the expiry index if it has a TTL
+    each range      has all the keys that the fingerprints know
+    all records     add up to the state hash. Only this finds an old version of a record, which a lost write leaves behind
 
-No snapshot is needed for the sum: `KeyTable` adds to it what writes change behind the cursor.
+The sum needs no snapshot, which would pin LMDB's pages for a long time: `KeyTable` corrects it for each write behind
+the cursor.
 
-Caveat: ascending keys may arrive faster than the pass reads. It then ends without the sum; such a state has a checkpoint soon,
-which verifies the same.
+Caveat: ascending keys may arrive faster than the pass reads. The pass then ends without checking the sum. Such a busy
+shard soon takes a checkpoint, which verifies the same.
 """
 
 from collections.abc import Callable
@@ -30,11 +31,14 @@ from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 STEP_RECORDS: Final = 200
 STEP_BYTES: Final = 512 << 10
-"""Of one `step`; either takes about half a millisecond."""
+"""The most bytes of records that one scrub step reads. This limit, like `STEP_RECORDS`, takes about 0.5 ms."""
 
 
 class LiveStateCheck:
-    """See the module. A table has one at a time."""
+    """One incremental pass that checks every record of a running replica for corruption.
+
+    Call `step` until `done` is true. A `KeyTable` supports one pass at a time.
+    """
 
     def __init__(self, table: KeyTable) -> None:
         self.done = False
@@ -43,9 +47,11 @@ class LiveStateCheck:
         table.scrub_cursor, table.scrub_sum = TABLE_DATA, 0
 
     def step(self, late: Callable[[], bool] = lambda: False) -> tuple[int, int]:
-        """Checks the next records, fewer once it is `late`; returns their number and bytes.
+        """Checks the next records, and returns how many it checked and their size in bytes.
 
-        Raises: `Corruption`, and what reading records raises.
+        It stops early when `late()` says that its time is up.
+
+        Raises: `Corruption` if a record is damaged, and any error of the storage engine.
         """
         table = self._table
         begin, end = table.scrub_cursor, b""
@@ -58,7 +64,7 @@ class LiveStateCheck:
             if count == STEP_RECORDS or size >= STEP_BYTES or (count and late()):
                 end = key
                 break
-            # A scan passes by the separators of the tree, and a lookup follows them.
+            # A scan ignores the B-tree's separator keys and a lookup follows them, so only a lookup finds damage there.
             if table.records.get(key) != record:
                 raise damaged_record_error(key, record, "is found by a scan only")
             count += 1
@@ -79,6 +85,7 @@ class LiveStateCheck:
         return count, size
 
     def _check_indexed(self, record_key: bytes, record: bytes) -> None:
+        """Raises `Corruption` if a record with a TTL disagrees with the completed expiry index."""
         index, expiry_ms = self._table.expiries, expiry_of(record)
         if expiry_ms and index.complete:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
@@ -87,6 +94,7 @@ class LiveStateCheck:
                 raise damaged_record_error(record_key, record, "disagrees with the expiry index")
 
     def _check_totals(self) -> None:
+        """Raises `Corruption` if the finished pass disagrees with the state hash or with the namespaces' key counts."""
         table = self._table
         if table.scrub_sum & HASH_MASK != table.hashes.total():
             raise Corruption("the records of the live state are intact, and some are not those that were written last")

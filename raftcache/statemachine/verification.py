@@ -1,9 +1,10 @@
-"""The scrub: everything that the records say about themselves, recomputed and compared.
+"""Full verification of a flushed state: it recomputes all checksums, counts and hashes, and compares them with the
+stored ones.
 
-Runs over closed checkpoint files, in a process of its own, and in tests over anything. It finds a flipped bit in any
-record (checksum), and a record that is missing, stale or too many (counts and hashes per slot). A few microseconds a record.
+It runs on closed checkpoint files in a separate process, and takes a few microseconds per record. It finds a flipped
+bit in any record, and records that are missing, stale or surplus.
 
-Rules of this file: a pure scan that never stops at the first finding; what it cannot read is a problem, not an exception.
+The scan never stops at the first finding. Whatever it cannot read is reported as a problem, not raised.
 """
 
 from dataclasses import dataclass, field
@@ -32,36 +33,44 @@ from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import StateHash
 
 PROBLEMS_MAX = 100
-"""A report of more is no easier to act on: the replica is rebuilt after the first."""
+"""The most problems in one verification report. More would not help, because the first already causes a rebuild."""
 
 
 @dataclass(slots=True)
 class VerificationReport:
-    """What a scrub found. `applied_index`, counts and hash are of the records as they *are*, 0 where unreadable."""
+    """The outcome of verifying a stored state: the problems found, and the actual index, counts and hash (0 if
+    unreadable).
+    """
 
     problems: list[str] = field(default_factory=list)
-    """Findings in words, at most `PROBLEMS_MAX`; empty = the records are what was written."""
+    """One message for each problem, at most `PROBLEMS_MAX`. An empty list means that the state is intact."""
     applied_index: int = 0
     record_count: int = 0
     state_hash: int = 0
     session_count: int = 0
     foreign_count: int = 0
-    """Keys in slots that the shard does not own. No problem: a split leaves them behind until they are swept."""
+    """The number of keys in slots that the shard does not own. They are no problem: a split leaves them until they are
+    cleaned up.
+    """
     slots: list[Slot] = field(default_factory=list)
-    """Slots whose count or hash is not what was stored, ascending."""
+    """The slots whose actual count or hash differs from the stored one, ascending."""
 
     @property
     def ok(self) -> bool:
         return not self.problems
 
     def add(self, problem: str) -> None:
-        """Note a problem, up to the limit."""
+        """Adds a problem to the report, unless it already has `PROBLEMS_MAX`."""
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(problem)
 
 
 def verify(records: Records) -> VerificationReport:
-    """Recompute and compare. Never raises for anything that the records contain."""
+    """Checks every record of a flushed state against its checksum and the stored counts and hashes, and returns a
+    report.
+
+    Damaged content is reported and never raised.
+    """
     found = VerificationReport()
     actual = StateHash()
     revision_max = 0
@@ -83,12 +92,15 @@ def verify(records: Records) -> VerificationReport:
     try:
         _compare(records, found, actual, revision_max)
     except (Corruption, UnsupportedVersion) as error:
-        # Of the rest nothing can be said; if the record at fault was named above, it is named twice.
+        # The remaining checks are impossible. The scan above may already have reported the same record.
         found.add(error.message)
     return found
 
 
 def _compare(records: Records, found: VerificationReport, actual: StateHash, revision_max: int) -> None:
+    """Compares the stored metadata with the hashes and highest revision that the scan found, and adds each mismatch to
+    `found`.
+    """
     state = AppliedState.load(records)
     found.applied_index = state.applied_index
     if not state.complete:

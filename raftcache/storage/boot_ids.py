@@ -1,17 +1,20 @@
-"""The lives of a data directory: a random number for each start. By them other nodes tell the directory from a copy of it.
+"""Boot ids: a random number for each start of a node, by which peers tell its data directory from a stale copy.
 
-    lives.json      of every life its number, and how far its log and its votes were durable when it ended
+    boots.json      each boot id, and how far the WAL and the hard state were durable when that run ended
 
-A node tells its peers in which life it is, and ahead of its Raft messages how far its disk is. Each peer remembers the last it
-heard, and says so when they meet again. Whoever finds that he has not lived that life, or that it ended earlier on his disk,
-runs on a copy: what happened since, he forgot, and others may rely on it.
+A node tells its peers its boot id, and ahead of its Raft messages how far its disk is. Each peer remembers the last
+report, and repeats it when they connect again. A node that does not know that boot id, or whose run ended earlier on
+its own disk, runs on a stale copy. It has forgotten votes or acknowledgements on which others may rely.
 
 Rules of this file:
-- a life is durable before anybody hears of it, and its predecessor's end before the log goes on: a copy could catch up;
-- a directory that was found to be a copy says so for ever, or it would come in when its original is away for a moment;
-- what ran in a realm stays there: a copy that was staging has a log and acquaintances of its own, and would overrule the original.
+- A boot id is durable before any peer hears of it. The end of the previous run is durable before the WAL grows, or a
+  copy could catch up.
+- A directory that was found to be a copy is marked for ever. Otherwise it could join while the original is briefly
+  down.
+- A directory that has run in a realm stays in it. A staging copy has its own log and peers, and would overrule the
+  original.
 
-Caveats: a copy that is as far as its original passes, and may: it has forgotten nothing.
+Caveat: a copy that is as far as its original is not detected. That is safe, because it has forgotten nothing.
 """
 
 import secrets
@@ -27,38 +30,49 @@ from raftcache.storage.fs.small_files import SmallFiles
 BOOT_IDS = "lives.json"
 BOOT_IDS_VERSION = 1
 BOOT_IDS_MAX = 50_000
-"""About 2 MB. A crash loop of a second needs a day for them: a disk that is full over a weekend, or a port that is taken."""
+"""The most boot ids that are remembered, about 2 MB. A node that crashes every second needs half a day to fill them."""
 
 DISOWNED_MAX = 1_000
-"""Of a copy that somebody let run in production, each restart may bring one."""
+"""The most boot ids of copies that are remembered. A copy that runs in production may add one with each restart."""
 
 DiskProgress = tuple[int, int, int]
-"""A life as others know it: its number, how far the log was durable, how many saves of the votes were."""
+"""How far a node's disk is known to be: its boot id, its durable WAL position, and its number of hard-state saves."""
 
 
 def new_boot_id() -> int:
-    """A number that no copy will draw again."""
+    """Returns a random nonzero boot id, which no copy of the data directory will draw again."""
     return secrets.randbits(62) + 1
 
 
 class BootHistory:
-    """See the module."""
+    """The boot ids of all runs of a node on one data directory, with the disk position at which each run ended.
+
+    The node compares them with what its peers remember, to find out whether the directory is a stale copy.
+    """
 
     def __init__(self, disk: Disk, directory: str, draw: Callable[[], int] = new_boot_id, realm: str = "") -> None:
-        """Raises: `IdentityMismatch` where the directory is known to be a copy, or from another realm, `Corruption`, OSError."""
+        """Loads the boot history of `directory`. `draw` generates new boot ids.
+
+        Raises: `IdentityMismatch` if the directory is a known stale copy or from another realm; `Corruption`;
+        `OSError`.
+        """
         self.boot_id = 0
-        """Of the present life; 0 until it begins."""
+        """The boot id of the current run, or 0 until `begin` is called."""
         self.files = SmallFiles(disk)
-        """Of the whole data directory, in which the lives are read first."""
+        """The small files of the whole data directory. They are created here because the boot history is read first."""
         self._directory = directory
         self._draw = draw
         self._realm = realm
         self._ended: dict[int, tuple[int, int]] = {}
-        """In order, and where each life ended: (log, votes)."""
+        """The WAL position and the number of hard-state saves at which each earlier run ended, by boot id and oldest
+        first.
+        """
         self._last = 0
-        """The life that ran last, whose end is still to be found."""
+        """The boot id of the most recent run, whose end only the next WAL recovery can determine."""
         self.disowned: dict[int, None] = {}
-        """Lives of copies of this directory, in order: whoever met one of them proves nothing against this one."""
+        """The boot ids of copies of this directory, oldest first. A peer that reports one of them proves nothing
+        against this directory.
+        """
         intact, self.damaged = read_mirrored(disk, f"{directory}/{BOOT_IDS}")
         self._saves: int = max((facts["saves"] for facts in intact), default=0)
         facts = _newest(intact)
@@ -77,11 +91,16 @@ class BootHistory:
         self.disowned = dict.fromkeys(facts["disowned"])
 
     def begin(self, log: int, votes: int) -> None:
-        """A new life, durable on return. The last one ended at `log` and `votes`, as recovery found them. Raises: OSError."""
+        """Draws and durably stores the boot id of this run.
+
+        It also records that the previous run ended at the WAL position `log`, after `votes` hard-state saves. Raises:
+        `OSError`.
+        """
         if self._last:
             self._ended[self._last] = (log, votes)
         while len(self._ended) > BOOT_IDS_MAX:
-            # Of the older half the shortest: one of a crash loop, and not the life before it, which all others remember.
+            # Drop the shortest run of the older half. That is one of a crash loop, not the run before it, which peers
+            # remember.
             ends = [saves for _, saves in self._ended.values()]
             lengths = dict(zip(self._ended, map(sub, ends, [0, *ends]), strict=True))
             del self._ended[min(islice(lengths, BOOT_IDS_MAX // 2), key=lengths.__getitem__)]
@@ -89,7 +108,9 @@ class BootHistory:
         self._save()
 
     def has_reached(self, met: DiskProgress) -> bool:
-        """Whether this directory has been where a peer met it."""
+        """Returns whether this data directory has the boot id and disk position that a peer last saw. If not, it is a
+        stale copy.
+        """
         number, log, votes = met
         if number == self.boot_id:
             return True
@@ -97,14 +118,18 @@ class BootHistory:
         return end is not None and log <= end[0] and votes <= end[1]
 
     def disown(self, boot_id: int) -> None:
-        """A copy lived this life, and not the node. Raises: OSError."""
+        """Durably records that this boot id belongs to a copy of the directory, and not to this node. Raises:
+        `OSError`.
+        """
         self.disowned[boot_id] = None
         while len(self.disowned) > DISOWNED_MAX:
             del self.disowned[next(iter(self.disowned))]
         self._save()
 
     def mark_stale(self, reason: str) -> None:
-        """The directory has forgotten promises: no process runs under its identity any more. Raises: OSError."""
+        """Durably marks the data directory as a stale copy, so that no node ever starts under its identity again.
+        Raises: `OSError`.
+        """
         self._save(copy=reason)
 
     def _save(self, copy: str = "") -> None:
@@ -123,7 +148,10 @@ class BootHistory:
 
 
 def read_boot_history(disk: Disk, directory: str) -> Facts:
-    """What `BootHistory` saved last; empty if nothing. Only reads. Raises: `Corruption`, OSError."""
+    """Returns the content of the directory's boot history file without changing it, or an empty dict if there is none.
+
+    Raises: `Corruption`, `OSError`.
+    """
     return _newest(read_mirrored(disk, f"{directory}/{BOOT_IDS}")[0])
 
 

@@ -1,27 +1,28 @@
-"""The node's directory: who may use it, who it is, and what lies where in it.
+"""A node's data directory: its lock, its identity, and the files in it.
 
-    lock                held exclusively while a node runs; holds its process id
-    identity.json       cluster, node, incarnation; generated here, never configured
-    lives.json          by which others tell this directory from a copy of it (`boot_ids.py`)
-    addresses.json      last known addresses of other nodes, which are hints, and the life in which each was met
-    peer-progress       how far the disks of other nodes were in those lives (`peer_progress.py`)
-    log/                write-ahead log, hard state, tombstones of removed replicas (`wal.py`)
-    replicas/<id>/      live state and checkpoints of one replica (`state.py`)
-    events.log          what has happened, for operators; nothing depends on it (`server/journal_file.py`)
-    *.mirror            second copies of identity and lives (`mirrored.py`)
-    nodes/<n>/          the data directories of the host's other nodes (`config/processes.py`)
-    set-aside/          all of the above, of an earlier node that had forgotten promises (`quarantine.py`)
+    lock                held exclusively while the node runs; contains its process id
+    identity.json       cluster id, node id and incarnation; generated here, never configured
+    boots.json          the boot ids by which peers tell this directory from a stale copy (`boot_ids.py`)
+    addresses.json      the last known address and boot id of each other node
+    peer-progress       how far the disks of other nodes are known to be (`peer_progress.py`)
+    log/                the write-ahead log, hard state, and tombstones of removed replicas (`wal/`)
+    replicas/<id>/      the live state and checkpoints of one replica (`state/`)
+    events.log          the node's events, for operators; nothing depends on it
+    *.mirror            second copies of the identity and the boot ids (`fs/mirrored.py`)
+    nodes/<n>/          the data directories of the host's other nodes
+    quarantine/         all of the above, from before the node had to start over (`quarantine.py`)
 
 Rules of this file:
-- the node id is drawn when the directory gets its identity. An empty directory is therefore always a *new* node, even
-  in the place of an old one: a node that lost its disk must not vote under the old name (it forgot its promises);
-- the incarnation grows by one at each start and is durable before anything else happens: peers can tell an old
-  connection from a new one;
-- a directory that has forgotten promises *starts over*: its files are set aside, and it is empty again;
-- a directory with files in it and no identity is somebody else's, and is refused untouched.
+- The node id is drawn at random when the directory gets its identity. So an empty directory is always a *new* node. A
+  node that lost its disk has forgotten its votes and acknowledgements, and must not vote under its old id.
+- The incarnation rises by one at each start, and is durable before anything else happens. Peers use it to tell an old
+  connection from a new one.
+- A directory that may have forgotten votes or acknowledgements *starts over*: its files move to quarantine, and it is
+  empty again.
+- A directory that has files but no identity belongs to another program, and is refused untouched.
 
-Caveat: whoever copies a whole directory and starts both has two nodes with one identity. The lock is per file, so it
-cannot see that; peers do (`boot_ids.py`).
+Caveat: starting both a directory and a copy of it gives two nodes one identity. The lock cannot detect that, but peers
+do (`boot_ids.py`).
 """
 
 import errno
@@ -76,39 +77,45 @@ Until release 1.0.0 no code reads an older format: such a directory is refused, 
 PID_BYTES_MAX = 32
 
 _HARMLESS = frozenset({LOCK, NODES_DIRECTORY, IDENTITY + ".tmp", "lost+found"})
-"""What may lie in a directory that has no identity yet: our own first steps, and a file system's root."""
+"""The names that a directory without an identity may contain: leftovers of an interrupted first start, and
+`lost+found`.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class DataDirectoryIdentity:
-    """Who this directory is."""
+    """The content of `identity.json`: which node and cluster a data directory belongs to, and how often it was
+    started.
+    """
 
     node: NodeId
     cluster: ClusterId
-    """`NO_CLUSTER` until `init` or an invitation."""
+    """The id of the node's cluster, or `NO_CLUSTER` until the node founds or joins one."""
     incarnation: int
-    """1 at the first start."""
+    """The number of starts on this directory, counting from 1."""
     log_created: bool
-    """The log has existed: an empty `log/` is a loss from now on, not a beginning."""
+    """Whether the write-ahead log was ever created. If so, an empty `log/` means that data was lost."""
     feature_level: int = BASE
     """The lowest feature level that a release must know to start on this data directory."""
 
 
 class DataDirectory:
-    """An open, locked data directory."""
+    """A node's open and exclusively locked data directory. It gives access to the identity, the WAL and the address
+    book.
+    """
 
     def __init__(
         self, disk: Disk, path: str, lock: DiskFile, identity: DataDirectoryIdentity, boot_ids: BootHistory
     ) -> None:
-        """Use `DataDirectory.open`."""
+        """Stores the parts of an opened directory. Callers use `DataDirectory.open` instead."""
         self.path = path
         self.identity = identity
         self.boot_ids = boot_ids
         self.files = boot_ids.files
         self.quarantine_reason = ""
-        """Why this start has set the directory's files aside; empty if it has not."""
+        """Why this start moved the directory's old files to quarantine, or empty if it did not."""
         self.damaged: list[str] = []
-        """Small files that were damaged at this start, which did without them."""
+        """The paths of the small files that this start found damaged and could do without."""
         self._disk = disk
         self._lock = lock
 
@@ -123,17 +130,18 @@ class DataDirectory:
         realm: str = "",
         start_over: bool = False,
     ) -> "DataDirectory":
-        """Lock the directory (created if its parent exists), find or draw its identity, and count the start.
+        """Locks the data directory at `path`, loads or creates its identity, and increments its incarnation.
 
-        `new_node_id` draws a random 63-bit number, not 0; it is called only where there is no identity yet.
-        With `start_over`, a directory that has forgotten promises becomes a new node instead of being refused.
+        The directory is created if its parent exists. `new_node_id` returns a random nonzero 63-bit id, and is called
+        only if there is no identity yet. With `start_over`, a stale copy or a directory with a lost identity is
+        quarantined and becomes a new node, instead of being refused.
 
         Raises:
-            DataDirectoryInUse: another process holds the lock; the message has its pid.
-            ConfigError: not a raftcache directory, no such directory, or no permission.
-            IdentityMismatch: the directory is known to be a copy of another, or has run in another realm.
-            Corruption, UnsupportedVersion: the identity is damaged, or another release's.
-            StorageFull: no space even for the identity.
+            DataDirectoryInUse: another process holds the lock. The message has its process id.
+            ConfigError: the path is not a raftcache data directory, has no parent, or is not writable.
+            IdentityMismatch: the directory is a known stale copy, or has run in another realm.
+            Corruption, UnsupportedVersion: the identity is damaged, or from another release.
+            StorageFull: there is no space even for the identity.
         """
         try:
             make_directory(disk, path)
@@ -155,10 +163,9 @@ class DataDirectory:
         return data
 
     def set_cluster(self, cluster: ClusterId) -> None:
-        """The node belongs to `cluster` from now on, durably; where its log exists already, that is remembered as well.
+        """Durably records that the node belongs to `cluster`, and whether its write-ahead log exists already.
 
-        Raises:
-            IdentityMismatch: it belongs to another one already. That never changes; use an empty directory.
+        Raises: `IdentityMismatch` if it belongs to another cluster. A data directory never changes its cluster.
         """
         assert cluster != NO_CLUSTER, "a cluster id is never 0"
         if self.identity.cluster == cluster:
@@ -173,12 +180,18 @@ class DataDirectory:
         self._change_identity(replace(self.identity, cluster=cluster, log_created=log_created))
 
     def require_level(self, level: int) -> None:
-        """From now on, durably, no release that does not know this feature level starts on the directory. Raises: `StorageFull`."""
+        """Durably records that only releases which know the feature `level` may start on this directory. Raises:
+        `StorageFull`.
+        """
         if level > self.identity.feature_level:
             self._change_identity(replace(self.identity, feature_level=level))
 
     def open_log(self, config: WalConfig, *, fatal: Callable[[str], NoReturn] = exit_process) -> Wal:
-        """The write-ahead log, recovered. Once it has been created, an empty one is refused. Raises: see `Wal.open`."""
+        """Recovers and returns the node's write-ahead log, or creates it at the first start. It also draws the new boot
+        id.
+
+        Raises: `Corruption` if the log was lost or is beyond repair, and the other errors of `Wal.open`.
+        """
         identity = self.identity
         wal = Wal.open(
             self._disk,
@@ -204,11 +217,15 @@ class DataDirectory:
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
     def replica_directory(self, replica: ReplicaId) -> str:
-        """Where the replica's state lives. `StateStore.open` creates it."""
+        """Returns the path of the directory with a replica's live state and checkpoints. `StateStore.open` creates
+        it.
+        """
         return f"{self.path}/{REPLICAS}/{replica}"
 
     def delete_replica_directories(self, removed: Iterable[ReplicaId]) -> list[ReplicaId]:
-        """Delete what a crash left of removed replicas (`Wal.removed` has their tombstones). Returns those found."""
+        """Deletes the directories that a crash left behind of the `removed` replicas, and returns the replicas that had
+        one.
+        """
         present = set(self._disk.listdir(f"{self.path}/{REPLICAS}"))
         found = sorted(replica for replica in removed if str(replica) in present)
         for replica in found:
@@ -218,17 +235,23 @@ class DataDirectory:
     # --- Addresses ----------------------------------------------------------------------------------------------------
 
     def addresses(self) -> dict[NodeId, str]:
-        """Where other nodes were last heard of. Hints: a damaged book is an empty one."""
+        """Returns the last known peer address of each other node. They are only hints, so a damaged file gives an empty
+        dict.
+        """
         return {node: str(address) for node, address in self._address_book_section("addresses").items()}
 
     def incarnations(self) -> dict[NodeId, int]:
-        """The newest life in which each other node was met: an older one is a copy that was restored. Hints, too."""
+        """Returns the highest incarnation (start count) seen of each other node. A node with a lower one runs on a
+        restored copy.
+        """
         return {
             node: life for node, life in self._address_book_section("incarnations").items() if isinstance(life, int)
         }
 
     def peer_progress(self) -> dict[NodeId, DiskProgress]:
-        """The last life in which each other node was met, and how far it said that its disk was."""
+        """Returns the last boot id and durable disk position that each other node reported, as saved in the address
+        book.
+        """
         return {
             node: (met[0], met[1], met[2])
             for node, met in self._address_book_section("lives").items()
@@ -242,6 +265,7 @@ class DataDirectory:
         return PeerProgressFile(self._disk, self.path)
 
     def _address_book_section(self, part: str) -> dict[NodeId, object]:
+        """Returns one section of the address book by node id. A missing or damaged file gives an empty dict."""
         path = f"{self.path}/{ADDRESSES}"
         try:
             book = read_address_book(self._disk, path)
@@ -257,7 +281,10 @@ class DataDirectory:
         incarnations: Mapping[NodeId, int] | None = None,
         met: Mapping[NodeId, DiskProgress] | None = None,
     ) -> bool:
-        """Remember all for the next start. False where the disk did not take them."""
+        """Durably replaces the address book with the other nodes' addresses, incarnations and disk progress.
+
+        Returns False if the write failed.
+        """
         book = {
             "version": 1,
             "addresses": {str(node): address for node, address in sorted(addresses.items())},
@@ -271,12 +298,14 @@ class DataDirectory:
         return True
 
     def close(self) -> None:
-        """Release the lock."""
+        """Releases the directory's lock."""
         self._lock.close()
 
 
 def read_address_book(disk: Disk, path: str) -> Facts:
-    """The address book in this file. Raises: `ValueError` and `Corruption` for damage, OSError."""
+    """Reads and verifies the address book at `path`. Raises: `ValueError` or `Corruption` if it is damaged;
+    `OSError`.
+    """
     facts = unseal(read_file(disk, path))
     if "addresses" not in facts:
         raise ValueError("it has the content of another file")
@@ -284,7 +313,10 @@ def read_address_book(disk: Disk, path: str) -> Facts:
 
 
 def lock_host(disk: Disk, path: str, process_id: int) -> DiskFile:
-    """Makes room for several nodes, and keeps other supervisors out until the file is closed. Raises: as `DataDirectory.open`."""
+    """Creates and locks `nodes/` in the data directory `path`, for a supervisor that runs several nodes on this host.
+
+    Returns the lock file, and closing it releases the lock. Raises: `DataDirectoryInUse`, `ConfigError`, `StorageFull`.
+    """
     try:
         make_directory(disk, path)
         if not _had_identity(disk, path) and not disk.exists(f"{path}/{NODES_DIRECTORY}"):
@@ -305,13 +337,15 @@ def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
             f"{path} is in use by the process with id {holder}; two nodes cannot share a data directory",
             metadata={"process_id": holder},
         )
-    # A hint for people, not synced; padded so that no digit of an earlier, longer id stays.
+    # The process id is only a hint and is not synced. The padding overwrites an earlier, longer id.
     lock.pwrite(f"{process_id}\n".encode().ljust(PID_BYTES_MAX), 0)
     return lock
 
 
 def _maybe_quarantine(disk: Disk, path: str) -> str:
-    """Sets the files aside if nobody may run under their identity any more. Returns why; empty if all is well."""
+    """Moves the node's files to quarantine if its identity must not be used again. Returns the reason, or an empty
+    string.
+    """
     quarantine.sweep(disk, path)
     reason = ""
     try:
@@ -331,6 +365,7 @@ def _maybe_quarantine(disk: Disk, path: str) -> str:
 
 
 def _had_identity(disk: Disk, path: str) -> bool:
+    """Returns whether any file shows that a node has run on this directory."""
     own = [f"{path}/{name}" for name in (IDENTITY, IDENTITY + MIRROR, BOOT_IDS + MIRROR)]
     return any(map(disk.exists, [*own, *hard_state_paths(f"{path}/{LOG}")]))
 
@@ -346,6 +381,7 @@ def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> 
 
 
 def _require_unused(disk: Disk, path: str) -> None:
+    """Raises `ConfigError` if a directory without an identity contains files that may belong to something else."""
     foreign = [name for name in disk.listdir(path) if name not in _HARMLESS]
     if foreign and (quarantine.QUARANTINE not in foreign or REPLICAS in foreign):
         names = ", ".join(foreign[:5]) + (", ..." if len(foreign) > 5 else "")
@@ -373,7 +409,10 @@ def _save_identity(files: SmallFiles, path: str, identity: DataDirectoryIdentity
 
 
 def read_identity(disk: Disk, path: str) -> DataDirectoryIdentity:
-    """Who the directory at `path` is. Only reads. Raises: `Corruption`, `UnsupportedVersion`, OSError."""
+    """Returns the identity of the data directory at `path`, without changing anything.
+
+    Raises: `Corruption`, `UnsupportedVersion`, `OSError`.
+    """
     intact, _ = read_mirrored(disk, f"{path}/{IDENTITY}")
     if not intact:
         raise Corruption(f"{path} has no {IDENTITY}: its identity was lost", metadata={"file": f"{path}/{IDENTITY}"})
@@ -420,6 +459,7 @@ def _check_data_format(path: str, found: int) -> None:
 
 
 def _startup_error(path: str, error: OSError) -> ConfigError | StorageFull:
+    """Translates an `OSError` on the data directory into an error that tells the operator what is wrong."""
     if error.errno == errno.ENOSPC:
         return StorageFull(f"{path}: the disk is full; free some space and start again")
     match error:

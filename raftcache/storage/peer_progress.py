@@ -1,15 +1,15 @@
-"""Stores how far the logs and votes of other nodes are known to be durable, in a file that is cheap enough to write for
-every acknowledgement.
+"""Stores how far the disks of other nodes are known to be, in a file that is cheap enough to write for every
+acknowledgement.
 
-A node that counts a peer's acknowledgement must remember it over its own restart. Otherwise it would let in an older copy of the
-peer's data directory, which has forgotten what it acknowledged (`boot_ids.py`).
+A node that counts a peer's acknowledgement must remember it across its own restart. Otherwise it would admit a stale
+copy of the peer's data directory, which has forgotten what it acknowledged (`boot_ids.py`).
 
-The file has one record of 64 bytes for each node: its id, its life, how far its log and its votes were durable, and a CRC32C.
-A record is overwritten in place and lies within one sector. It survives the end of the process once `write` has returned, and
-a power cut once `sync` has returned.
+The file has one 64-byte record for each node: its id, its boot id, its durable WAL position, its number of hard-state
+saves, and a CRC32C. A record lies within one sector and is overwritten in place. It survives a process crash once
+`write` has returned, and a power cut once `sync` has returned.
 
-Nothing here raises an error. An old record is still true, and a damaged or missing one is ignored: both only make this node
-know less, so it never accuses a healthy peer.
+Nothing here raises an error. An old record is still true, and a damaged or missing one is ignored. Both only make this
+node know less, so it never accuses a healthy peer.
 """
 
 import struct
@@ -23,7 +23,7 @@ from raftcache.storage.fs.disk import Disk, DiskFile
 
 PEER_PROGRESS = "peer-progress"
 
-_FIELDS = struct.Struct("<QQQQ28x")  # node, life, log position, saves of the votes
+_FIELDS = struct.Struct("<QQQQ28x")  # node, boot id, WAL position, hard-state saves
 _CRC = struct.Struct("<I")
 _RECORD_BYTES = _FIELDS.size + _CRC.size
 
@@ -36,7 +36,7 @@ class PeerProgressFile:
 
     def __init__(self, disk: Disk, directory: str) -> None:
         self.found: dict[NodeId, DiskProgress] = {}
-        """The sound records that the file held when it was opened."""
+        """The intact records that the file held when it was opened, by node."""
         self._disk = disk
         self._path = f"{directory}/{PEER_PROGRESS}"
         self._offsets: dict[NodeId, int] = {}
@@ -52,7 +52,7 @@ class PeerProgressFile:
                 self.found[node], self._offsets[node] = (boot_id, log, votes), offset
 
     def write(self, node: NodeId, progress: DiskProgress) -> None:
-        """Writes the node's record to the page cache."""
+        """Writes a peer's boot id and durable disk position to the page cache. `sync` makes them durable."""
         if self._file is None:
             return
         if node not in self._offsets:

@@ -1,10 +1,10 @@
-"""What a data directory held before it started over as a new node. It may be the last copy of some data, so it is kept.
+"""The quarantine: the files that a data directory held before it started over as a new node.
 
-In the data directory:
+They are kept because they may be the last copy of some data. In the data directory:
 
-    set-aside/<n>/          a whole data directory, as `raftcache recover` and `raftcache verify` read it
-    set-aside/arriving/     the same, while its files are moved there; the next start finishes the move
-    set-aside/leaving/      being deleted
+    quarantine/<n>/          a whole old data directory, which `raftcache recover` and `raftcache verify` can read
+    quarantine/arriving/     one whose files are still being moved; the next start finishes the move
+    quarantine/leaving/      one that is being deleted
 """
 
 import errno
@@ -27,16 +27,22 @@ _OWN = (
     "log",
     "replicas",
 )
-"""What belongs to the node's identity, with mirrors and drafts. Whatever else an operator keeps there stays."""
+"""The files that belong to the node's identity, and move to quarantine with their mirrors and temporary files. All
+others stay.
+"""
 
 
 def is_interrupted(disk: Disk, directory: str) -> bool:
-    """Whether `quarantine` has begun and not ended."""
+    """Returns whether a move of the node's files to quarantine was begun and not finished."""
     return disk.exists(f"{directory}/{QUARANTINE}/{_ARRIVING}")
 
 
 def quarantine(disk: Disk, directory: str) -> None:
-    """Moves the node's files out of the way, durably. Raises: OSError."""
+    """Durably moves the node's files into a new numbered folder under `quarantine/`, so that it can start with a new
+    identity.
+
+    Raises: `OSError`. If a mount point prevents the move, all files stay where they were.
+    """
     parent = f"{directory}/{QUARANTINE}"
     arriving = f"{parent}/{_ARRIVING}"
     make_durable_directory(disk, parent)
@@ -73,13 +79,16 @@ def _move_back(disk: Disk, directory: str) -> None:
 
 
 def list_quarantined(disk: Disk, directory: str) -> list[str]:
-    """The paths of all that was set aside."""
+    """Returns the paths of the quarantined old data directories within `directory`."""
     parent = f"{directory}/{QUARANTINE}"
     return [f"{parent}/{name}" for name in disk.listdir(parent) if name.isdecimal()] if disk.exists(parent) else []
 
 
 def discard(disk: Disk, path: str) -> None:
-    """Deletes one of `list_quarantined`. It is renamed first, so that nobody takes half of it for data. Raises: OSError."""
+    """Deletes the quarantined data directory at `path`. It is renamed first, so that a half-deleted one is never read.
+
+    Raises: `OSError`.
+    """
     parent = parent_of(path)
     disk.rename(path, f"{parent}/{_LEAVING}")
     disk.fsync_directory(parent)
@@ -87,7 +96,7 @@ def discard(disk: Disk, path: str) -> None:
 
 
 def sweep(disk: Disk, directory: str) -> None:
-    """Finishes a `discard`. Raises: OSError."""
+    """Finishes deleting a quarantined data directory, if a deletion was begun. Raises: `OSError`."""
     if disk.exists(leaving := f"{directory}/{QUARANTINE}/{_LEAVING}"):
         # `remove_tree` would follow a symbolic link to another volume, where the new node may keep its log by now.
         for name in disk.listdir(leaving):

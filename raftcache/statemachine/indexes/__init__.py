@@ -1,1 +1,14 @@
-"""The in-memory and stored indexes over a shard's keys."""
+"""In-memory structures over a shard's records. None of them is replicated, and each can be rebuilt.
+
+- `memtable`: buffers recent writes in front of the stored records.
+- `fingerprints`: 16 bits of every key, which detect keys that a damaged B-tree hides.
+- `expiry`: the keys with a TTL, soonest first, from which the leader picks expired keys to remove.
+- `eviction_policy`: the LRU and W-TinyLFU orders, from which the leader picks keys to evict.
+- `key_queues`: the linked lists under the eviction policies.
+- `sketch`: the count-min sketch of W-TinyLFU.
+- `slot_index`: the keys in slot order, for the numeric cursors of Redis' SCAN.
+
+The eviction order is no part of the replicated state. Writes reach it through the log, and reads through messages
+between replicas that may be lost. Redis samples keys instead, which needs the time of the last use in each record; here
+that would turn every read into a write.
+"""

@@ -1,15 +1,17 @@
-"""The keys of a namespace in the order in which to evict them: `EvictionPolicy` is LRU, `TinyLfuPolicy` is W-TinyLFU.
+"""The eviction policies, which order a namespace's keys: `EvictionPolicy` is LRU, and `TinyLfuPolicy` is W-TinyLFU.
 
-A ranking lives in memory, on every replica. It tells the leader what to propose and decides no state, so replicas may differ in it.
+A policy lives in memory on every replica. It tells the leader which keys to propose for eviction and decides no state,
+so replicas may differ in it.
 
     victims ◄── found in the records, by age ◄── copied from a replica ◄── USED ◄── PROTECTED
                                                                             ▲
-                                                               new keys ► WINDOW           (the last two: W-TinyLFU only)
+                                                               new keys ► WINDOW     (the last two: W-TinyLFU only)
 
 Rules of this file:
-- asking for victims changes nothing. A key leaves when the log removes it, so a follower's ranking goes the same way as the
-  leader's, and a proposal that is lost leaves no trace;
-- keys that are older than the ranking are added later, and stand before all that it has seen in use.
+- Asking for victims changes nothing. A key leaves the policy when the log removes it. So a follower's order tracks the
+  leader's, and a lost proposal leaves no trace.
+- Keys that existed before the policy was created are *backfilled* later. They are evicted before all keys that the
+  policy has seen in use.
 """
 
 from math import log2
@@ -20,85 +22,104 @@ from raftcache.statemachine.indexes.sketch import COUNT_MAX, CountMinSketch
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
-"""Queues for keys of which only the last write is known. The ages in one queue differ by a fifth."""
+"""The number of queues for backfilled keys of which only the last write is known. The ages within one queue differ by a
+fifth.
+"""
 COPIED: Final = AGES
 USED: Final = AGES + 1
 PROTECTED: Final = AGES + 2
 WINDOW: Final = AGES + 3
 
 WINDOW_PERCENT: Final = 1
+"""The size of W-TinyLFU's admission window as a percentage of the capacity, as in the paper."""
 PROTECTED_PERCENT: Final = 80
-"""Of the capacity, and of the rest of it; from the paper."""
+"""The size of W-TinyLFU's protected queue as a percentage of the capacity outside the window, as in the paper."""
 SKETCH_AHEAD: Final = 8
-"""The sketch is made for at most so many times the keys that there are: a generous limit costs no memory."""
+"""The sketch is sized for at most this many times the current number of keys, so a generous quota costs no memory."""
 CAPACITY_MAX: Final = 1 << 32
-"""`KeyQueues` has no more places."""
+"""The most keys that a policy can track, because `KeyQueues` has 32-bit handles."""
 _IS_PROTECTED: Final = COUNT_MAX + 1
 
 
 class EvictionPolicy:
-    """Least recently used first."""
+    """The order in which to evict the keys of one namespace. This base class evicts the least recently used key first
+    (LRU).
+    """
 
     def __init__(self) -> None:
         self.queues = KeyQueues(WINDOW + 1)
         self.complete = False
-        """Whether it has every key that may be evicted."""
+        """Whether the backfill has finished, so that the policy tracks every key that may be evicted."""
         self.backfilled = 0
-        """Older keys that were added. Until it is complete, the leader uses them up by choosing victims."""
+        """How many older keys were backfilled. Until the policy is complete, the leader lowers it by the victims that
+        it chooses.
+        """
 
     def resize(self, capacity: int, *, held: int) -> None:
-        """So many keys fit into the namespace, and so many are there."""
+        """Tells the policy that `capacity` keys fit into the namespace, and that it now holds `held` keys. LRU ignores
+        this.
+        """
 
     def on_write(self, key: bytes) -> None:
-        """The key is used, and may be new."""
+        """Records a use of `key`, and starts to track the key if it is new."""
         if not self.on_read(key):
             self.queues.add(key, USED)
 
     def on_read(self, key: bytes) -> bool:
-        """The key is used. Returns False, and does nothing, if it is not ranked."""
+        """Records a use of `key` if the policy tracks it, and returns whether it does."""
         place = self.queues.handle_of(key)
         if place != NO_HANDLE:
             self.queues.move(place, USED)
         return place != NO_HANDLE
 
     def discard(self, key: bytes) -> None:
-        """The key is gone, or must not be evicted."""
+        """Stops tracking a key that was removed, or that must not be evicted."""
         self.queues.discard(key)
 
     def victims(self, most: int) -> list[bytes]:
-        """The next keys to evict, in order; fewer than `most` only if there are no others."""
+        """Returns the next `most` keys to evict, in order, or all keys if there are fewer. It does not remove them."""
         return self.queues.first(most, lo=0, hi=WINDOW)
 
-    # --- Keys that are older than the ranking -------------------------------------------------------------------------
+    # --- Backfill -----------------------------------------------------------------------------------------------------
 
     def add_found(self, key: bytes, age: int) -> None:
-        """Adds a key that was last written `age` revisions before the ranking began."""
+        """Backfills a stored key that was last written `age` revisions before this policy was created. Older keys are
+        evicted first.
+        """
         self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 
     def score(self, key: bytes) -> int:
-        """What is known of a ranked key beside its position, in one byte."""
+        """Returns one byte with a tracked key's frequency data, for copying the order to another replica. For LRU it is
+        0.
+        """
         return 0
 
     def add_copied(self, key: bytes, score: int) -> None:
-        """Adds the next key of another replica's ranking."""
+        """Backfills the next key of another replica's eviction order, with the one-byte score that this replica sent
+        for it.
+        """
         self._backfill(key, COPIED)
 
     def _backfill(self, key: bytes, queue: int) -> None:
+        """Adds `key` to `queue` as a backfilled key, unless the policy tracks it already."""
         if self.queues.handle_of(key) == NO_HANDLE:
             self.queues.add(key, queue)
             self.backfilled += 1
 
 
 class TinyLfuPolicy(EvictionPolicy):
-    """W-TinyLFU (see `sketch.py`, section 4 of the paper). New keys pass through a small window. To stay, a key must be more
-    frequent than the one that would go in its place. Keys that are used again after that are protected."""
+    """The W-TinyLFU eviction policy, which keeps the most frequently used keys (Einziger et al. 2017, section 4).
+
+    New keys pass through a small window. To stay, a key must be more frequent than the one that would be evicted
+    instead. Keys that are used again after that are protected.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._frequencies = CountMinSketch()
         self._window_max = 1
         self._main_max = 0
-        """Of all queues but the window."""
+        """The most keys in all queues together, without the window."""
 
     def resize(self, capacity: int, *, held: int) -> None:
         leased = max(0, held - self.queues.count) if self.complete else 0
@@ -127,7 +148,10 @@ class TinyLfuPolicy(EvictionPolicy):
         self._balance()
 
     def _balance(self) -> None:
-        """One step towards the queues' proper lengths. A key that has won against a victim leaves the window when that is gone."""
+        """Moves at most one key out of the window and one out of the protected queue, if they are too long.
+
+        A key that won against a victim leaves the window once that victim is removed.
+        """
         queues = self.queues
         waiting = queues.lengths[WINDOW]
         if waiting > self._window_max and queues.count - waiting < self._main_max:

@@ -1,8 +1,8 @@
-"""The keys of a shard that expire, soonest first. It tells the leader what to remove, and decides nothing.
+"""The expiry index: a shard's keys with a TTL, soonest first. It tells the leader what to remove, and decides no state.
 
-The index lives in memory only, on every replica: about 65 bytes and the key for each key with a TTL. On disk it would cost each
-put two more records. After a state is loaded it is collected from the records, a few at a time (`extend`). Until then expired keys
-are hidden like any others, and removed later.
+The index lives in memory on every replica, and takes about 65 bytes plus the key for each key with a TTL. On disk it
+would cost each put two more records. After a state is loaded, `ExpiryIndex.extend` rebuilds it from the records, a few
+at a time. Until then expired keys are hidden as usual, and removed later.
 """
 
 from bisect import bisect_left, bisect_right
@@ -14,33 +14,41 @@ from raftcache.statemachine.model.records import Records
 
 SCORE_BYTES: Final = 8
 BLOCK_ITEMS_MAX: Final = 512
-"""An insertion moves half as many pointers: 50 ns."""
+"""The most items in one block of a `ScoredKeySet`. An insertion moves half as many pointers, which takes 50 ns."""
 EXTEND_RECORDS: Final = 512
 EXTEND_BYTES: Final = 2 << 20
-"""Of one `extend`; either takes about a millisecond."""
+"""The most bytes of records that one `ExpiryIndex.extend` reads. This limit, like `EXTEND_RECORDS`, takes about 1
+ms.
+"""
 
 
 class ScoredKeySet:
-    """Of one namespace: a sorted set of *marks*, each an expiry and a key in one string of bytes."""
+    """A set of keys sorted by an integer score, like a Redis sorted set. The score is usually the key's expiry time.
+
+    Each item is the big-endian score followed by the key, and items are kept in sorted blocks.
+    """
 
     def __init__(self) -> None:
         self._blocks: list[list[bytes]] = [[]]
         self._borders: list[bytes] = []
-        """Invariant: block `n` holds the marks in `[_borders[n - 1], _borders[n])`. Only a sole block may be empty."""
+        """The first possible item of each block after the first.
+
+        Invariant: block `n` holds the items in `[_borders[n - 1], _borders[n])`. Only a sole block may be empty.
+        """
 
     def count(self) -> int:
-        """Adds up all blocks."""
+        """Returns the number of keys in the set. It takes time linear in the number of blocks."""
         return sum(map(len, self._blocks))
 
     def has(self, expiry_ms: int, key: bytes) -> bool:
-        """Whether the key is there, with this expiry."""
+        """Returns whether the set contains `key` with this score."""
         item = expiry_ms.to_bytes(SCORE_BYTES, "big") + key
         block = self._blocks[bisect_right(self._borders, item)]
         at = bisect_left(block, item)
         return at < len(block) and block[at] == item
 
     def add(self, expiry_ms: int, key: bytes) -> None:
-        """Does nothing if it is there."""
+        """Adds `key` with this score, unless the set already contains that pair."""
         item = expiry_ms.to_bytes(SCORE_BYTES, "big") + key
         number = len(self._borders)
         if number and item < self._borders[-1]:  # With one TTL for all keys it belongs to the last block.
@@ -55,7 +63,7 @@ class ScoredKeySet:
                 self._borders.insert(number, block[half])
 
     def discard(self, expiry_ms: int, key: bytes) -> None:
-        """Does nothing if it is not there."""
+        """Removes `key` with this score, if the set contains that pair."""
         item = expiry_ms.to_bytes(SCORE_BYTES, "big") + key
         number = bisect_right(self._borders, item)
         block = self._blocks[number]
@@ -67,7 +75,7 @@ class ScoredKeySet:
                 del self._borders[max(0, number - 1)]
 
     def since(self, expiry_ms: int) -> Iterator[tuple[int, bytes]]:
-        """Expiries and keys, from `expiry_ms` on."""
+        """Yields `(score, key)` in ascending order, starting at the given score."""
         begin = expiry_ms.to_bytes(SCORE_BYTES, "big")
         for number in range(bisect_right(self._borders, begin), len(self._blocks)):
             block = self._blocks[number]
@@ -75,7 +83,7 @@ class ScoredKeySet:
                 yield int.from_bytes(item[:SCORE_BYTES], "big"), item[SCORE_BYTES:]
 
     def first(self, through_ms: int, most: int) -> list[bytes]:
-        """The first `most` keys that expire at `through_ms` or before."""
+        """Returns up to `most` keys with the lowest scores, none of them above the given score."""
         end = (through_ms + 1).to_bytes(SCORE_BYTES, "big")
         keys: list[bytes] = []
         for block in self._blocks:
@@ -87,36 +95,39 @@ class ScoredKeySet:
 
 
 class ExpiryIndex:
-    """See the module. `KeyTable` keeps it up to date."""
+    """The in-memory index of a shard's keys that have a TTL, by namespace and ordered by expiry.
+
+    `KeyTable` updates it with every write, and the leader uses it to find expired keys.
+    """
 
     def __init__(self, records: Records, namespaces: list[int]) -> None:
-        """`namespaces`: those whose records have keys that expire, in the order in which to collect them."""
+        """Creates an empty index. `extend` then reads the records of `namespaces`, in that order, to fill it."""
         self._records = records
         self._orders: dict[int, ScoredKeySet] = {}
         self._unindexed = [(namespace, data_prefix(namespace)) for namespace in namespaces]
-        """What `extend` has still to read: namespaces, each from a record key on."""
+        """The namespaces that `extend` still has to read, each with the record key at which to continue."""
         self.leased: dict[tuple[int, bytes], int] = {}
         """Maps (namespace, key) to the expiry in milliseconds of shard time, for each key that has both a TTL and a lease."""
         self.added = 0
-        """Keys that got a TTL and had none, since the state was loaded. Removal must keep up with them."""
+        """How many keys without a TTL have got one since the state was loaded. Removal must keep up with this rate."""
 
     def of(self, namespace: int) -> ScoredKeySet:
-        """The keys of one namespace."""
+        """Returns the keys with a TTL in `namespace`, scored by expiry. The set is created if it is missing."""
         order = self._orders.get(namespace)
         if order is None:
             order = self._orders[namespace] = ScoredKeySet()
         return order
 
     def forget(self, namespace: int) -> None:
-        """The namespace is dropped and empty."""
+        """Frees the index of a namespace that was dropped and has no keys left."""
         self._orders.pop(namespace, None)
 
     def count(self, namespace: int) -> int:
-        """Their number."""
+        """Returns the number of indexed keys with a TTL in `namespace`."""
         return self._orders[namespace].count() if namespace in self._orders else 0
 
     def evictable(self, namespace: int, through_ms: int, most: int) -> list[bytes]:
-        """`ScoredKeySet.first` of the keys without a lease."""
+        """Returns up to `most` keys of `namespace` that have no lease and expire by `through_ms`, soonest first."""
         asked = most
         while True:
             found = self.of(namespace).first(through_ms, asked)
@@ -126,16 +137,16 @@ class ExpiryIndex:
             asked *= 4
 
     def namespaces_due(self, now_ms: int) -> list[int]:
-        """The namespaces with keys that expire at `now_ms` or before."""
+        """Returns the namespaces that have keys whose expiry is at or before the shard time `now_ms`."""
         return [namespace for namespace, order in self._orders.items() if order.first(now_ms, 1)]
 
     @property
     def complete(self) -> bool:
-        """Whether `extend` is done."""
+        """Whether the index covers all stored keys. It is false while `extend` is still rebuilding it after a load."""
         return not self._unindexed
 
     def extend(self) -> None:
-        """Collects the next records. Raises: `Corruption`."""
+        """Reads the next few stored records into the incomplete index. Raises: `Corruption`."""
         namespace, begin = self._unindexed[0]
         order, size = self.of(namespace), 0
         for count, (record_key, record) in enumerate(self._records.scan(begin, data_prefix(namespace + 1))):

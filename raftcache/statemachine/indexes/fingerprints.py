@@ -1,22 +1,23 @@
-"""Proof that a key is absent: 16 bits in memory of every key, beside records whose index may be damaged.
+"""A 16-bit fingerprint of every key, kept in memory to detect keys that a damaged B-tree hides.
 
-A record has a checksum, so what is *found* is right or refused. What leads to a record has none: one flipped bit in a
-page of a B-tree hides keys, and a lock gets a second owner. So the keys are kept here once more, as fingerprints, in
-blocks that follow the order of the keys:
+Each record has a checksum, so a record that is found is either right or refused. But the B-tree pages that lead to it
+have none. One flipped bit there hides keys, and a lock gets a second owner. So each key is also kept here as a
+fingerprint, in blocks that follow the key order:
 
-    starts    D....a        D....k        D....t        the first key that a block may hold
-    marks     3 characters  2 characters  3 characters  one per key, in no order; a `str` takes 2 bytes for each
+    starts          D....a        D....k        D....t          the first key that a block may hold
+    fingerprints    3 characters  2 characters  3 characters    one per key, unordered; a `str` takes 2 bytes for each
 
-A miss whose fingerprint is not in its block is a true one. Else the block's keys are read and compared with its
-fingerprints: either they agree, and another key has the same one, or the records have lost a key. A range is proven in
-the same way: what a scan found, and the rest of the first and last block, must be what the fingerprints say.
+A lookup miss is true if the key's fingerprint is not in its block. Otherwise the block's keys are read and compared
+with its fingerprints. If they agree, another key has the same fingerprint; if not, the store has lost a key. A scan is
+checked likewise: its keys, and the rest of its first and last block, must match the fingerprints.
 
 Rules of this file:
-- only creations and deletions change anything here; a write to an existing key costs nothing;
-- fingerprints of records that were there before are taken a few thousand at a time (`extend`), so that loading a large
-  state holds up nobody. From `_end` on a miss is believed; the owner compares the number of all with the stored one.
+- Only creating and deleting a key change anything here. Overwriting a key costs nothing.
+- After a load, `extend` fingerprints the existing keys a few thousand at a time, so a large state blocks nothing.
+  Misses of keys that it has not reached are trusted. At the end the owner compares the total with the stored key count.
 
-Cost: 4 to 7 bytes a key; 1 us per miss, 2 per key that comes or goes, 30 per scan. One miss in 1,000 reads a block.
+Cost: 4 to 7 bytes per key; 1 us per miss, 2 us per created or deleted key, 30 us per scan. One miss in 1,000 reads a
+block.
 """
 
 from bisect import bisect_left, bisect_right
@@ -30,40 +31,56 @@ from raftcache.statemachine.model.records import Records
 
 KEYS_END: Final = table_end(TABLE_DATA)
 BLOCK_KEYS: Final = 32
-"""In a new block. Smaller ones take more memory: 2 bytes a key and some 150 a block."""
+"""The number of keys in a new block of fingerprints. A key takes 2 bytes and a block about 150, so small blocks waste
+memory.
+"""
 BLOCK_KEYS_MAX: Final = 4 * BLOCK_KEYS
-"""A block that is full is read and cut into new ones. A longer one would make scans dearer, which read two of them."""
+"""The number of keys at which a block of fingerprints is split. Larger blocks would slow scans, which read two
+blocks.
+"""
 PICK_BLOCKS_MAX = 256
-"""That `pick_random` counts. Of more it takes every n-th, from a random one on: such samples hold nearly equal numbers of keys."""
+"""The most blocks that `pick_random` counts. Of more it samples every n-th from a random start, which is nearly
+uniform.
+"""
 
 _digest: Final = xxh3_64_intdigest
 
 
 class Fingerprints:
-    """The fingerprints of all keys under `TABLE_DATA`. Keys are record keys, with table and namespace."""
+    """An in-memory set of 16-bit hashes of all stored keys, used to check that a key reported as absent really is
+    absent.
+
+    All keys here are record keys, which include the table and namespace prefix.
+    """
 
     def __init__(self, records: Records) -> None:
         self._records = records
         self._starts: list[bytes] = []
         self._prints: list[str] = []
         self._end = TABLE_DATA
-        """Keys below it are covered. Invariant: `_starts` ascend from `TABLE_DATA` to below it."""
+        """The record key below which all keys are fingerprinted. Invariant: `_starts` ascend from `TABLE_DATA` to below
+        it.
+        """
         self._removed: dict[bytes, int] = {}
-        """Keys that were removed since `forget_removals`, by the start of their block. All that are not covered count as one block."""
+        """How many keys were removed from each block since `forget_removals`, by the block's first key. All keys
+        without a fingerprint yet count as one block.
+        """
         self.removed_together = 0
-        """The most of these in one block. It tells a range that was emptied from removals here and there."""
+        """The most keys removed from any one block since `forget_removals`. It tells an emptied range from scattered
+        removals.
+        """
 
     def __len__(self) -> int:
-        """The keys that are covered. Adds up all blocks."""
+        """Returns the number of fingerprinted keys. It takes time linear in the number of blocks."""
         return sum(map(len, self._prints))
 
     @property
     def complete(self) -> bool:
-        """Whether all keys are covered."""
+        """Whether every stored key has a fingerprint. It is false while `extend` is still catching up after a load."""
         return self._end == KEYS_END
 
     def extend(self, keys_max: int) -> None:
-        """Cover the next `keys_max` keys."""
+        """Fingerprints up to `keys_max` more of the keys that were stored before the load."""
         assert not self.complete, "all keys are covered"
         keys = self._records.keys(self._end, KEYS_END, keys_max)
         begin, self._end = self._end, keys[-1] + b"\0" if len(keys) == keys_max else KEYS_END
@@ -72,14 +89,17 @@ class Fingerprints:
         self._prints += prints
 
     def check_absent(self, key: bytes) -> None:
-        """`key` was not found. Raises: `Corruption` where it should have been."""
+        """Confirms a lookup miss of `key`. Raises: `Corruption` if the key was written and the store hides it."""
         if key < self._end:
             at = bisect_right(self._starts, key) - 1
             if chr(_digest(key) & 0xFFFF) in self._prints[at] and key in self._read_block(at):
                 raise _hidden_keys_error(f"{key[:80]!r} is found by a scan only")
 
     def check_range(self, lo: bytes, hi: bytes, found: list[bytes]) -> None:
-        """`found` are the keys that a scan of `[lo, hi)` met. Raises: `Corruption` unless they are all that there are."""
+        """Confirms that `found`, the result of a scan of `[lo, hi)`, has every key of that range in order.
+
+        Raises: `Corruption` if the store hides or misorders keys.
+        """
         if found and (found != sorted(found) or found[0] < lo or found[-1] >= hi):
             raise _hidden_keys_error("a scan meets them in disorder")
         hi = min(hi, self._end)
@@ -95,7 +115,10 @@ class Fingerprints:
             _compare(_between(found, *inner), "".join(self._prints[first + 1 : last]))
 
     def add(self, key: bytes) -> None:
-        """`key` was not found, and is about to be written. Raises: `Corruption` where it should have been found."""
+        """Adds the fingerprint of a key that is about to be created.
+
+        Raises: `Corruption` if the key already exists and the store hid it from the lookup.
+        """
         if key >= self._end:
             return
         at = bisect_right(self._starts, key) - 1
@@ -110,7 +133,7 @@ class Fingerprints:
         self._prints[at] += fingerprint
 
     def remove(self, key: bytes) -> None:
-        """`key` was found, and is deleted."""
+        """Removes the fingerprint of an existing key that is being deleted."""
         if key >= self._end:
             self._count_removed(KEYS_END, 1)
             return
@@ -125,7 +148,7 @@ class Fingerprints:
                     return
 
     def forget_removals(self) -> None:
-        """Begin `removed_together` anew."""
+        """Resets the counts of removed keys, including `removed_together`, to zero."""
         self._removed, self.removed_together = {}, 0
 
     def _count_removed(self, start: bytes, count: int) -> None:
@@ -133,7 +156,10 @@ class Fingerprints:
         self.removed_together = max(self.removed_together, total)
 
     def pick_random(self, lo: bytes, hi: bytes, draw: int) -> bytes:
-        """One of the covered keys in `[lo, hi)`, by a large random number; `lo` if it finds none. Raises: `Corruption`."""
+        """Returns a nearly uniformly chosen fingerprinted key in `[lo, hi)`, or `lo` if it finds none.
+
+        `draw` is a large random number. Raises: `Corruption`.
+        """
         first, last = bisect_right(self._starts, lo) - 1, bisect_left(self._starts, hi) - 1
         stride = (last - first) // PICK_BLOCKS_MAX + 1
         blocks = list(range(first + draw % stride, last + 1, stride))
@@ -148,9 +174,11 @@ class Fingerprints:
         return lo
 
     def _read_block(self, at: int) -> list[bytes]:
-        """The keys of a block. Raises: `Corruption` where they are not what was written."""
+        """Reads the keys of block `at` from the store. Raises: `Corruption` if they do not match the block's
+        fingerprints.
+        """
         prints = self._prints[at]
-        # One more than there should be: a damaged tree may lead in a circle.
+        # Read at most one key too many, because a damaged tree may contain a cycle.
         keys = self._records.keys(self._starts[at], self._end_of(at), len(prints) + 1)
         _compare(keys, prints)
         return keys
@@ -160,11 +188,12 @@ class Fingerprints:
 
 
 def _prints(keys: list[bytes]) -> str:
+    """Returns the fingerprints of `keys` as a string with one character for each."""
     return "".join([chr(_digest(key) & 0xFFFF) for key in keys])
 
 
 def _blocks(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
-    """Starts and marks of as many new blocks as hold the keys, one at least."""
+    """Cuts sorted `keys` into at least one block, and returns each block's first key and its fingerprints."""
     starts = [start, *keys[BLOCK_KEYS::BLOCK_KEYS]]
     return starts, [_prints(keys[at * BLOCK_KEYS : (at + 1) * BLOCK_KEYS]) for at in range(len(starts))]
 
@@ -174,7 +203,7 @@ def _between(keys: list[bytes], lo: bytes, hi: bytes) -> list[bytes]:
 
 
 def _compare(keys: list[bytes], prints: str) -> None:
-    """Number and sum: a block keeps no order."""
+    """Raises `Corruption` unless `keys` match the fingerprints in count and sum. Fingerprints have no order."""
     if len(keys) != len(prints) or (sum(map(_digest, keys)) - sum(map(ord, prints))) & 0xFFFF:
         raise _hidden_keys_error(f"{len(keys)} are found where {len(prints)} were written, or they are others")
 

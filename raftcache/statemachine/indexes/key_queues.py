@@ -1,7 +1,8 @@
-"""Keys in a few queues, each key in one: doubly linked rings in arrays. About 150 bytes and the key for each.
+"""The queues of an eviction policy: circular doubly linked lists in arrays, at about 150 bytes plus the key for each
+key.
 
-An `OrderedDict` does the same, but rebuilds its table again and again while keys come and go. With a million keys that would hold
-the event loop for tens of milliseconds each time.
+An `OrderedDict` could do the same, but it rebuilds its table repeatedly while keys come and go. With a million keys
+each rebuild would block the event loop for tens of milliseconds.
 """
 
 from array import array
@@ -9,13 +10,18 @@ from collections.abc import Iterator
 from typing import Final
 
 TABLES: Final = 64
-"""The index is divided into so many dicts, which are rebuilt one at a time."""
+"""The number of dicts that map keys to handles. Each is resized on its own, which keeps pauses short."""
 NO_HANDLE: Final = 0
-"""The place of no key."""
+"""The handle that stands for a key that is in no queue."""
 
 
 class KeyQueues:
-    """A key keeps its *place* while it is here. The first places hold no key: each joins the two ends of its queue."""
+    """A fixed number of queues of keys, ordered from oldest to newest. Each key is in one queue, and moves in constant
+    time.
+
+    A key is addressed by its *handle*, an array index that stays the same until the key is discarded. The first handles
+    are the sentinel nodes of the queues.
+    """
 
     def __init__(self, queues: int) -> None:
         self.count = 0
@@ -28,18 +34,19 @@ class KeyQueues:
         self._free: list[int] = []
 
     def handle_of(self, key: bytes) -> int:
-        """`NO_HANDLE` if the key is in no queue."""
+        """Returns the handle (array index) of `key`, or `NO_HANDLE` if the key is in no queue."""
         return self._handles[hash(key) % TABLES].get(key, NO_HANDLE)
 
     def queue_of(self, handle: int) -> int:
+        """Returns the number of the queue that holds the key with this handle."""
         return self._queues[handle]
 
     def oldest(self, queue: int) -> int:
-        """The place of its oldest key. The queue must not be empty."""
+        """Returns the handle of the oldest key in `queue`, which must not be empty."""
         return self._newer[queue]
 
     def add(self, key: bytes, queue: int) -> None:
-        """Makes a key that is not here yet the newest of `queue`."""
+        """Adds `key` as the newest key of `queue`. The key must not be in any queue yet."""
         if self._free:
             handle = self._free.pop()
             self._keys[handle] = key
@@ -54,12 +61,12 @@ class KeyQueues:
         self._link(handle, queue)
 
     def move(self, handle: int, queue: int) -> None:
-        """Makes the key at `handle` the newest of `queue`."""
+        """Moves the key with this handle to the newest end of `queue`."""
         self._unlink(handle)
         self._link(handle, queue)
 
     def discard(self, key: bytes) -> None:
-        """Does nothing if it is not here."""
+        """Removes `key` from its queue, if it is in one."""
         handle = self._handles[hash(key) % TABLES].pop(key, NO_HANDLE)
         if handle != NO_HANDLE:
             self._unlink(handle)
@@ -68,7 +75,7 @@ class KeyQueues:
             self.count -= 1
 
     def first(self, most: int, *, lo: int, hi: int) -> list[bytes]:
-        """The first `most` keys of the queues `[lo, hi)`: queue by queue, each from its oldest key on."""
+        """Returns up to `most` keys of the queues `[lo, hi)`, queue by queue and oldest first within each."""
         keys: list[bytes] = []
         for queue in range(lo, hi):
             if self.lengths[queue]:
@@ -79,7 +86,11 @@ class KeyQueues:
         return keys
 
     def walk(self) -> Iterator[bytes]:
-        """All keys in the same order. The queues may change meanwhile: a key that has left is missed, or a newer one stands in."""
+        """Yields all keys, queue by queue and oldest first within each.
+
+        The queues may change during the iteration. A key that was removed meanwhile is skipped, or a newer key appears
+        in its position.
+        """
         newer = self._newer[:]
         for queue in range(len(self.lengths)):
             handle = newer[queue]

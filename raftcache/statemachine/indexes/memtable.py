@@ -1,16 +1,16 @@
-"""Recent records in memory, before the stored ones. A write costs an entry of a dict and reaches the store later, in order.
+"""The memtable: recent writes in memory, in front of the stored records. They reach the store later, in key order.
 
     put ──► active ──freeze──► frozen ──write_back, slice by slice──► stored (LMDB)
     get ──► active, else frozen, else stored
 
-Neighbours share pages: written back in the order of their keys, records cost a quarter of what they cost in the order in which
-clients send them, and a key that is written often is stored once.
+Adjacent keys share pages, so writing records in key order costs a quarter of writing them in arrival order. A key that
+is written often is also stored only once.
 
 Rules of this file:
-- whoever reads through the table sees every write at once. What is stored is older, and while a frozen table is written back it
-  is a mixture of two states, which only this process may use;
-- there are at most two tables, and only the frozen one is written back. So memory is bounded by whoever calls `freeze`;
-- a removed key stays in its table, as None, until it is removed from the store as well.
+- A reader of the memtable sees every write at once. The store is older. During a write-back it mixes two states, and
+  only this process may use it.
+- There are at most two tables, and only the frozen one is written back. So the caller of `freeze` bounds the memory.
+- A removed key stays in its table as a tombstone (None) until it is removed from the store as well.
 """
 
 from bisect import bisect_left, bisect_right
@@ -21,35 +21,37 @@ from typing import Final
 from raftcache.statemachine.model.records import Records
 
 ENTRY_OVERHEAD_BYTES: Final = 150
-"""Of an entry beside its key and record: two objects, and the places in a dict and in `SortedKeyRuns`. Measured."""
+"""The measured memory of a memtable entry beyond its key and record: two objects, a dict slot and a list slot."""
 RUN_KEYS: Final = 1024
-"""Sorted at once; takes 0.4 ms."""
+"""How many new keys are sorted into one run. Sorting them takes 0.4 ms."""
 RUN_KEYS_MAX: Final = 16 * RUN_KEYS
-"""The longest run that two are merged into; takes less than a millisecond."""
+"""The longest sorted run that merging may produce. Such a merge takes less than 1 ms."""
 
 
 class SortedKeyRuns:
-    """Keys that come one by one in any order, and are asked for by range.
+    """A set of keys that supports cheap inserts in any order, and range queries.
 
-    They are kept as sorted runs of growing length, as in an LSM tree: a new key costs a tenth of a place in a sorted list, and
-    a question looks into each run.
+    The keys are kept in sorted runs of growing length, as in an LSM tree. An insert costs a tenth of one into a sorted
+    list, and a query searches each run.
     """
 
     def __init__(self) -> None:
         self._new: list[bytes] = []
         self._runs: list[list[bytes]] = []
-        """A key that was taken leaves `b""` behind: closing the gaps would move a megabyte for each slice."""
+        """The sorted runs. A key that `take` removed leaves `b""` behind, because closing the gaps would move a
+        megabyte each time.
+        """
         self._heads: list[tuple[bytes, int, int]] = []
-        """Once keys are taken, a heap: the next key of each run, the run, and the place in it."""
+        """The merge heap of `take`: for each run its next key, the run's number, and the key's position in it."""
 
     def add(self, key: bytes) -> None:
-        """`key` must not be empty or there already, and none may have been taken."""
+        """Adds a non-empty key that is not in the set yet. It must not be called after `take`."""
         self._new.append(key)
         if len(self._new) >= RUN_KEYS:
             self._end_run()
 
     def first(self, lo: bytes, hi: bytes | None, most: int) -> list[bytes]:
-        """The first `most` keys in `[lo, hi)`, ascending; `hi=None`: to the end."""
+        """Returns the first `most` keys in `[lo, hi)`, ascending. A `hi` of None means no upper bound."""
         if self._new:
             self._end_run()
         found: list[bytes] = []
@@ -61,7 +63,7 @@ class SortedKeyRuns:
         return found[:most]
 
     def take(self) -> bytes:
-        """Removes the first key, and returns it. There must be one."""
+        """Removes and returns the smallest key. The set must not be empty."""
         if not self._heads:
             if self._new:
                 self._end_run()
@@ -78,6 +80,7 @@ class SortedKeyRuns:
         return key
 
     def _end_run(self) -> None:
+        """Sorts the newly added keys into a run, and merges it with earlier runs that are no longer."""
         run, self._new = self._new, []
         run.sort()
         while self._runs and len(self._runs[-1]) <= len(run) <= RUN_KEYS_MAX // 2:
@@ -88,18 +91,21 @@ class SortedKeyRuns:
 
 
 class Memtable:
-    """`Records` over other records; see the module."""
+    """A write buffer that implements `Records` on top of another `Records` store.
+
+    Writes go to an active table in memory. `freeze` and `write_back` later move them to the store in key order.
+    """
 
     def __init__(self, stored: Records) -> None:
         self.stored = stored
         self.active: dict[bytes, bytes | None] = {}
-        """Key -> record; None: removed."""
+        """The records written since the last `freeze`, by key. None is the tombstone of a removed key."""
         self.active_bytes = 0
-        """What `active` takes in memory, roughly."""
+        """The approximate memory of the active table, in bytes."""
         self.removed = 0
-        """Removed keys in `active`. Whoever reads a range passes over each of them."""
+        """The number of tombstones in the active table. Range reads have to skip each of them."""
         self.frozen: dict[bytes, bytes | None] = {}
-        """What is still to be written back."""
+        """The frozen records that `write_back` has not stored yet."""
         self.frozen_bytes = 0
         self._active_order = SortedKeyRuns()
         self._frozen_order = SortedKeyRuns()
@@ -107,12 +113,16 @@ class Memtable:
     # --- Records ------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """The record under `key`, or None."""
+        """Returns the newest record under `key`, or None if there is none."""
         record = self.active.get(key)
         return record if record is not None else self.get_below_active(key)
 
     def get_below_active(self, key: bytes) -> bytes | None:
-        """The same, where `active` has no record for it: a removed key is absent, whatever the frozen table and the store say."""
+        """Returns the record of a key for which the active table has no record: from the frozen table, or else from the
+        store.
+
+        It returns None if the active table has a tombstone for the key.
+        """
         if key in self.active:
             return None
         if key in self.frozen:
@@ -120,27 +130,26 @@ class Memtable:
         return self.stored.get(key)
 
     def prefetch(self, keys: list[bytes]) -> None:
-        """Brings the recent records of these keys into the processor's caches. Changes nothing.
+        """Loads the active table's records of `keys` into the CPU cache. It changes nothing.
 
-        A lookup is four cache misses in a row. In loops as short as these the processor waits for those of several keys at once.
+        A lookup is four cache misses in a row. In loops as short as these, the CPU overlaps the misses of several keys.
         """
         for record in [self.active.get(key) for key in keys]:
             if record:
                 _ = record[-1]
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Write a record."""
         self.set(key, value)
 
     def delete(self, key: bytes) -> bool:
-        """Remove a record; whether there was one."""
+        """Removes the record under `key`, and returns whether there was one."""
         found = self.get(key) is not None
         if found:
             self.set(key, None)
         return found
 
     def set(self, key: bytes, record: bytes | None) -> None:
-        """Write a record; None removes it."""
+        """Writes `record` under `key` into the active table. None writes a tombstone."""
         old = self.active.get(key)
         if old is not None:
             self.active_bytes -= len(old)
@@ -156,7 +165,10 @@ class Memtable:
         self.active[key] = record
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Records with keys in `[lo, hi)`, ascending; `hi=None`: to the end. Nobody may write while it is consumed."""
+        """Yields `(key, record)` for the keys in `[lo, hi)`, ascending, merged from memory and the store.
+
+        A `hi` of None means no upper bound. The caller must not write during the iteration.
+        """
         stored = self.stored.scan(lo, hi)
         following = next(stored, None)
         for key in self._recent_keys(lo, hi):
@@ -173,7 +185,7 @@ class Memtable:
             yield from stored
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-        """The first `most` keys in `[lo, hi)`, ascending."""
+        """Returns the first `most` keys in `[lo, hi)`, ascending, merged from memory and the store."""
         if not self.active and not self.frozen:
             return self.stored.keys(lo, hi, most)
         found: list[bytes] = []
@@ -195,11 +207,13 @@ class Memtable:
         return found[:most]
 
     def _recent(self, key: bytes) -> bytes | None:
-        """The record of a key that is in a table."""
+        """Returns the record of a key that is in the active or the frozen table, or None for a tombstone."""
         return self.active[key] if key in self.active else self.frozen[key]
 
     def _recent_keys(self, lo: bytes, hi: bytes | None) -> Iterator[bytes]:
-        """The keys of both tables in a range, ascending. Most scans end early, so the first look is short."""
+        """Yields the keys of the active and frozen tables in `[lo, hi)`, ascending. It starts with a small batch, as
+        most scans end early.
+        """
         most = 32
         while keys := self._first_recent(lo, hi, most):
             yield from keys
@@ -215,21 +229,26 @@ class Memtable:
             keys = sorted(dict.fromkeys(keys + older))[:most]
         return keys
 
-    # --- On the way to the store --------------------------------------------------------------------------------------
+    # --- Write-back ---------------------------------------------------------------------------------------------------
 
     @property
     def bytes(self) -> int:
-        """What both tables take in memory, roughly."""
+        """The approximate memory of the active and the frozen table together, in bytes."""
         return self.active_bytes + self.frozen_bytes
 
     def freeze(self) -> None:
-        """From here on `write_back` stores what was written so far. The frozen table before it must be stored."""
+        """Turns the active table into the frozen one, for `write_back`. The previous frozen table must be fully written
+        back.
+        """
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
 
     def write_back(self, records_max: int, bytes_max: int) -> int:
-        """Store the next frozen records, one at least, and `bytes_max` or a little more. Returns what they took in memory."""
+        """Moves the next frozen records to the store in key order, and returns the bytes of memory that this freed.
+
+        It stops after `records_max` records, or with the record that reaches `bytes_max`.
+        """
         frozen, stored = self.frozen, self.stored
         written = 0
         for _ in range(min(records_max, len(frozen))):

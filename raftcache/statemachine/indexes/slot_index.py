@@ -1,9 +1,11 @@
-"""The keys of one namespace in the order of their slots, for scans whose cursor must be a number.
+"""The keys of one namespace in slot order, for scans whose cursor must be a number, such as Redis' SCAN.
 
-A key's *place* is its slot followed by a hash. It depends on the key alone, so a cursor is valid at every replica, and for ever.
+A key's *cursor* is its slot followed by a hash of the key. It depends only on the key, so a cursor stays valid for ever
+and on every replica.
 
-The order lives in memory, only at a replica that is being scanned: about 65 bytes and the key for each key. Reads collect it from the
-records in slices, `KeyTable` keeps it up to date, and it is dropped when nobody has used it for `IDLE_TICKS_MAX`.
+The index lives in memory, and only on a replica that is being scanned. It takes about 65 bytes plus the key for each
+key. Reads build it from the records in slices, and `KeyTable` keeps it up to date. It is dropped after `IDLE_TICKS_MAX`
+ticks without use.
 """
 
 from typing import Final
@@ -17,30 +19,35 @@ from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
 
 HASH_BITS: Final = 39
-"""With the slot's 14 they make 53: some clients keep a cursor in a double."""
+"""The bits of the key's hash in a scan cursor. With the slot's 14 bits they make 53, because some clients keep a cursor
+in a double.
+"""
 EXTEND_KEYS: Final = 1024
-"""Of one `extend`: a few milliseconds."""
+"""How many keys one `SlotIndex.extend` adds, which takes a few milliseconds."""
 IDLE_TICKS_MAX: Final = 600
-"""A minute, by default."""
+"""The ticks without use after which a slot index is dropped. With the default tick this is one minute."""
 
 
 def cursor_of(key: bytes) -> int:
-    """Never 0, which ends a scan. Keys may share a place."""
+    """Returns the key's position in a scan by slot: its slot followed by a hash.
+
+    It is never 0, which ends a scan. Several keys may have the same position.
+    """
     return (slot_of(key) << HASH_BITS | xxh3_64_intdigest(key) >> (64 - HASH_BITS)) or 1
 
 
 class SlotIndex:
-    """See the module."""
+    """An in-memory index of one namespace's keys, ordered by slot and hash. It serves scans with numeric cursors."""
 
     def __init__(self, namespace: int) -> None:
         self.keys = ScoredKeySet()
-        """With places for times."""
+        """The indexed keys, each scored by its `cursor_of`."""
         self.idle_ticks = 0
         self._next = data_prefix(namespace)
         self._end = data_prefix(namespace + 1)
 
     def extend(self, records: Records, fingerprints: Fingerprints) -> bool:
-        """Collects the next keys, if any are left. Returns whether it has all. Raises: `Corruption`."""
+        """Adds the next stored keys to the index, and returns whether it now has all of them. Raises: `Corruption`."""
         if self._next != self._end:
             found = records.keys(self._next, self._end, EXTEND_KEYS)
             reached = found[-1] + b"\0" if len(found) == EXTEND_KEYS else self._end
@@ -51,7 +58,7 @@ class SlotIndex:
         return self._next == self._end
 
     def update(self, key: bytes, *, exists: bool) -> None:
-        """A key was created or removed."""
+        """Adds `key` to the index if it `exists`, and removes it otherwise."""
         if exists:
             self.keys.add(cursor_of(key), key)
         else:

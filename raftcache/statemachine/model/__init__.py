@@ -1,1 +1,14 @@
-"""The values and byte layouts of the state machine."""
+"""The data model: plain types, limits and byte formats. Gateways and clients use these too.
+
+- `slots`: maps a key to its hash slot, by Redis Cluster's rule.
+- `limits`: size limits of keys, values and transactions, and the functions that check them.
+- `ttl`: the kinds of TTL that a write can ask for, and the `Lifetime` that a record stores.
+- `results`: what operations return.
+- `result_codec`: the binary format of results and errors.
+- `key_column`: the binary format of a list of keys.
+- `records`: the `Records` interface, which a storage engine implements.
+- `layout`: the format and checksum of stored records.
+- `footprint`: how many bytes a key counts for in a quota.
+- `watch_position`: the token with which a client resumes a watch.
+- `restore_revisions`: the revision at which a restored cluster starts.
+"""

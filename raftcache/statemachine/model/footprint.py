@@ -1,7 +1,8 @@
-"""How many bytes a key counts for in its namespace: an estimate of what it takes in the pages of the live state.
+"""How many bytes a key counts for in its namespace's quota: an estimate of the space that it takes in LMDB's pages.
 
-Quotas decide state, so the number must be the same on every replica, and cannot be read from the storage engine. It depends on the
-lengths of key and value only: giving a key a TTL never needs room. The constants are part of the format.
+Quotas decide state, so the number must be equal on every replica, and cannot be read from the storage engine. It
+depends only on the lengths of key and value, so giving a key a TTL never needs quota. The constants are part of the
+format.
 """
 
 from typing import Final
@@ -11,17 +12,19 @@ from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, HAS_LIFETIME,
 PAGE_BYTES: Final = 4096
 PAGE_HEAD_BYTES: Final = 16
 NODE_BYTES: Final = 10 + DATA_PREFIX_BYTES
-"""Beside each key in a leaf page."""
+"""The bytes that each key takes in a B-tree leaf page in addition to its own length."""
 RECORD_BYTES: Final = RECORD_BYTES_MIN + 8
-"""Beside each value; halfway between a record with a TTL and one without."""
+"""The bytes that a record adds to its value: the mean of a record with a TTL and one without."""
 SMALL_NODE_BYTES: Final = 255
-"""Sixteen fill a leaf."""
+"""The size of a key and record of which sixteen fill a leaf page."""
 INLINE_BYTES_MAX: Final = 2040
-"""A larger record gets whole pages of its own."""
+"""The largest key and record that LMDB keeps in a leaf page. A larger record gets whole pages of its own."""
 
 
 def footprint(key_bytes: int, value_bytes: int) -> int:
-    """What a key with its value counts for."""
+    """Returns the bytes that a key and value of these lengths count for in a quota. It estimates their space on
+    disk.
+    """
     node, record = NODE_BYTES + key_bytes, RECORD_BYTES + value_bytes
     if node + record <= INLINE_BYTES_MAX:
         return _part_of_leaf(node + record)
@@ -29,14 +32,18 @@ def footprint(key_bytes: int, value_bytes: int) -> int:
 
 
 def record_footprint(key_bytes: int, record: bytes) -> int:
-    """The same of a stored key."""
+    """Returns the bytes that a stored key counts for in a quota, given its key length and its encoded record."""
     flags = record[1]
     lifetime_bytes = (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
     return footprint(key_bytes, len(record) - RECORD_BYTES_MIN - lifetime_bytes)
 
 
 def _part_of_leaf(size: int) -> int:
-    """Leaves that split in halves are about two thirds full (Yao 1978: ln 2). Of large nodes it matters how many fit."""
+    """Estimates the bytes of a B-tree leaf page that an item of `size` bytes uses up, including its share of the slack.
+
+    Leaves that split in halves are about two thirds full (Yao 1978: ln 2). For large items it matters how many fit in a
+    page.
+    """
     if size <= SMALL_NODE_BYTES:
         return size * 3 >> 1
     fit = (PAGE_BYTES - PAGE_HEAD_BYTES) // size

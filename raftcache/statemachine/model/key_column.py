@@ -1,15 +1,18 @@
-"""A list of keys as bytes: all lengths (u16, big-endian), then all keys. Their count stands before it, in the caller's format."""
+"""The binary format of a list of keys: all lengths (u16, big-endian), then all keys. The caller stores their count."""
 
 from struct import pack, unpack_from
 
 
 def encode_column(keys: list[bytes]) -> bytes:
-    """Raises: `struct.error` where a key is too long."""
+    """Encodes `keys` as all their lengths followed by all their bytes. Raises: `struct.error` if a key is too long."""
     return b"".join([pack(f">{len(keys)}H", *map(len, keys)), *keys])
 
 
 def read_column(data: bytes, at: int, count: int) -> tuple[list[bytes], int]:
-    """The `count` keys at `at`, and where they end. The caller checks that this is within `data`. Raises: `struct.error`."""
+    """Decodes `count` keys at offset `at`, and returns them with the offset of their end.
+
+    The caller must check that the end lies within `data`. Raises: `struct.error`.
+    """
     lengths: tuple[int, ...] = unpack_from(f">{count}H", data, at)
     at += 2 * count
     keys = []

@@ -1,21 +1,21 @@
-"""Where each record lies and what stands in it.
+"""The format of a shard's stored records.
 
-Record keys are a one-byte table, for data then the namespace (u32, big-endian), then the key: 511 bytes at most, which
-is what LMDB takes. Tables, in the order of a scan:
+A *record key* is a one-byte table, then for user data the namespace (u32), then the key. It has at most 511 bytes,
+which is LMDB's limit. The tables, in scan order:
 
-    D   data        D namespace key      -> record of a key, see `decode_record`
-    H   hashes      H page               -> counts and hashes of a page of slots (`state_hash.py`)
-    M   meta        M name               -> the machine's own state (`meta.py`)
-    S   sessions    S session id         -> a session and its cached replies (`sessions.py`)
+    D   data        D namespace key      -> a key's record, see `decode_record`
+    H   hashes      H page               -> counts and hashes of a page of slots (`tables/state_hash.py`)
+    M   meta        M name               -> the state machine's own state (`tables/meta.py`)
+    S   sessions    S session id         -> a session and its cached replies (`tables/sessions.py`)
 
 Rules of this file:
-- every record ends in its hash, XXH3-64 over its key and its body, so a flipped bit in either, or a record that turns
-  up under another key, is found by whoever reads it; *nobody reads a record without that check*. The same hash is what
-  the record adds to the state hash, so a write computes one hash of what was there and one of what is there now;
-- the first byte of every body is its format version; a newer one raises `UnsupportedVersion`, and the replica stops;
-- all integers are unsigned and big-endian.
+- Every record is *sealed*: it ends in an XXH3-64 hash of its key and body. Every reader checks it, and so finds a
+  flipped bit or a record under the wrong key. The same hash is the record's part of the state hash, so a write hashes
+  the old and the new record once each.
+- The first byte of every body is its format version. A newer one raises `UnsupportedVersion`, and the replica stops.
+- All integers are unsigned and big-endian.
 
-XXH3 finds damage; it is not built to withstand somebody who can choose records at will, and need not be.
+XXH3 detects damage. It does not withstand an attacker who can choose records, and need not.
 """
 
 from struct import Struct
@@ -28,7 +28,7 @@ from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.ttl import Lifetime
 
 RECORD_KEY_BYTES_MAX = 511
-"""LMDB's MDB_MAXKEYSIZE as built."""
+"""The longest record key in bytes, which is LMDB's compiled-in `MDB_MAXKEYSIZE`."""
 
 TABLE_DATA = b"D"
 TABLE_HASHES = b"H"
@@ -37,20 +37,26 @@ TABLE_SESSIONS = b"S"
 
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1
-"""Keys of the catalog; reachable from inside the node only. All other namespaces are divided into slots."""
+"""The namespace of the cluster metadata, which only nodes can access. Unlike all others it is not divided into
+slots.
+"""
 FIRST_NAMED_NAMESPACE: Final = 16
-"""The first number of the namespaces that users create. Those between the default one and this are the cluster's own."""
+"""The lowest number of a namespace that users create. The numbers between the default namespace and this one are
+internal.
+"""
 
 DATA_PREFIX_BYTES: Final = 5
 _NAMESPACE = Struct(">I")
 
 RECORD_VERSION: Final = 1
 RECORD_HEAD: Final = Struct(">BBQQQ")
-"""Version, flags, create revision, mod revision, version (count of writes since creation)."""
+"""The head of a key's record: format version, flags, create revision, mod revision, and number of writes since
+creation.
+"""
 HAS_LIFETIME: Final = 0x01
-"""Flag: lease and expiry follow the head."""
+"""The record flag which says that a lease id and an expiry follow the head."""
 SLIDING: Final = 0x02
-"""Flag, with `HAS_LIFETIME` only: a sliding TTL follows them."""
+"""The record flag which says that a sliding TTL follows the expiry. It is only valid together with `HAS_LIFETIME`."""
 _LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
 _EXPIRY_AT: Final = RECORD_HEAD.size + 8
 
@@ -61,25 +67,25 @@ LARGE_RECORD_BYTES: Final = 16 << 10
 
 
 def table_end(table: bytes) -> bytes:
-    """The end of a table's range: its first key is the table's byte itself."""
+    """Returns the exclusive upper bound of the record keys that start with the one-byte prefix `table`."""
     return bytes([table[0] + 1])
 
 
 def data_prefix(namespace: int) -> bytes:
-    """What the record keys of a namespace begin with."""
+    """Returns the prefix of all record keys of `namespace`."""
     return TABLE_DATA + _NAMESPACE.pack(namespace)
 
 
 DEFAULT_PREFIX: Final = data_prefix(DEFAULT_NAMESPACE)
 
 
-# --- The seal ----------------------------------------------------------------------------------------------------
+# --- Checksums --------------------------------------------------------------------------------------------------------
 
 
 def digest_of(record_key: bytes, body: bytes) -> bytes:
-    """The hash that a record of `body` under `record_key` ends in.
+    """Returns the 8-byte checksum of a record with this key and body.
 
-    Seeded with the key's length: without it, a key and a body could trade bytes and hash alike.
+    The hash is seeded with the key's length. Otherwise moving bytes between key and body would not change it.
     """
     if len(body) < LARGE_RECORD_BYTES:
         return xxh3_64_digest(record_key + body, len(record_key))
@@ -100,12 +106,12 @@ def is_sealed(record_key: bytes, record: bytes) -> bool:
 
 
 def seal(record_key: bytes, body: bytes) -> bytes:
-    """The record to store for `body` under `record_key`."""
+    """Returns the record to store under `record_key`: `body` followed by the checksum of key and body."""
     return body + digest_of(record_key, body)
 
 
 def unseal(record_key: bytes, record: bytes) -> bytes:
-    """The body of a record. Raises: `Corruption` where the record is not what was written under this key."""
+    """Verifies a record's checksum, and returns its body. Raises: `Corruption` if the checksum does not match."""
     body = record[:-HASH_BYTES]
     if not body or record[-HASH_BYTES:] != digest_of(record_key, body):
         raise damaged_record_error(record_key, record)
@@ -113,12 +119,14 @@ def unseal(record_key: bytes, record: bytes) -> bytes:
 
 
 def hash_of(record: bytes) -> int:
-    """What a record adds to a state hash: the hash that it ends in. Call it on records that were sealed or verified."""
+    """Returns the checksum at the end of a sealed record, as the integer that it adds to the state hash. It does not
+    verify it.
+    """
     return int.from_bytes(record[-HASH_BYTES:], "big")
 
 
 def damaged_record_error(record_key: bytes, record: bytes, why: str = "fails its checksum") -> Corruption:
-    """The error for a record that is not what was written. The value is not shown: it may be anybody's data."""
+    """Returns the `Corruption` error for a damaged record. The message leaves out the value, which is user data."""
     return Corruption(
         f"the record under {record_key[:80]!r} ({len(record)} bytes) of the live state {why}; this replica stops, "
         f"discards its live state and rebuilds it from checkpoint and log, or from its peers",
@@ -127,11 +135,11 @@ def damaged_record_error(record_key: bytes, record: bytes, why: str = "fails its
 
 
 class MalformedBytes(ValueError):
-    """Bytes are not what any release of this version wrote: damage, or a bug of whoever encoded them."""
+    """Raised when bytes are not a valid encoding. They are damaged, or their encoder has a bug."""
 
 
 def newer_version_error(what: str, *, found: int, known: int) -> UnsupportedVersion:
-    """The error for bytes that a newer release wrote."""
+    """Returns the `UnsupportedVersion` error for data whose format version `found` is above the `known` one."""
     return UnsupportedVersion(
         f"{what} has format version {found}, and this release knows versions up to {known}: it was written by a newer "
         f"release; upgrade this node",
@@ -143,7 +151,10 @@ def newer_version_error(what: str, *, found: int, known: int) -> UnsupportedVers
 
 
 def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
-    """A key as stored. Raises: `Corruption` for a damaged record, `UnsupportedVersion` for one of a newer release."""
+    """Verifies and decodes the stored record of a key.
+
+    Raises: `Corruption` if the record is damaged, `UnsupportedVersion` if a newer release wrote it.
+    """
     if len(record) < RECORD_BYTES_MIN or not is_sealed(record_key, record):
         raise damaged_record_error(record_key, record)
     version, flags, create_revision, mod_revision, writes = RECORD_HEAD.unpack_from(record)
@@ -169,7 +180,7 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
 
 
 def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
-    """The flags of a record, and what stands between its head and its value."""
+    """Returns the record flags for `lifetime`, and its bytes, which go between the record's head and its value."""
     if lifetime.sliding_ms:
         flags = HAS_LIFETIME | SLIDING
         return flags, _LIFETIMES[flags].pack(lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms)
@@ -179,15 +190,15 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
 
 
 def expiry_of(record: bytes) -> int:
-    """When the key of a verified record expires, in shard time; 0: never."""
+    """Returns the shard time in milliseconds at which the key of a verified record expires, or 0 if it has no TTL."""
     return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] else 0
 
 
 def lease_of(record: bytes) -> int:
-    """The lease of a verified record's key; 0: none."""
+    """Returns the id of the lease that the key of a verified record is attached to, or 0 if it has none."""
     return int.from_bytes(record[_EXPIRY_AT - 8 : _EXPIRY_AT]) if record[1] else 0
 
 
 def namespace_of(record_key: bytes) -> int:
-    """The inverse of `data_prefix`."""
+    """Returns the namespace number in the record key of a user key."""
     return int.from_bytes(record_key[1:DATA_PREFIX_BYTES])

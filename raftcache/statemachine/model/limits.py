@@ -1,12 +1,12 @@
-"""The limits of the data model, and the checks of which `Operation.check` is made.
+"""The size limits of the data model, and the functions with which operations check them.
 
 Rules of this file:
-- a *limit* is a setting (`limits.…`): the gateway holds requests to it, and says its name, its value and the actual
-  size when it refuses. Nodes may differ in it for a while, as in a rolling change of configuration;
-- a *ceiling* is a constant of the format, the same in every node: it is what `apply` checks, because a check at apply
-  decides state and must come out the same everywhere. No limit can be set above its ceiling;
-- the limits of sessions decide state too: they are written into the shard's records when it is created, and read from
-  there ever after (`StateMachine.create`). Changing the setting changes shards created later.
+- A *limit* is a setting in `[limits]`. Gateways enforce it, and a refusal names the setting, its value and the actual
+  size. Nodes may have different limits for a while, for example during a rolling restart.
+- A *ceiling* is a constant of the format. `StateMachine.apply` checks only ceilings, because its checks decide state
+  and must come out the same on every node. No limit can be set above its ceiling.
+- The session limits decide state too. `StateMachine.create` writes them into the shard's records, where they stay.
+  Changing those settings affects only shards that are created later.
 """
 
 from dataclasses import dataclass
@@ -23,53 +23,73 @@ from raftcache.statemachine.model.layout import (
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 KEY_BYTES_CEILING = RECORD_KEY_BYTES_MAX - DATA_PREFIX_BYTES
-"""What is left of LMDB's 511-byte keys after our prefix."""
+"""The longest key that the format allows: LMDB's 511 bytes minus the table and namespace prefix."""
 VALUE_BYTES_CEILING = 16 << 20
-"""A value is written in one piece to log, network and LMDB: a larger one would block the event loop for long."""
+"""The largest value that the format allows. A value is written in one piece, so a larger one would stall the event
+loop.
+"""
 TRANSACTION_OPERATIONS_CEILING = 1024
 TRANSACTION_BYTES_CEILING = 32 << 20
-"""One transaction stands in one log entry. Twice the largest value, so that compare-and-write of one always fits."""
+"""The largest transaction that the format allows. It is twice the largest value, so one compare-and-write always
+fits.
+"""
 TRANSACTION_REPLY_BYTES_CEILING = 32 << 20
-"""The values that one transaction's results may carry; checked while it is evaluated, before its first write."""
+"""The most bytes of values in the results of one transaction. It is checked during evaluation, before the first
+write.
+"""
 COMMAND_VALUE_BYTES_CEILING = 32 << 20
-"""The values that one command finds at its keys, plus those that it writes: twice the largest value. A command is applied in one step
-of the event loop, which takes one or two milliseconds and 2 MiB of memory for each MiB of them."""
+"""The most bytes of values that one command may read and write in total: twice the largest value.
+
+A command is applied without a pause, and each MiB takes 1 to 2 ms and 2 MiB of memory.
+"""
 MAINTENANCE_RECORD_BYTES_MAX = 8 << 20
-"""A command that expires, renews, evicts or purges keys stops after so many bytes of records. The leader names the rest again."""
+"""A command that expires, renews, evicts or purges keys stops after this many bytes of records. The leader proposes the
+rest again.
+"""
 SESSION_REPLY_BYTES_CEILING = 32 << 20
-"""A session is one record with all its kept replies. The last reply may exceed this."""
+"""The most bytes of cached replies in one session, which is stored as one record. The last reply may exceed it."""
 
 INTEGER_MIN = -(1 << 63)
 INTEGER_MAX = (1 << 63) - 1
-"""Numbers at keys, deltas and all counters of the formats are signed 64-bit, or unsigned and below this."""
+"""The largest signed 64-bit number. It bounds counters at keys, deltas, and all unsigned numbers of the formats."""
 
 SHOWN_BYTES = 64
-"""How much of a key an error message shows."""
+"""How many bytes of a key an error message shows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KvLimits:
-    """The data model's limits, as configured. Sizes in bytes."""
+    """The configured size limits of keys, values, transactions, scans and sessions. Sizes are in bytes."""
 
     key_bytes_max: int = 400
     value_bytes_max: int = 1 << 20
-    """1 MiB: 100 ms on a 100 Mbit/s link, and with it the shortest election timeout worth having."""
+    """The largest value. The default of 1 MiB takes 100 ms on a 100 Mbit/s link, which is the shortest useful election
+    timeout.
+    """
     transaction_operations_max: int = 128
-    """Per branch, and for the conditions. etcd's `--max-txn-ops`."""
+    """The most conditions of a transaction, and the most operations in each branch. It matches etcd's
+    `--max-txn-ops`.
+    """
     transaction_bytes_max: int = 4 << 20
-    """Keys and values of one transaction, both branches and the conditions together."""
+    """The most bytes of keys and values in one transaction, counting both branches and the conditions."""
     scan_entries_max: int = 4096
-    """Per page. At about 1.5 us an entry a full page keeps the loop for some 6 ms."""
+    """The most entries in one page of a scan. At about 1.5 us each, a full page blocks the event loop for about 6
+    ms.
+    """
     scan_bytes_max: int = 4 << 20
-    """Per page, keys and values; a page has at least one entry."""
+    """The most bytes of keys and values in one page of a scan. The first entry of a page may exceed it."""
     session_window: int = 1024
-    """Sequence numbers from the first unacknowledged one that a session may have in flight."""
+    """How many sequence numbers a session may have in flight, counted from its first unacknowledged one."""
     session_reply_bytes_max: int = 1 << 20
-    """Cached replies of one session (exceeded by the last reply at most); beyond, new commands are refused."""
+    """The bytes of cached replies at which a session's new commands are refused. The last reply may exceed it."""
     session_reply_bytes_total_max: int = 32 << 20
-    """Cached replies of all sessions of a shard; beyond, the least recently used sessions go."""
+    """The most bytes of cached replies in all sessions of a shard. Beyond it the least recently used sessions are
+    closed.
+    """
     sessions_max: int = 10_000
-    """Sessions of a shard; beyond, the least recently used one goes. About 1 KiB of memory each."""
+    """The most sessions of a shard, at about 1 KiB of memory each. Beyond it the least recently used session is
+    closed.
+    """
 
     def __post_init__(self) -> None:
         ceilings = {
@@ -102,7 +122,7 @@ CEILINGS = KvLimits(
     transaction_operations_max=TRANSACTION_OPERATIONS_CEILING,
     transaction_bytes_max=TRANSACTION_BYTES_CEILING,
 )
-"""What `apply` holds commands to."""
+"""The limits that the state machine checks during apply. Unlike settings, they are the same on every node."""
 
 
 def check_ranges(ranges: tuple[tuple[Slot, Slot], ...]) -> None:
@@ -117,12 +137,12 @@ def check_ranges(ranges: tuple[tuple[Slot, Slot], ...]) -> None:
 
 
 def describe_key(key: bytes) -> str:
-    """A key for an error message."""
+    """Formats a key for an error message, and shortens a long one."""
     return repr(key) if len(key) <= SHOWN_BYTES else f"{key[:SHOWN_BYTES]!r}... ({len(key)} bytes)"
 
 
 def check_key(key: bytes, limits: KvLimits) -> None:
-    """Raises: `InvalidRequest`, `KeyTooLong`."""
+    """Raises `InvalidRequest` if `key` is empty, and `KeyTooLong` if it exceeds the limit."""
     if not key:
         raise InvalidRequest("the key is empty; keys have at least one byte")
     if len(key) > limits.key_bytes_max:
@@ -134,7 +154,7 @@ def check_key(key: bytes, limits: KvLimits) -> None:
 
 
 def check_value(value: bytes, limits: KvLimits) -> None:
-    """Raises: `ValueTooLarge`."""
+    """Raises `ValueTooLarge` if `value` exceeds the limit."""
     if len(value) > limits.value_bytes_max:
         raise ValueTooLarge(
             f"the value has {len(value)} bytes; limits.value_bytes_max allows {limits.value_bytes_max}: split or "
@@ -144,13 +164,15 @@ def check_value(value: bytes, limits: KvLimits) -> None:
 
 
 def all_fit(keys: list[bytes], values: list[bytes], limits: KvLimits) -> bool:
-    """Whether `check_key` and `check_value` accept all of them."""
+    """Returns whether all `keys` are non-empty, and all keys and values are within the size limits."""
     key_bytes_max, value_bytes_max = limits.key_bytes_max, limits.value_bytes_max
     return all(0 < len(key) <= key_bytes_max for key in keys) and all(len(value) <= value_bytes_max for value in values)
 
 
 def check_namespace(namespace: int, *, internal: bool) -> None:
-    """Only the node itself may use the system namespace. Raises: `InvalidRequest`."""
+    """Raises `InvalidRequest` if the namespace number is reserved. An `internal` request of a node may use the system
+    namespace.
+    """
     if (
         namespace == DEFAULT_NAMESPACE
         or namespace >= FIRST_NAMED_NAMESPACE
@@ -163,11 +185,11 @@ def check_namespace(namespace: int, *, internal: bool) -> None:
 
 
 def check_integer(name: str, value: int, *, lo: int) -> None:
-    """Raises: `InvalidRequest` where it lies outside of `[lo, INTEGER_MAX]`."""
+    """Raises `InvalidRequest` if `value` is outside `[lo, INTEGER_MAX]`. `name` is the field's name in the message."""
     if not lo <= value <= INTEGER_MAX:
         raise InvalidRequest(f"{name} is {value}; it must lie in [{lo}, {INTEGER_MAX}]")
 
 
 def limit_metadata(setting: str, limit: int, actual: int) -> dict[str, str]:
-    """The metadata of a refusal, for programs."""
+    """Returns the machine-readable metadata of a limit error: the setting's name, its value, and the actual size."""
     return {"setting": f"limits.{setting}", "limit": str(limit), "actual": str(actual)}

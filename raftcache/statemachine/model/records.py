@@ -1,11 +1,11 @@
-"""The ordered records that a state machine lives on.
+"""The interface between the state machine and its storage engine: an ordered map of bytes to bytes.
 
 Rules of this file:
-- keys and values are `bytes`, ordered as `bytes` compare; ranges are half-open `[lo, hi)`, `hi=None` is the end;
-- a caller's own writes are visible to it at once; nothing is durable until the *owner* of the records says so;
-- nobody writes while a scan is being consumed.
+- Keys are ordered as `bytes` compare. Ranges are half-open `[lo, hi)`, and `hi=None` means no upper bound.
+- A caller sees its own writes at once. Nothing is durable until the owner of the store says so.
+- Nobody may write while a scan is being iterated.
 
-LMDB implements `Records` in `storage/`, a dict in the simulator.
+`storage/lmdb/` implements `Records` with LMDB, and the simulator with a dict.
 """
 
 from collections.abc import Iterator
@@ -13,12 +13,12 @@ from typing import Protocol
 
 
 class Records(Protocol):
-    """What the state machine needs of its records."""
+    """An ordered key-value store of bytes, in which a state machine keeps its state."""
 
     def get(self, key: bytes) -> bytes | None: ...
     def put(self, key: bytes, value: bytes) -> None: ...
     def delete(self, key: bytes) -> bool: ...
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]: ...
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-        """The first `most` keys in `[lo, hi)`, without touching the values."""
+        """Returns the first `most` keys in `[lo, hi)`, without reading their values."""
         ...

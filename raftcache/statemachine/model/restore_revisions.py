@@ -1,8 +1,8 @@
-"""Where the revisions of a restored cluster begin: above all that the old cluster can have reached.
+"""The revision at which a restored cluster starts: above any that the old cluster can have reached.
 
-The old cluster went on after its backup, and nobody knows how far. Clients still hold its revisions, fencing tokens, lease ids and
-session ids. A fixed distance is not enough, because a backup may be restored twice. So revisions begin by the time of day, at a pace
-that no shard keeps up.
+The old cluster kept running after its backup, and nobody knows how far it got. Clients still hold its revisions,
+fencing tokens, lease ids and session ids. A fixed distance is not enough, because a backup may be restored twice. So
+the first revision is derived from the wall clock, at a rate that no shard can sustain.
 """
 
 from typing import Final
@@ -12,18 +12,28 @@ from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 REVISIONS_PER_MS: Final = 250
-"""250,000 writes a second, to one shard and without a pause. Revisions last until the 2090s."""
+"""How fast the first revision of a restore grows with the wall clock: 250,000 per second. Revisions last until the
+2090s.
+"""
 COUNTED_FROM_MS: Final = 1_767_225_600_000
-"""2026-01-01, before the first release."""
+"""The wall-clock time from which restore revisions are counted: 2026-01-01, before the first release."""
 RESTORED_MIN: Final = 1 << 44
 RESTORED_MAX: Final = INTEGER_MAX // SLOT_COUNT - RESTORED_MIN
-"""A lease id is a revision and a slot."""
+"""The highest revision at which a restore may start. It is bounded because a lease id packs a revision and a slot into
+63 bits.
+"""
 LOADING_REVISIONS: Final = 1 << 24
-"""For the restore itself, which takes one for each batch of keys."""
+"""The number of revisions reserved for the restore itself, which takes one for each batch of keys."""
 
 
 def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
-    """For a backup whose highest revision was `saved` at the time of day `saved_ms`. Raises: `PreconditionFailed`."""
+    """Returns the revision at which a restored cluster starts, which is above any that the old cluster can have
+    reached.
+
+    `saved` is the backup's highest revision. `saved_ms` and `now_ms` are the wall-clock times of backup and restore.
+
+    Raises: `PreconditionFailed` if the clock is so far ahead that no revisions would be left.
+    """
     by_clock = RESTORED_MIN + REVISIONS_PER_MS * max(0, now_ms - COUNTED_FROM_MS)
     by_backup = saved + LOADING_REVISIONS + REVISIONS_PER_MS * max(0, now_ms - saved_ms)
     if max(by_clock, by_backup) > RESTORED_MAX:

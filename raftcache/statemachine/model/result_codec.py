@@ -1,10 +1,10 @@
-"""Bytes of results: for replies between nodes, and for the replies that sessions keep.
+"""The binary format of results, for responses between nodes and for the replies that sessions cache.
 
-A result is a version, a tag, flags, the shard's revision, and what the tag demands. An *outcome* is a result or an
-operating error; errors travel with reason and metadata, and a reason that this release does not know comes out as
-`OutcomeUnknown` unless it was sent as definite.
+An encoded result has a version, a tag, flags, the shard's revision, and the fields of its tag. An *outcome* is either a
+result or an error. An error carries its reason and metadata. A reason that this release does not know is decoded as
+`OutcomeUnknown`, unless the sender marked it as definite.
 
-Rules of this file are those of `codec.py`: strict, canonical, `MalformedBytes` or `UnsupportedVersion` and nothing else.
+Decoding is strict and canonical, and raises only `MalformedBytes` or `UnsupportedVersion`.
 """
 
 from struct import Struct, pack, unpack_from
@@ -34,21 +34,23 @@ from raftcache.statemachine.model.results import (
 RESULT_VERSION = 1
 
 _RESULT = Struct(">BBBQ")
-"""Version (in nested results 0), tag, flags, revision."""
+"""The head of an encoded result: version (0 in a nested result), tag, flags and revision."""
 _ENTRY = Struct(">BHIQQQ")
-"""Flags, key bytes, value bytes, version, create revision, mod revision."""
+"""The head of an encoded `KeyEntry`: flags, key length, value length, version, create revision and mod revision."""
 _ENTRY_LIFETIME = Struct(">QQQQ")
-"""Lease, expiry, sliding TTL, what is left."""
+"""The optional lifetime of an encoded `KeyEntry`: lease id, expiry, sliding TTL and remaining TTL."""
 _NUMBER = Struct(">q")
 _SESSION = Struct(">Q")
 _LEASED = Struct(">QQQH")
-"""Of a lease: id, granted TTL, what is left, count of keys. Of a lock: claim, holder, waiting, bytes of the value."""
+"""The fields of a lease result (id, granted TTL, remaining TTL, key count) or a lock result (claim, holder, waiters,
+value length).
+"""
 _SCAN = Struct(">IQH")
-"""Count of entries, count of matches, bytes of the next key."""
+"""The head of an encoded scan result: number of entries, number of matches, and length of the next key."""
 _COUNT = Struct(">I")
 _TEXT = Struct(">H")
 _MANY = Struct(">II")
-"""Count of puts, count of refused ones."""
+"""The head of an encoded `PutManyResult`: number of puts, and number of refused puts."""
 
 _WRITE, _GET, _INCREMENT, _SCANNED, _TRANSACTION, _OPENED, _FAILURE, _ERROR, _WROTE_MANY = range(1, 10)
 _LEASE, _LOCK = 12, 13
@@ -78,12 +80,12 @@ _FLAGS = {
 }
 
 TEXT_BYTES_MAX = 8192
-"""Of one message or one metadata value in a reply; longer ones are cut. A reply is not the place for a dump."""
+"""The most bytes of one error message or metadata value in a response. Longer texts are truncated."""
 
 
 def encode_result(result: Result) -> bytes:
-    """A result as bytes. Raises: `ValueError` where a number does not fit its field."""
-    # What a plain put answers, most of all results.
+    """Serializes the result of an operation. Raises: `ValueError` if a number does not fit its field."""
+    # Fast path: most results are those of a plain put.
     if type(result) is WriteResult and result.previous is None and result.current is None and not result.deleted:
         return _RESULT.pack(RESULT_VERSION, _WRITE, _SUCCEEDED if result.succeeded else 0, result.revision)
     parts: list[bytes] = []
@@ -95,7 +97,7 @@ def encode_result(result: Result) -> bytes:
 
 
 def decode_result(data: bytes) -> Result:
-    """The inverse of `encode_result`. Raises: `MalformedBytes`, `UnsupportedVersion`."""
+    """Decodes a result that `encode_result` wrote. Raises: `MalformedBytes`, `UnsupportedVersion`."""
     outcome = decode_outcome(data)
     if isinstance(outcome, RaftCacheError):
         raise MalformedBytes(f"an error ({outcome.reason}) stands where a result is expected")
@@ -103,7 +105,7 @@ def decode_result(data: bytes) -> Result:
 
 
 def encode_outcome(outcome: Result | RaftCacheError) -> bytes:
-    """A result or an operating error, for the way between nodes."""
+    """Serializes either a result or an error, for a response to another node."""
     if not isinstance(outcome, RaftCacheError):
         return encode_result(outcome)
     parts = [_RESULT.pack(RESULT_VERSION, _ERROR, _DEFINITE if outcome.definite else 0, 0)]
@@ -117,7 +119,10 @@ def encode_outcome(outcome: Result | RaftCacheError) -> bytes:
 
 
 def decode_outcome(data: bytes) -> Result | RaftCacheError:
-    """The inverse of `encode_outcome`. Raises: `MalformedBytes`, `UnsupportedVersion`."""
+    """Decodes a result or an error that `encode_outcome` wrote. An encoded error is returned, not raised.
+
+    Raises: `MalformedBytes`, `UnsupportedVersion`.
+    """
     try:
         if data[0] > RESULT_VERSION:
             raise newer_version_error("the result", found=data[0], known=RESULT_VERSION)
@@ -334,10 +339,10 @@ def _decode_error(data: bytes) -> tuple[RaftCacheError, int]:
 def error_of(
     reason: str, message: str, *, definite: bool = False, metadata: dict[str, str] | None = None
 ) -> RaftCacheError:
-    """The error of a reason, as of a `Failure` or an error from another node.
+    """Returns the exception that belongs to an error `reason`, as found in a `Failure` or received from another node.
 
-    A reason unknown here (of a newer release) keeps what matters, whether it is definite: `Unavailable` or
-    `OutcomeUnknown`, with the reason in the message.
+    An unknown reason, of a newer release, becomes `Unavailable` if the error is `definite` (the request had no effect),
+    and `OutcomeUnknown` otherwise. The message then includes the reason.
     """
     known = _BY_REASON.get(reason)
     if known is None:

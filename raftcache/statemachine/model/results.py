@@ -1,6 +1,6 @@
-"""What operations answer: plain data, shared by gateway, node and state machine.
+"""The results of operations: plain data that gateways, nodes and the state machine share.
 
-A `revision` is the shard's after the command; in a transaction all results have the same one.
+The `revision` of a result is the shard's revision after the command. All results of a transaction have the same one.
 """
 
 from dataclasses import dataclass, field, replace
@@ -9,12 +9,12 @@ from typing import Final, assert_never
 from raftcache.ids import Revision
 
 RESULT_OVERHEAD_BYTES: Final = 200
-"""Memory of the objects that a result, or an entry of it, is made of."""
+"""The approximate memory of the Python objects of one result, or of one entry in it."""
 
 
 @dataclass(slots=True)
 class KeyEntry:
-    """A key as stored. `value` is empty for keys-only scans."""
+    """A stored key with its value, version, revisions, lease and TTL. `value` is empty in a keys-only scan."""
 
     key: bytes
     value: bytes
@@ -23,22 +23,22 @@ class KeyEntry:
     mod_revision: Revision
     lease: int = 0
     expiry_ms: int = 0
-    """In shard time; 0: never."""
+    """The shard time in milliseconds at which the key expires, or 0 if it has no TTL."""
     sliding_ms: int = 0
-    """The TTL that a read restores; 0: it is fixed."""
+    """The duration to which a read resets the key's sliding TTL, or 0 if the TTL is fixed."""
     ttl_ms: int = 0
-    """What was left until `expiry_ms` when the key was read. Not stored."""
+    """The milliseconds that were left until the expiry when the key was read. This field is not stored."""
 
     def without_value(self) -> "KeyEntry":
-        """A copy."""
+        """Returns a copy of this entry with an empty value."""
         return replace(self, value=b"")
 
 
 @dataclass(slots=True)
 class Failure:
-    """A deterministic refusal by the state machine. `reason` is the `reason` of a class in `raftcache.errors`.
+    """The result of a command that the state machine refused, alike on all replicas. Nothing was changed.
 
-    Nothing was changed. The node turns it into that error.
+    `reason` names a class in `raftcache.errors`, and the node raises that error to the client.
     """
 
     reason: str
@@ -47,7 +47,7 @@ class Failure:
 
 @dataclass(slots=True)
 class GetResult:
-    """`entry` is None where the key is absent."""
+    """The result of reading one key. `entry` is None if the key is absent."""
 
     revision: Revision
     entry: KeyEntry | None
@@ -55,9 +55,10 @@ class GetResult:
 
 @dataclass(slots=True)
 class WriteResult:
-    """Of Put, Delete and CompareAndSwap. `succeeded` is False where a condition failed; `current` is then what is there.
+    """The result of a write such as a put, a delete or a compare-and-swap.
 
-    `deleted` is whether a Delete found the key.
+    If a condition failed, `succeeded` is false and `current` is the key's entry. `previous` is the replaced entry, if
+    the write asked for it. `deleted` says whether a delete found its key.
     """
 
     revision: Revision
@@ -69,20 +70,20 @@ class WriteResult:
 
 @dataclass(slots=True)
 class PutManyResult:
-    """The puts that were made have the revisions up to `revision`, in order."""
+    """The result of a batch of puts. The successful puts have consecutive revisions that end at `revision`."""
 
     revision: Revision
     count: int
-    """Puts of the command, refused ones included."""
+    """The number of puts in the batch, including refused ones."""
     refused: tuple[int, ...] = ()
-    """Positions of the keys for which nothing was written, ascending."""
+    """The ascending positions in the batch of the puts that were refused."""
     failure: Failure | None = None
-    """Why not; None: the shard does not own their slots."""
+    """Why the refused puts failed, or None if the shard does not own the slot of one of them."""
 
 
 @dataclass(slots=True)
 class IncrementResult:
-    """`value` is the number after an increment, the length after an append, or how many keys were deleted."""
+    """A result that is one number: the value after an increment, the length after an append, or a count of keys."""
 
     revision: Revision
     value: int
@@ -90,7 +91,10 @@ class IncrementResult:
 
 @dataclass(slots=True)
 class ScanResult:
-    """`next_key` is where the next page starts (empty at the end). `count` counts what matched on this page."""
+    """One page of a scan. `count` is the number of matching keys on this page.
+
+    If `more` is true, the next page starts at `next_key`.
+    """
 
     revision: Revision
     entries: list[KeyEntry] = field(default_factory=list)
@@ -101,7 +105,9 @@ class ScanResult:
 
 @dataclass(slots=True)
 class TransactionResult:
-    """`succeeded` says which branch ran; `results` has one result per operation of that branch."""
+    """The result of a transaction. `succeeded` says whether its conditions held, and `results` come from the branch
+    that ran.
+    """
 
     revision: Revision
     succeeded: bool
@@ -110,7 +116,10 @@ class TransactionResult:
 
 @dataclass(slots=True)
 class LeaseResult:
-    """`lease` is 0 if it is gone. Only `GetLease` lists the `keys`."""
+    """The state of a lease: its id, its granted TTL and its remaining time. The id is 0 if the lease no longer exists.
+
+    Only `GetLease` fills in `keys`.
+    """
 
     revision: Revision
     lease: int
@@ -121,7 +130,10 @@ class LeaseResult:
 
 @dataclass(slots=True)
 class LockResult:
-    """`claim` is the caller's lease, `holder` the one that holds the lock with `value`; 0: there is none."""
+    """The state of a lock. `claim` is the caller's lease id and `holder` is the holder's; 0 means none.
+
+    `waiting` counts the claims behind the holder, and `value` is the holder's value.
+    """
 
     revision: Revision
     claim: int
@@ -132,7 +144,7 @@ class LockResult:
 
 @dataclass(slots=True)
 class SessionResult:
-    """`session` identifies the session in this shard."""
+    """The result of opening a client session. `session` is the new session's id, which is valid in this shard only."""
 
     revision: Revision
     session: int
@@ -153,7 +165,7 @@ Result = (
 
 
 def value_bytes(result: Result) -> int:
-    """Bytes of the values that a result carries."""
+    """Returns the total bytes of the values in `result`."""
     match result:
         # The result of a plain put: most results are.
         case WriteResult(previous=None, current=None):
@@ -177,7 +189,7 @@ def value_bytes(result: Result) -> int:
 
 
 def result_bytes(result: Result) -> int:
-    """Memory that a result takes, roughly."""
+    """Returns the approximate memory that `result` takes, in bytes."""
     if isinstance(result, ScanResult):
         return RESULT_OVERHEAD_BYTES + sum(
             RESULT_OVERHEAD_BYTES + len(entry.key) + len(entry.value) for entry in result.entries

@@ -13,16 +13,18 @@ from typing import Final
 from raftcache.ids import Slot
 
 SLOT_COUNT: Final = 16384
-"""Redis Cluster's number: small enough that an ownership map is 2 KiB of bits, large enough for 1,000 shards."""
+"""The number of hash slots, as in Redis Cluster. A bitmap of them takes 2 KiB, and they suffice for 1,000 shards."""
 
 SHARD_WIDE = Slot(-1)
-"""In a command or a request: no slot; the operation concerns the shard as a whole."""
+"""The slot value of a command or request that concerns a whole shard rather than one slot."""
 
 _OPENING_BRACE: Final = 0x7B
 
 
 def slot_of(key: bytes) -> Slot:
-    """The slot of `key`, in `[0, SLOT_COUNT)`."""
+    """Returns the hash slot of `key`, in `[0, SLOT_COUNT)`. As in Redis Cluster, a `{tag}` in the key alone decides the
+    slot.
+    """
     if _OPENING_BRACE in key:  # far cheaper than `find`
         start = key.find(b"{")
         end = key.find(b"}", start + 1)

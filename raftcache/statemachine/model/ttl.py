@@ -1,4 +1,4 @@
-"""How long a key lives: what a write asks for (`TtlKind` and a number), and what its record says (`Lifetime`).
+"""TTLs: what a write asks for (a `TtlKind` and a number), and what the key's record stores (a `Lifetime`).
 
 All times are milliseconds. A key is expired once an entry is applied whose shard time has reached its `expiry_ms`.
 """
@@ -11,37 +11,43 @@ from raftcache.errors import InvalidRequest
 from raftcache.statemachine.model.results import KeyEntry
 
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
-"""A hundred years. More is a mistake, such as a negative number in an unsigned field."""
+"""The longest TTL: 100 years. A longer one is a mistake, such as a negative number in an unsigned field."""
 TIME_OF_DAY_MS_MIN: Final = 10**12
 TIME_OF_DAY_MS_MAX: Final = 10**13
-"""The years 2001 and 2286. Outside lie seconds or microseconds that were taken for milliseconds."""
+"""The latest absolute expiry, in the year 2286; the earliest is in 2001. Values outside are seconds or microseconds by
+mistake.
+"""
 RENEW_BELOW_PERCENT: Final = 90
-"""A read renews a sliding TTL of which less is left. So a hot key costs ten log entries per TTL, not one per read."""
+"""A read renews a sliding TTL only if less than this share of it is left. So a hot key costs ten log entries per
+TTL.
+"""
 
 
 class TtlKind(IntEnum):
-    """What the `ttl_ms` of a write means. Values are part of the command format."""
+    """How the `ttl_ms` of a write is interpreted. The numeric values are part of the log format."""
 
     FIXED = 0
-    """A duration; 0: the write says nothing about it."""
+    """`ttl_ms` is a duration from now. With 0 the key gets its namespace's default TTL."""
     SLIDING = 1
-    """A duration that reads begin anew."""
+    """`ttl_ms` is a duration that restarts when the key is read."""
     UNTIL = 2
-    """A time of day, since 1970."""
+    """`ttl_ms` is an absolute wall-clock time, in milliseconds since 1970."""
     KEEP = 3
-    """No number: the key expires as it would have."""
+    """The key keeps its current expiry, like Redis' KEEPTTL. `ttl_ms` must be 0."""
     FOREVER = 4
-    """No number: the key does not expire."""
+    """The key never expires, even if its namespace has a default TTL. `ttl_ms` must be 0."""
 
 
 @dataclass(slots=True)
 class Lifetime:
-    """What ends a key by itself; 0 = nothing. Nobody changes one."""
+    """When a stored key expires: at a time, with a lease, or both. A field of 0 does not apply. Treat instances as
+    immutable.
+    """
 
     expiry_ms: int = 0
-    """In shard time."""
+    """The shard time in milliseconds at which the key expires, or 0 if it has no TTL."""
     sliding_ms: int = 0
-    """The TTL that a read restores."""
+    """The duration to which a read resets a sliding TTL, or 0 if the TTL is fixed."""
     lease: int = 0
 
 
@@ -49,17 +55,17 @@ FOREVER: Final = Lifetime()
 
 
 def lifetime_after_use(entry: KeyEntry, now_ms: int) -> Lifetime:
-    """The lifetime of a key that is used now: a fixed TTL runs on, a sliding one begins anew."""
+    """Returns the lifetime of `entry` after a use at `now_ms`: a sliding TTL restarts, and a fixed one is unchanged."""
     return Lifetime(now_ms + entry.sliding_ms if entry.sliding_ms else entry.expiry_ms, entry.sliding_ms, entry.lease)
 
 
 def needs_renewal(entry: KeyEntry) -> bool:
-    """Whether the read that found this entry must restore its sliding TTL."""
+    """Returns whether so little of the entry's sliding TTL is left that the read which found it must renew it."""
     return entry.ttl_ms * 100 < entry.sliding_ms * RENEW_BELOW_PERCENT
 
 
 def check_ttl(ttl_ms: int, kind: TtlKind) -> None:
-    """Raises: `InvalidRequest`."""
+    """Raises `InvalidRequest` if `ttl_ms` is out of range for this kind of TTL."""
     if kind is TtlKind.UNTIL:
         if not TIME_OF_DAY_MS_MIN <= ttl_ms <= TIME_OF_DAY_MS_MAX:
             raise InvalidRequest(
@@ -74,7 +80,7 @@ def check_ttl(ttl_ms: int, kind: TtlKind) -> None:
 
 
 def bad_ttl_error(ttl_ms: int) -> InvalidRequest:
-    """The error for a duration that is out of range."""
+    """Returns the error for a TTL duration that is out of range."""
     return InvalidRequest(
         f"the TTL is {ttl_ms} ms; it must lie between 1 ms and 100 years. Leave it out for a key that does not expire",
         metadata={"field": "ttl_ms"},

@@ -1,8 +1,9 @@
-"""How far a watcher has come: for each range of slots, the revision up to which it has seen every change.
+"""The resume token of a watch: for each range of slots, the revision up to which the watcher has seen every change.
 
     version u8 | cluster u64 | namespace u32 | spans: lo u16, hi u16, revision u64        big-endian, as URL-safe base64
 
-It names no shard and no node. So it holds on every node, and for whichever shard continues a slot's revisions.
+The token names no shard and no node. So it is valid on every node, and for whichever shard continues a slot's
+revisions.
 """
 
 import base64
@@ -14,35 +15,41 @@ from raftcache.errors import InvalidRequest
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 SPANS_PER_RANGE_MAX: Final = 16
-"""A range has one span, or one for each shard that was merged into it. Each costs memory, and time for every event."""
+"""The most spans that a token may have for one slot range of a shard. Each merged shard adds one, and each costs time
+for every event.
+"""
 
 _VERSION: Final = 1
 _HEAD: Final = struct.Struct(">BQI")
 _SPAN: Final = struct.Struct(">HHQ")
 
 RevisionSpan = tuple[int, int, int]
-"""The slots `[lo, hi)`, and a revision."""
+"""The tuple `(lo, hi, revision)`: a watcher has seen all changes in the slots `[lo, hi)` up to that revision."""
 SlotRanges = tuple[tuple[int, int], ...]
 
 
 @dataclass(slots=True)
 class WatchPosition:
-    """See the module."""
+    """How far a watcher has read: the last revision that it has seen in each range of slots. Clients resume a watch
+    with it.
+    """
 
     cluster: int
     spans: list[RevisionSpan]
-    """Invariant: they do not overlap."""
+    """The slot ranges with their last seen revisions. Invariant: the ranges do not overlap."""
     namespace: int = 0
-    """Its number: a watcher must notice that a namespace was dropped and created again while it was away."""
+    """The number of the watched namespace. It reveals that the namespace was dropped and created again in the
+    meantime.
+    """
 
     def encode(self) -> str:
-        """The token that clients keep."""
+        """Returns the position as the URL-safe base64 token that clients keep."""
         spans = b"".join([_SPAN.pack(lo, hi, revision) for lo, hi, revision in self.spans])
         return base64.urlsafe_b64encode(_HEAD.pack(_VERSION, self.cluster, self.namespace) + spans).decode()
 
     @staticmethod
     def decode(token: str) -> "WatchPosition":
-        """Raises: `InvalidRequest`."""
+        """Parses a client's resume token. Raises: `InvalidRequest` if it is damaged or has an unknown version."""
         try:
             data = base64.b64decode(token, b"-_", validate=True)
             version, cluster, namespace = _HEAD.unpack_from(data)
@@ -59,7 +66,10 @@ class WatchPosition:
         return WatchPosition(cluster, spans, namespace)
 
     def within(self, ranges: SlotRanges) -> list[RevisionSpan]:
-        """The spans, cut to these slots. Raises: `InvalidRequest` unless they cover all of them."""
+        """Returns the position's spans, clipped to the slot `ranges`.
+
+        Raises: `InvalidRequest` if they do not cover all these slots, or are too fragmented.
+        """
         cut = [
             (max(lo, first), min(hi, end), revision)
             for first, end in ranges
@@ -73,12 +83,14 @@ class WatchPosition:
         return cut
 
     def advance(self, slot: int, revision: int) -> None:
-        """The span of this slot has come to `revision`."""
+        """Sets the last seen revision of the span that contains `slot`."""
         self.spans = [(lo, hi, revision if lo <= slot < hi else seen) for lo, hi, seen in self.spans]
 
 
 def bad_position_error(why: str) -> InvalidRequest:
-    """The refusal of a token."""
+    """Returns the error for a watch resume token that cannot be used. `why` completes the sentence "the position
+    ...".
+    """
     return InvalidRequest(
         f"the position {why}: watch from now, and list the keys again", metadata={"field": "position"}
     )

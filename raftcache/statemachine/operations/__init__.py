@@ -1,8 +1,17 @@
-"""The operations of the data model, and their results. To add one: a file here, and a line in the list at the end of this one.
+"""The operations on a shard. Each is a dataclass that defines its own checks, cost, effect and binary format.
 
-operation.py      what each operation says of itself: limits, accesses, costs, effect, bytes
-conditions.py     comparisons, which writes and transactions may depend on
-...               the operations
+- `operation`: the base classes, and `Command`, which is an operation in the log.
+- `fields`: the binary layout that all operations share.
+- `conditions`: the comparisons on which writes and transactions can depend.
+- `transaction`: an if-then-else transaction, as in etcd.
+- `optimistic_commit`: the commit of a Redis transaction or script.
+- `lease`: the operations on leases and locks.
+- `keys`: the operations on one key, such as get, put and delete.
+- `ranges`: the operations on many keys, such as scans.
+- `internal`: the commands that the cluster proposes itself, such as expiry and eviction.
+
+To add an operation, write its class and give it a tag at the end of this file. The log, routing, transactions, limits
+and authorization call its methods and need no change.
 """
 
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE

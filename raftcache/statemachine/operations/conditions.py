@@ -1,4 +1,4 @@
-"""Comparisons of keys with what a caller expects of them: of single writes, and of transactions."""
+"""The conditions on which a write or a transaction can depend: comparisons of a key's value, version or revisions."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,18 +22,18 @@ from raftcache.statemachine.operations.operation import KeyOperation
 from raftcache.statemachine.tables.write_set import WriteSet
 
 CONDITION_OVERHEAD_BYTES: Final = 32
-"""Of a condition's encoding beside its key and value: kinds, lengths and a number."""
+"""The bytes that a condition counts for beyond its key and value. They cover its encoded kind, lengths and number."""
 
 RETURN_PREVIOUS: Final = 0x01
-"""Flag of conditional writes."""
+"""The flag of a put or delete that asks for the key's previous entry in the result."""
 
 _COUNT = Struct(">H")
 _CONDITION = Struct(">BBHIQ")
-"""Kind, comparison, key bytes, value bytes, number."""
+"""The head of an encoded condition: kind, comparison, key length, value length and number."""
 
 
 class ConditionKind(IntEnum):
-    """What a condition compares. Values are part of the command format."""
+    """Which property of a key a condition tests. The numeric values are part of the log format."""
 
     ABSENT = 1
     EXISTS = 2
@@ -42,11 +42,16 @@ class ConditionKind(IntEnum):
     CREATE_REVISION = 5
     VALUE = 6
     GUARD = 7
-    """The key's slot has seen no token above `number` of the lock `value`. It stands first, and refuses the command if it fails."""
+    """A fencing check: the key's slot has seen no token above `number` for the lock named `value`. It must be the first
+    condition, and its failure refuses the whole command.
+    """
 
 
 class Comparison(IntEnum):
-    """How. A missing key compares as version 0 and revision 0; a VALUE comparison on a missing key is false."""
+    """The comparison operator of a condition.
+
+    An absent key has version 0 and revision 0, and every comparison with its value is false.
+    """
 
     EQUAL = 0
     NOT_EQUAL = 1
@@ -66,7 +71,10 @@ _OPERATORS: Final[dict[Comparison, Callable[[Any, Any], bool]]] = {
 
 @dataclass(slots=True)
 class Condition:
-    """One comparison on one key. `number` serves VERSION and the revisions, `value` serves VALUE."""
+    """A test of one key, on which a write or transaction depends.
+
+    The operand is `number` for a version or a revision, and `value` for a value.
+    """
 
     key: bytes
     kind: ConditionKind
@@ -75,7 +83,7 @@ class Condition:
     value: bytes = b""
 
     def check(self, limits: KvLimits) -> None:
-        """Raises: `InvalidRequest`."""
+        """Raises `InvalidRequest` if the condition is malformed or exceeds the limits."""
         check_key(self.key, limits)
         check_value(self.value, limits)
         check_integer("number of a condition", self.number, lo=0)
@@ -85,7 +93,9 @@ class Condition:
             raise InvalidRequest(f"{self.kind.name} is not a comparison: leave `comparison` at EQUAL")
 
     def holds(self, state: WriteSet) -> bool:
-        """Whether it is true of the state. Raises: `Fenced`."""
+        """Returns whether the condition is true of the keys in `state`. Raises: `Fenced` if a guard's token is
+        outdated.
+        """
         entry, compare = state.get(self.key), _OPERATORS[self.comparison]
         match self.kind:
             case ConditionKind.ABSENT:
@@ -112,22 +122,24 @@ Conditions = tuple[Condition, ...]
 
 
 def all_hold(conditions: Conditions, state: WriteSet) -> bool:
-    """Whether all of them are true; no condition is."""
+    """Returns whether all `conditions` are true of the keys in `state`. An empty tuple is true."""
     return all(condition.holds(state) for condition in conditions)
 
 
 def is_guarded(conditions: Conditions) -> bool:
-    """Whether they begin with a guard."""
+    """Returns whether the first of `conditions` is a check of a fencing token."""
     return bool(conditions) and conditions[0].kind is ConditionKind.GUARD
 
 
 def conditions_bytes(conditions: Conditions) -> int:
-    """Memory that they hold; never less than their encoding."""
+    """Returns the approximate memory of `conditions` in bytes, which is never less than their encoded size."""
     return sum([CONDITION_OVERHEAD_BYTES + len(condition.key) + len(condition.value) for condition in conditions])
 
 
 class ConditionalWrite(KeyOperation):
-    """A write that takes place if all its conditions hold, and may return what was there before."""
+    """The base class of writes that take place only if all their conditions hold, and that can return the previous
+    entry.
+    """
 
     __slots__ = ()
 
@@ -142,7 +154,7 @@ class ConditionalWrite(KeyOperation):
         return self.return_previous or bool(self.conditions)
 
     def check_conditions(self, limits: KvLimits) -> None:
-        """Raises: `InvalidRequest`."""
+        """Raises `InvalidRequest` if there are too many conditions, or if one is invalid or names another key."""
         count, items_max = len(self.conditions), limits.transaction_operations_max
         if count > items_max:
             raise BatchTooLarge(
@@ -159,7 +171,7 @@ class ConditionalWrite(KeyOperation):
 
 
 def encode_conditions(conditions: Conditions) -> bytes:
-    """For `FieldWriter.write`. Raises: `struct.error`."""
+    """Encodes `conditions` for `FieldWriter.write`; an empty tuple gives no bytes. Raises: `struct.error`."""
     if not conditions:
         return b""
     parts = [_COUNT.pack(len(conditions))]
@@ -170,7 +182,9 @@ def encode_conditions(conditions: Conditions) -> bytes:
 
 
 def read_conditions(reader: FieldReader) -> Conditions:
-    """The first field after the head. Raises: `MalformedBytes`, `struct.error`."""
+    """Decodes an operation's conditions, if it has any. Call it before reading the body. Raises: `MalformedBytes`,
+    `struct.error`.
+    """
     if not reader.present & CONDITIONED:
         return ()
     (count,) = reader.unpack(_COUNT)

@@ -1,16 +1,17 @@
-"""The bytes of one operation: a head, the fields that its flags announce, then a body of its own, its key and its value.
+"""The binary layout of one operation: a head, the optional fields that its flags announce, a body, a key and a value.
 
     tag u8 | flags u8 | slot i16 | key bytes u16 | value bytes u32
     [stamp: session u64, sequence u64, first unacked u64]         flag STAMPED, commands only
-    [namespace u32, ttl u64, lease u64]                           flag EXTENDED, where one of them is not 0
+    [namespace u32, ttl u64, lease u64]                           flag EXTENDED, if one of them is not 0
     [conditions: count u16, each kind u8 ...]                     flag CONDITIONED
     body of the tag | key | value
 
 Rules of this file:
-- an operation writes itself with a `FieldWriter` and is made again from a `FieldReader`; only this file knows the layout;
-- decoding is canonical: an operation says first which fields it may have (`FieldReader.allow`), and any other is refused;
-- lengths are not checked slice by slice. A slice past the end comes out short, the position still moves on, and the one
-  check at the end of all bytes sees that it is not where the data ends.
+- An operation encodes itself with a `FieldWriter` and is decoded from a `FieldReader`. Only this file knows the layout.
+- Decoding is canonical: an operation first says which fields it may have (`FieldReader.allow`), and any other field is
+  refused.
+- Lengths are not checked slice by slice. A slice past the end comes out short, but the position still advances. The
+  caller's single check of the final position then fails.
 
 All integers are big-endian.
 """
@@ -33,9 +34,9 @@ _head, _head_from, HEAD_BYTES = HEAD.pack, HEAD.unpack_from, HEAD.size
 STAMPED: Final = 0x80
 EXTENDED: Final = 0x40
 CONDITIONED: Final = 0x20
-"""The flags below are each operation's own."""
+"""The flag that announces a list of conditions. The bits below it mean something different for each operation."""
 
-# These have no flag in the bytes; they complete `FieldReader.present`.
+# These bits are not encoded. The reader sets them in `FieldReader.present` for fields that are not empty.
 KEY: Final = 0x100
 VALUE: Final = 0x200
 TTL_MS: Final = 0x400
@@ -43,18 +44,18 @@ LEASE: Final = 0x800
 
 _TTL_KIND_SHIFT: Final = 2
 _TTL_KIND: Final = 0x07 << _TTL_KIND_SHIFT
-"""Three flags of the operations that have a `TtlKind`."""
+"""The three flag bits that hold the `TtlKind`, in operations that have one."""
 _TTL_KINDS: Final = list(TtlKind)
 TTL: Final = TTL_MS | _TTL_KIND
 
 
 class FieldWriter:
-    """Adds operations to `parts`, as commands of a slot and under a stamp where they have one."""
+    """Encodes operations by appending their bytes to the list `parts`, with the given slot and session stamp."""
 
     def __init__(self, parts: list[bytes], slot: Slot = SHARD_WIDE, stamp: SessionStamp | None = None) -> None:
         self.parts = parts
         self.tag = 0
-        """Of the operation that is written next."""
+        """The type tag of the operation that is written next."""
         self._slot = slot
         self._flags, self._stamp = 0, b""
         if stamp is not None:
@@ -73,7 +74,10 @@ class FieldWriter:
         ttl_kind: TtlKind = TtlKind.FIXED,
         lease: int = 0,
     ) -> None:
-        """Add one operation. A field at its default takes no room. Raises: `struct.error` where a number does not fit."""
+        """Appends one operation with these fields. A field that has its default value takes no bytes.
+
+        Raises: `struct.error` if a number does not fit its field.
+        """
         flags |= self._flags
         if ttl_kind is not TtlKind.FIXED:
             flags |= ttl_kind << _TTL_KIND_SHIFT
@@ -88,7 +92,11 @@ class FieldWriter:
 
 
 class FieldReader:
-    """The fields of one operation. Conditions, body, then key and value are to be asked for in this order."""
+    """A cursor that decodes the fields of one operation from bytes.
+
+    The constructor reads the head. The caller must then read the conditions, the body, and the key and value, in this
+    order.
+    """
 
     stamp: SessionStamp | None = None
     namespace: int = 0
@@ -96,7 +104,7 @@ class FieldReader:
     lease: int = 0
 
     def __init__(self, data: bytes, at: int) -> None:
-        """Begin at its head. Raises: `struct.error` where the data ends before."""
+        """Reads the head of the operation at offset `at` of `data`. Raises: `struct.error` if the data is too short."""
         self.data = data
         self.tag, found, self.slot, self._key_bytes, self._value_bytes = _head_from(data, at)
         at += HEAD_BYTES
@@ -115,34 +123,34 @@ class FieldReader:
         if self._value_bytes:
             found |= VALUE
         self.present: int = found
-        """Flags of the fields that are there."""
+        """The bit flags of the fields that the encoded operation has."""
         self.at = at
 
     def allow(self, fields: int) -> None:
-        """Raises: `MalformedBytes` where there are other fields than these."""
+        """Raises `MalformedBytes` if the operation has a field that is not in the bit mask `fields`."""
         if self.present & ~fields:
             raise MalformedBytes(f"operation before {self.at}: tag {self.tag} has the fields {self.present:#x}")
 
     def ttl_kind(self) -> TtlKind:
-        """What `ttl_ms` means. Raises: `MalformedBytes`."""
+        """Returns the `TtlKind` that the operation's flags hold. Raises: `MalformedBytes` if it is unknown."""
         number = (self.present & _TTL_KIND) >> _TTL_KIND_SHIFT
         if number >= len(_TTL_KINDS):
             raise MalformedBytes(f"operation before {self.at}: unknown kind of TTL {number}")
         return _TTL_KINDS[number]
 
     def unpack(self, form: Struct) -> tuple[Any, ...]:
-        """The next numbers."""
+        """Reads the next values in the format `form`, and advances past them."""
         found = form.unpack_from(self.data, self.at)
         self.at += form.size
         return found
 
     def take(self, size: int) -> bytes:
-        """The next bytes."""
+        """Reads the next `size` bytes, and advances past them."""
         self.at += size
         return self.data[self.at - size : self.at]
 
     def key_and_value(self) -> tuple[bytes, bytes]:
-        """What stands behind the body."""
+        """Reads the operation's key and value, which follow its body, and advances past them."""
         value_at = self.at + self._key_bytes
         end = value_at + self._value_bytes
         found = self.data[self.at : value_at], self.data[value_at:end]

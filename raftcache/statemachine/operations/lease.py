@@ -1,6 +1,7 @@
-"""The operations on leases and locks. `statemachine/tables/leases.py` has their records.
+"""The operations on leases and locks. `tables/leases.py` has their records.
 
-A lock is taken with `Lock`, which grants a lease. It is kept and released as that lease is, and waited for with `ObserveLock`.
+`Lock` grants a lease that claims a lock. The claim is kept alive and released like any lease, and `ObserveLock` waits
+for it.
 """
 
 from collections.abc import Sequence
@@ -33,17 +34,19 @@ _IF_FREE: Final = 0x01
 
 
 class LeaseOperation(Operation):
-    """An operation on the leases of one slot."""
+    """The base class of operations on the leases and locks of one slot."""
 
     __slots__ = ()
 
     def execute(self, table: KeyTable) -> Result:
-        """Do it. Raises: `LeaseExpired`; then nothing has changed."""
+        """Executes the operation on the shard's keys, and returns its result. Raises: `LeaseExpired`; then nothing has
+        changed.
+        """
         raise NotImplementedError
 
 
 class _LeaseIdOperation(LeaseOperation):
-    """One that names nothing but a lease."""
+    """The base class of lease operations whose only argument is a lease id."""
 
     __slots__ = ()
 
@@ -66,7 +69,7 @@ class _LeaseIdOperation(LeaseOperation):
 
 @dataclass(slots=True)
 class GrantLease(LeaseOperation):
-    """Grant a lease in the slot of `key`. Result: `LeaseResult`."""
+    """An operation that creates a lease with the TTL `ttl_ms` in the slot of `key`. Result: a `LeaseResult`."""
 
     key: bytes
     ttl_ms: int
@@ -102,7 +105,7 @@ class GrantLease(LeaseOperation):
 
 @dataclass(slots=True)
 class KeepAlive(_LeaseIdOperation):
-    """Begin the TTL of a lease anew. It takes no revision. Result: `LeaseResult`."""
+    """An operation that restarts the TTL of a lease. It takes no revision. Result: a `LeaseResult`."""
 
     lease: int
 
@@ -119,7 +122,10 @@ class KeepAlive(_LeaseIdOperation):
 
 @dataclass(slots=True)
 class RevokeLease(_LeaseIdOperation):
-    """End a lease, with its keys and its claim to a lock, at one revision. Result: `WriteResult`, `deleted` if it lived."""
+    """An operation that ends a lease, deletes its keys and drops its lock claim, all at one revision.
+
+    Result: a `WriteResult`, whose `deleted` says whether the lease was alive.
+    """
 
     lease: int
 
@@ -138,7 +144,9 @@ class RevokeLease(_LeaseIdOperation):
 
 @dataclass(slots=True)
 class GetLease(_LeaseIdOperation):
-    """Read a lease's remaining time and its keys. Result: `LeaseResult`, of lease 0 if it is gone."""
+    """An operation that reads a lease's remaining time and its keys. Result: a `LeaseResult`, with id 0 if the lease is
+    gone.
+    """
 
     lease: int
 
@@ -165,7 +173,10 @@ class GetLease(_LeaseIdOperation):
 
 @dataclass(slots=True)
 class Lock(LeaseOperation):
-    """Grant a lease that claims a lock, behind all earlier claims; with `if_free` only if there is none. Result: `LockResult`."""
+    """An operation that queues for the lock `name` by granting a new lease, behind all earlier claims.
+
+    With `if_free` it makes no claim if the lock is held. Result: a `LockResult`.
+    """
 
     name: bytes
     ttl_ms: int
@@ -209,14 +220,19 @@ class Lock(LeaseOperation):
 
 @dataclass(slots=True)
 class ObserveLock(LeaseOperation):
-    """Read who holds a lock, and whether `lease` still claims it. Result: `LockResult`."""
+    """An operation that reads who holds a lock, and whether `lease` still claims it. Result: a `LockResult`.
+
+    The node that receives the request delays it for up to `wait_ms`: while `lease` is queued, or, without a lease,
+    while the holder has `known_token`. Those two fields are not encoded, so the leader responds at once.
+    """
 
     name: bytes
     lease: int = 0
     wait_ms: int = 0
     known_token: int = 0
-    """The node that takes the request puts it off for up to `wait_ms`: while `lease` waits, or without one while the holder has
-    `known_token` (`shard/routing/lock_waits.py`). Neither is encoded: the leader answers at once."""
+    """The fencing token of the holder that the caller already knows. Without a lease, the request waits for another
+    holder.
+    """
 
     @staticmethod
     def writes() -> bool:
@@ -261,6 +277,7 @@ def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
 
 
 def _lock_result(table: KeyTable, name: bytes, lease: int) -> LockResult:
+    """Returns the state of the lock `name`, as the caller with the lease id `lease` (0 for none) sees it."""
     queue = leases.queue(table, name)
     if not queue:
         return LockResult(table.revision, 0, 0, 0, b"")
@@ -269,5 +286,7 @@ def _lock_result(table: KeyTable, name: bytes, lease: int) -> LockResult:
 
 
 def _allow(reader: FieldReader, fields: int) -> None:
-    """Leases have no namespace. Raises: `MalformedBytes`."""
+    """Raises `MalformedBytes` if an encoded lease operation has a namespace, or a field outside the bit mask
+    `fields`.
+    """
     reader.allow(fields if reader.namespace else fields | EXTENDED)

@@ -1,9 +1,9 @@
-"""What every operation says of itself. Whoever handles operations asks them, and knows no kind by name.
+"""The base classes of all operations. Other code calls their methods, and need not know any operation by name.
 
 Rules of this file:
-- an operation is plain data, a dataclass; `None` means absent, `b""` is a legal value, an empty key is illegal;
-- ranges are half-open `[lo, hi)`; `hi=None` means to the end;
-- times are milliseconds; 0 = none.
+- An operation is a plain dataclass. `None` means absent, `b""` is a legal value, and an empty key is illegal.
+- Ranges are half-open `[lo, hi)`, and `hi=None` means no upper bound.
+- Times are milliseconds, and 0 means none.
 """
 
 from collections.abc import Sequence
@@ -21,15 +21,18 @@ from raftcache.statemachine.tables.sessions import SessionStamp
 from raftcache.statemachine.tables.write_set import WriteSet
 
 REQUEST_OVERHEAD_BYTES: Final = 256
-"""Memory that a request holds beside its keys and values."""
+"""The approximate memory of a request beyond its keys and values."""
 
 KeyResult = GetResult | WriteResult | IncrementResult
-"""What an operation on one key answers."""
+"""The result of an operation on one key."""
 
 
 @dataclass(slots=True)
 class KeyAccess:
-    """Keys `[lo, hi)` that an operation reads, writes, or both. `hi=None` is the end; one key is `[key, key + b"\\0")`."""
+    """A range of keys `[lo, hi)` that an operation reads, writes, or both.
+
+    A `hi` of None means no upper bound. The range of a single key ends at that key followed by a zero byte.
+    """
 
     lo: bytes
     hi: bytes | None
@@ -38,18 +41,22 @@ class KeyAccess:
 
 
 class Operation:
-    """A read or write of one shard. Subclasses are dataclasses."""
+    """The base class of all reads and writes of one shard. Subclasses are dataclasses."""
 
     __slots__ = ()
 
     @staticmethod
     def writes() -> bool:
-        """False for a read: it is not proposed, and has no effect."""
+        """Returns whether the operation is a write, which goes through the Raft log. A read does not, and has no
+        effect.
+        """
         return True
 
     @staticmethod
     def grows() -> bool:
-        """Whether it may add data. Such operations are refused where disk or state is full."""
+        """Returns whether the operation may add data. Such operations are refused when the disk or the shard is
+        full.
+        """
         return True
 
     def feature_level(self) -> int:
@@ -57,46 +64,55 @@ class Operation:
         return BASE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
-        """Check that it may be proposed or read; return the slot of its keys, or -1 if it concerns a whole shard.
+        """Validates the operation, and returns the slot of its keys, or `SHARD_WIDE` if it concerns a whole shard.
 
-        Gateways call it with their settings, the state machine with `limits.CEILINGS`. `internal` is for the node itself:
-        it may use the system namespace and system commands. Operations in the system namespace concern their shard as a
-        whole.
+        Gateways pass their configured `limits`, and the state machine passes `CEILINGS`. `internal` marks a request of
+        a node itself, which may use system commands and the system namespace. Operations in that namespace are
+        shard-wide.
 
-        Raises: `InvalidRequest` or one of its kinds (`KeyTooLong`, `ValueTooLarge`, `BatchTooLarge`, `CrossSlot`):
-        definite, nothing was proposed, and the same request can never succeed.
+        Raises: `InvalidRequest` or a subclass (`KeyTooLong`, `ValueTooLarge`, `BatchTooLarge`, `CrossSlot`). Nothing
+        was proposed, and a retry cannot succeed.
         """
         raise NotImplementedError
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """What it reads and writes, in its order. Empty for an operation on no key."""
+        """Returns the key ranges that the operation reads and writes, in order. It is empty if the operation touches no
+        key.
+        """
         return ()
 
     def request_bytes(self) -> int:
-        """Memory that it holds while it is in flight. Never less than its encoding: log entries and messages between nodes
-        are filled by this number, and one that outgrew its frame would never be replicated."""
+        """Returns the approximate memory of the operation while it is in flight, in bytes.
+
+        It must be at least the encoded size. Log entries and messages are filled by this number, and an entry that
+        outgrew its frame could never be replicated.
+        """
         return REQUEST_OVERHEAD_BYTES
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Bytes of the values that its result may carry, where no value is larger than `value_bytes_max`."""
+        """Returns an upper bound for the bytes of values in the result, given that no value exceeds
+        `value_bytes_max`.
+        """
         return 0
 
     def write_count(self) -> int:
-        """How many writes it counts for in statistics."""
+        """Returns how many writes the operation counts for in statistics."""
         return 1
 
     def encode(self, writer: FieldWriter) -> None:
-        """Write it. Raises: `ValueError`, `struct.error` where something does not fit its field."""
+        """Writes the operation's fields to `writer`. Raises: `ValueError` or `struct.error` if a value does not fit its
+        field.
+        """
         writer.write()
 
     @staticmethod
     def decode(reader: FieldReader) -> "Operation":
-        """The inverse of `encode`. Raises: `MalformedBytes`, `struct.error`."""
+        """Reads an operation of this class from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         raise NotImplementedError
 
 
 class KeyOperation(Operation):
-    """An operation on one key, which may stand in a transaction."""
+    """The base class of operations on one key. Only these can be part of a transaction."""
 
     __slots__ = ()
 
@@ -104,26 +120,31 @@ class KeyOperation(Operation):
     namespace: int
 
     def evaluate(self, state: WriteSet) -> KeyResult:
-        """Do it to `state`. Raises: `InvalidRequest`; then nothing of the command takes effect.
+        """Executes the operation on the write set `state`, which buffers any writes, and returns the result.
 
-        Every replica must come to the same result, so no node's settings are known here: a value that grows is bounded by
-        `limits.CEILINGS` only.
+        Every replica must reach the same result, so node settings are not available here; only `CEILINGS` apply.
+
+        Raises: `InvalidRequest`; then no part of the command takes effect.
         """
         raise NotImplementedError
 
     def has_conditions(self) -> bool:
-        """Whether it has conditions of its own, which an operation in a transaction must not."""
+        """Returns whether the operation has conditions of its own, which is not allowed inside a transaction."""
         return False
 
     def reads(self) -> bool:
-        """Whether its result depends on what was stored."""
+        """Returns whether the operation's result depends on the key's stored entry."""
         return True
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         return self.check_key(limits, internal=internal)
 
     def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
-        """What all of them have in common."""
+        """Validates the operation's key and namespace, and returns the key's slot, or `SHARD_WIDE` in the system
+        namespace.
+
+        Raises: `InvalidRequest`.
+        """
         check_key(self.key, limits)
         if self.namespace == DEFAULT_NAMESPACE:
             return slot_of(self.key)
@@ -150,29 +171,37 @@ TAG_BY_OPERATION: Final[dict[type[Operation], int]] = {}
 
 
 def register_operations(kinds: dict[int, type[Operation]]) -> None:
-    """Called by the package, which lists all operations."""
+    """Registers the operation classes under their numeric tags, for encoding and decoding. The package calls it on
+    import.
+    """
     OPERATION_BY_TAG.update(kinds)
     TAG_BY_OPERATION.update({kind: tag for tag, kind in kinds.items()})
 
 
 @dataclass(slots=True)
 class Command:
-    """One write as it stands in the log."""
+    """One write operation in the Raft log, with its slot and, if it belongs to a client session, its stamp."""
 
     operation: Operation
     slot: Slot
-    """-1 where the command belongs to the shard as a whole (sessions, ownership)."""
+    """The slot of the operation's keys, or `SHARD_WIDE` if the command concerns the whole shard."""
     stamp: SessionStamp | None = None
 
 
 def write_operation(writer: FieldWriter, operation: Operation) -> None:
-    """Add the operation. Raises: `ValueError`, `struct.error` where something does not fit its field."""
+    """Encodes `operation` with its type tag. Raises: `ValueError` or `struct.error` if a value does not fit its
+    field.
+    """
     writer.tag = TAG_BY_OPERATION[type(operation)]
     operation.encode(writer)
 
 
 def read_operation(reader: FieldReader, allowed: type[Operation] | None = None) -> Operation:
-    """The operation at the reader; where `allowed` is given, only of that kind. Raises: `MalformedBytes`, `struct.error`."""
+    """Decodes the operation at `reader` according to its type tag. If `allowed` is given, it must be a subclass of
+    that.
+
+    Raises: `MalformedBytes`, `struct.error`.
+    """
     kind = OPERATION_BY_TAG.get(reader.tag)
     if kind is None or (allowed is not None and not issubclass(kind, allowed)):
         raise MalformedBytes(f"operation before {reader.at}: tag {reader.tag} is unknown, or cannot stand here")

@@ -1,10 +1,11 @@
-"""`OptimisticCommit`: the end of an optimistic transaction that a front has computed from reads.
+"""`OptimisticCommit`: the commit of a transaction that a gateway has computed from reads, such as a Redis MULTI or
+script.
 
-It differs from a `Transaction` in what such a front needs:
-- its conditions also notice a changed TTL;
-- a conflict leaves the session's sequence number free, so all attempts share one number and at most one succeeds;
-- it carries the front's reply, which the session keeps: a later attempt gets the reply of the one that succeeded;
-- only its bytes are limited.
+It differs from a `Transaction` in four ways:
+- Its conflict check also notices a changed TTL.
+- A conflict leaves the session's sequence number free. So all attempts share one number, and at most one succeeds.
+- It carries the gateway's reply, which the session caches. So a retry gets the reply of the attempt that succeeded.
+- Only its size in bytes is limited, not its number of operations.
 """
 
 from collections.abc import Sequence
@@ -30,13 +31,17 @@ from raftcache.statemachine.operations.operation import (
 from raftcache.statemachine.tables.write_set import WriteSet
 
 _HEAD = Struct(">HIII")
-"""Slot, keys seen, changes, bytes of the reply."""
+"""The head of an encoded commit: slot, number of keys read, number of changes, and length of the reply."""
 _KEY_BYTES = Struct(">H")
 _VERSION_TAG = Struct(">QQ")
 
 
 def version_tag_of(entry: KeyEntry | None) -> bytes:
-    """16 bytes that change when the key is written or gets another TTL. The renewal of a sliding TTL is no change."""
+    """Returns a 16-byte tag that changes when the key is written or gets another TTL, but not when a sliding TTL is
+    renewed.
+
+    `entry` is None for an absent key.
+    """
     if entry is None:
         return _VERSION_TAG.pack(0, 0)
     return _VERSION_TAG.pack(entry.mod_revision, entry.sliding_ms or entry.expiry_ms)
@@ -44,9 +49,12 @@ def version_tag_of(entry: KeyEntry | None) -> bytes:
 
 @dataclass(slots=True)
 class OptimisticCommit(Operation):
-    """Make `changes` at one revision if each key in `seen` still has its mark.
+    """An operation that applies `changes` at one revision, provided that no key in `seen` has changed since it was
+    read.
 
-    Result: `WriteResult`; if it `succeeded`, the value of `previous` is `reply`.
+    `seen` pairs each key with its `version_tag_of` at the time of the read.
+
+    Result: a `WriteResult`. If it `succeeded`, `previous.value` holds `reply`.
     """
 
     slot: Slot
@@ -88,7 +96,10 @@ class OptimisticCommit(Operation):
         return len(self.reply)
 
     def evaluate(self, state: WriteSet) -> WriteResult:
-        """Do it to `state`. Raises: `InvalidRequest`; then nothing of it takes effect."""
+        """Buffers the changes in `state` if all keys that were read are unchanged, and returns whether that was so.
+
+        Raises: `InvalidRequest`; then nothing takes effect.
+        """
         if any(version_tag_of(state.get(key)) != mark for key, mark in self.seen):
             return WriteResult(state.revision, False)
         for change in self.changes:
@@ -123,7 +134,9 @@ class OptimisticCommit(Operation):
 
 
 class DeleteOnlyCommit(OptimisticCommit):
-    """A commit that puts nothing, such as the release of a lock. A full disk still takes it."""
+    """An optimistic commit that writes no values, such as the release of a lock. It is accepted even when the disk is
+    full.
+    """
 
     __slots__ = ()
 

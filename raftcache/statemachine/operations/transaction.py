@@ -37,14 +37,16 @@ from raftcache.statemachine.operations.operation import (
 from raftcache.statemachine.tables.write_set import WriteSet
 
 _COUNTS = Struct(">HH")
-"""Operations of `then` and of `otherwise`."""
+"""The number of operations in the `then` and the `otherwise` branch of an encoded transaction."""
 
 
 @dataclass(slots=True)
 class Transaction(Operation):
-    """If all `conditions` hold run `then`, else `otherwise`: atomically, at one revision. All keys lie in one slot.
+    """An operation that runs `then` if all `conditions` hold, and `otherwise` if not, atomically and at one revision.
 
-    Operations in a branch have no conditions of their own, and write different keys. Result: `TransactionResult`.
+    All keys must lie in one slot. The operations of a branch have no conditions of their own, and write different keys.
+
+    Result: a `TransactionResult`.
     """
 
     conditions: Conditions = ()
@@ -95,7 +97,10 @@ class Transaction(Operation):
     def _check_branch(
         self, branch: Sequence[KeyOperation], registry: dict[Slot, bytes], limits: KvLimits, *, internal: bool
     ) -> int:
-        """Check one branch, note where its keys lie, return the bytes of its keys and values."""
+        """Validates the operations of one branch, and returns the bytes of their keys and values.
+
+        It also records one key for each slot that the branch uses, in the dict that it is given.
+        """
         size = 0
         written: dict[bytes, None] = {}
         for operation in branch:
@@ -140,7 +145,10 @@ class Transaction(Operation):
         return min(size, TRANSACTION_REPLY_BYTES_CEILING)
 
     def evaluate(self, state: WriteSet) -> TransactionResult:
-        """Do it to `state`. Raises: `InvalidRequest`; then nothing of it takes effect."""
+        """Tests the conditions and runs the chosen branch on the write set `state`.
+
+        Raises: `InvalidRequest`; then nothing takes effect.
+        """
         succeeded = all_hold(self.conditions, state)
         results: list[KeyResult] = []
         reply_bytes = 0

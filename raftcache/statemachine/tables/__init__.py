@@ -1,1 +1,15 @@
-"""The tables that make up the state of a shard."""
+"""The replicated state of a shard, table by table. Operations read and change it through these classes.
+
+- `keys`: `KeyTable`, the only code that reads and writes the records of keys.
+- `write_set`: buffers the writes of one command, so that a refused command changes nothing.
+- `changes`: the list of changed keys that watches and other subscribers receive.
+- `leases`: leases, lock queues and fences, stored as records in reserved namespaces.
+- `sessions`: client sessions, which make retried writes take effect once.
+- `namespaces`: the namespaces of the shard, and its share of their quotas.
+- `meta`: the records that hold the applied index, the owned slots and the Raft configuration.
+- `state_hash`: the hash over all keys that replicas compare.
+
+Every log entry carries the shard time of its proposal, and a record carries the shard time at which its key expires. A
+key is expired once an entry with that time is applied. So all replicas agree, and no leader can bring a key back.
+Removing the record later only frees space.
+"""

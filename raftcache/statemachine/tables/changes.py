@@ -1,19 +1,19 @@
-"""What the log changed, key by key: for whoever follows a shard's state, such as an index, a watcher or an export.
+"""The keys that each log entry changed, for subscribers such as watches, indexes or exports.
 
-    machine.subscribe(on_changes)  ──►  on_changes(index, Changes)
+    machine.subscribe(on_changes)  ──►  on_changes(index, ChangeList)
 
-What a subscriber may rely on:
-- it is called once for each step of apply that changed keys, in the order of the log. A step is a whole entry, or a part of a costly
-  one that ends between two revisions;
-- the list has every change exactly once, whatever made it, in the order in which they were made. Revisions never fall;
-  the changes of one transaction share a revision, and keep the order of its operations;
-- what was refused, or repeated under a session, changed nothing and is not in the list;
-- the records that were replaced are there unless `ChangeList.lacks_records` is set;
-- all replicas get the same changes. A replica that is replaced by a snapshot does not: it has a new `StateMachine`, without
-  subscribers. Subscribe again, and begin with the records as they are at its `applied_index`.
+A subscriber may rely on this:
+- It is called once for each step of apply that changed keys, in log order. A step is a whole entry, or a part of an
+  expensive entry that ends between two revisions.
+- The list has every change exactly once, in the order in which they were made. Revisions never decrease. The changes of
+  one transaction share a revision, and keep the order of its operations.
+- A command that was refused, or that a session recognized as a retry, changed nothing and is not in the list.
+- The replaced records are included unless `ChangeList.lacks_records` is set.
+- All replicas get the same changes, except one that installs a snapshot: it has a new `StateMachine` without
+  subscribers. Subscribe again, and start from the records at its `applied_index`.
 
-A subscriber may read the machine. It must not write, alter the list, or raise: that is a bug, and stops the replica.
-Without subscribers nothing is collected.
+A subscriber may read the state machine. It must not write, alter the list, or raise: that is a bug, and stops the
+replica. Without subscribers nothing is collected.
 """
 
 from collections.abc import Callable, Iterator
@@ -26,9 +26,11 @@ from raftcache.statemachine.model.layout import data_prefix, decode_record
 from raftcache.statemachine.model.results import KeyEntry
 
 DATA_BYTES_MAX: Final = 72 << 20
-"""A list of changes keeps the records that were replaced only up to this size. A step ends with the command that
-exceeds its work limit, and a command touches 32 MiB of values at most. So only the end of a lease, whose keys may hold
-256 MiB, can reach it."""
+"""The size in bytes beyond which a `ChangeList` stops keeping the replaced records.
+
+A step of apply ends with the command that exceeds its work limit, and a command touches at most 32 MiB of values. So
+only the end of a lease, whose keys may hold 256 MiB, can reach this size.
+"""
 
 
 class ChangeKind(IntEnum):
@@ -37,15 +39,15 @@ class ChangeKind(IntEnum):
     PUT = 1
     DELETED = 2
     EXPIRED = 3
-    """Also before a put, at its revision, if the put finds an expired key."""
+    """The key's TTL or lease ran out. A put that finds an expired key reports this first, at the put's revision."""
     EVICTED = 4
     TTL_CHANGED = 5
-    """It got another lifetime. That takes no revision: the change has the shard's latest one."""
+    """The key got another TTL or lease. This takes no new revision, so the change carries the shard's latest one."""
 
 
 @dataclass(slots=True)
 class Change:
-    """One change of one key."""
+    """One change of one key: what happened, at which revision, and the key's encoded record before and after."""
 
     kind: ChangeKind
     namespace: int
@@ -53,21 +55,22 @@ class Change:
     revision: Revision
     old: bytes | None
     new: bytes | None
-    """The key's records before and after it; None: absent. Only whoever needs them pays for decoding."""
+    """The key's encoded record after the change, or None if the key is gone. `old` is the record before it."""
 
     def before(self) -> KeyEntry | None:
-        """What was there."""
+        """Returns the key as it was before the change, or None if it was absent."""
         return None if self.old is None else decode_record(data_prefix(self.namespace) + self.key, self.old)
 
     def after(self) -> KeyEntry | None:
-        """What is there now."""
+        """Returns the key as it is after the change, or None if it was removed."""
         return None if self.new is None else decode_record(data_prefix(self.namespace) + self.key, self.new)
 
 
 class ChangeList:
-    """A list of changes, as one column for each field of `Change`.
+    """The key changes of one step of apply, stored as one list for each field of `Change`.
 
-    Every put adds to one, so it makes no object that the garbage collector tracks. Read the columns where speed counts, else iterate.
+    Every put adds a change, so this layout avoids an object per change for the garbage collector to track. Read the
+    lists directly where speed matters, and iterate otherwise.
     """
 
     def __init__(self) -> None:
@@ -78,14 +81,14 @@ class ChangeList:
         self.olds: list[bytes | None] = []
         self.news: list[bytes | None] = []
         self.data_bytes = 0
-        """Of all keys and records."""
+        """The total bytes of the keys and records in this list."""
         self.lacks_records = False
-        """Whether `olds` has None for records that existed, because they would have exceeded `DATA_BYTES_MAX`."""
+        """Whether some replaced records were left out of `olds` because the list exceeded `DATA_BYTES_MAX`."""
 
     def add(
         self, kind: ChangeKind, namespace: int, key: bytes, revision: Revision, old: bytes | None, new: bytes | None
     ) -> None:
-        """Appends one change."""
+        """Appends one change. `old` and `new` are the key's encoded records before and after it; None means absent."""
         if self.data_bytes > DATA_BYTES_MAX and old is not None:
             old, self.lacks_records = None, True
         self.kinds.append(kind)
@@ -97,7 +100,7 @@ class ChangeList:
         self.data_bytes += len(key) + (0 if old is None else len(old)) + (0 if new is None else len(new))
 
     def extend(self, later: "ChangeList") -> None:
-        """Appends all of `later`."""
+        """Appends all changes of the list `later`."""
         self.kinds.extend(later.kinds)
         self.namespaces.extend(later.namespaces)
         self.keys.extend(later.keys)
@@ -119,4 +122,4 @@ class ChangeList:
 
 
 ChangeSubscriber = Callable[[Index, ChangeList], None]
-"""Takes the changes of the entry at an index."""
+"""A callback that receives a log index and the key changes that its entry made."""

@@ -1,12 +1,15 @@
-"""The keys of one shard: the only place that reads and writes their records.
+"""The keys of one shard: the only code that reads and writes their records.
 
 Rules of this file:
-- `_replace` is the one way to change a record. Whatever depends on every change hangs there: the state hash, the fingerprints
-  that prove absence, the usage of namespaces, the expiry index, the rankings, the orders by slot, the members of leases, and the list of changes for subscribers (`changes.py`);
-- an expired key is absent for every reader and writer, though its record stays until the leader has it removed;
-- no stored record is overwritten unverified: its hash leaves the state hash, and must be the one that went in.
+- Every change of a record goes through `_replace`. It also updates everything that depends on the records: the state
+  hash, the fingerprints, the usage of namespaces, the expiry index, the eviction policies, the slot indexes, the key
+  lists of leases, and the list of changes for subscribers.
+- An expired key is absent for every reader and writer, although its record stays until the leader has it removed.
+- A stored record is verified before it is overwritten. Its hash is subtracted from the state hash, and must be the one
+  that was added.
 
-Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction. Only a restore makes it jump.
+Invariant: `revision` rises by 1 with each write, and once for all writes of one transaction. Only a restore makes it
+jump.
 """
 
 from collections.abc import Iterator, Sequence
@@ -51,22 +54,30 @@ from raftcache.statemachine.tables.namespaces import Eviction, NamespaceTable
 from raftcache.statemachine.tables.state_hash import StateHash
 
 RECORD_WORK_BYTES: Final = 1 << 10
-"""What looking up or replacing a record counts for in `KeyTable.work_bytes`, beside its size: about a microsecond or two."""
+"""The fixed cost that each lookup or write of a record adds to `KeyTable.work_bytes`. It stands for 1 to 2 us."""
 NO_PAUSE: Final = 1 << 60
-"""A value that `KeyTable.work_bytes` never reaches."""
+"""A work limit that `KeyTable.work_bytes` never reaches, for callers that do not want to pause."""
 
 _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
 _digest: Final = xxh3_64_digest
-"""Looked up once, as are the next: a node spends most of its CPU time in this file."""
+"""The record hash function. It and the next functions are bound once, because this file takes most of a node's CPU
+time.
+"""
 _pack_head: Final = RECORD_HEAD.pack
 _unpack_head: Final = RECORD_HEAD.unpack_from
 _pack_next_head: Final = Struct(">BB8sQQ").pack
 _unpack_past: Final = Struct(">2x8s8xQ").unpack_from
-"""`RECORD_HEAD` for an overwrite, which needs only the version as a number."""
+"""Reads the create revision (as raw bytes) and the version from a record's head, which is all that an overwrite
+needs.
+"""
 
 
 class KeyTable:
-    """See the module."""
+    """The keys of one shard, in all namespaces.
+
+    It reads and writes their records, hides expired keys, checks quotas, and keeps the state hash and all indexes up to
+    date.
+    """
 
     def __init__(
         self, records: Memtable, hashes: StateHash, revision: Revision, usage: dict[int, NamespaceUsage]
@@ -75,52 +86,68 @@ class KeyTable:
         self.hashes = hashes
         self.fingerprints = Fingerprints(records)
         self.revision = revision
-        """Of the last write."""
+        """The revision of the shard's last write."""
         self.compacted_revision = Revision(0)
-        """The revision to which a restore has jumped since the state was loaded. No list of changes leads across it."""
+        """The revision to which a restore has jumped since the state was loaded, or 0. A watch cannot resume across
+        it.
+        """
         self.usage = usage
-        """By namespace."""
+        """The keys and bytes that each namespace holds, by namespace number."""
         self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
         mortal = [namespace for namespace, used in usage.items() if used.expiring]
         self.expiries = ExpiryIndex(records, sorted(mortal, key=lambda namespace: namespace != leases.LEASES))
         self.expiring = sum([used.expiring for used in usage.values()])
-        """Keys with a TTL, of all namespaces."""
+        """The number of keys with a TTL, in all namespaces."""
         self.eviction_policies: dict[int, EvictionPolicy] = {}
-        """By namespace, of those that evict by use. The node adds and removes them."""
+        """The eviction order of each namespace with an LRU or LFU policy, by namespace number. The node adds and
+        removes them.
+        """
         self.hits: dict[int, list[bytes]] = {}
-        """Their keys that were read outside the log. The node takes them, and tells the other replicas."""
+        """The keys that local reads have hit, by namespace, for namespaces with an eviction order. The node drains the
+        lists and sends them to the other replicas.
+        """
         self.slot_indexes: dict[int, SlotIndex] = {}
-        """By namespace, of those that are being scanned by slot."""
+        """The slot index of each namespace that a client is currently scanning in slot order."""
         self.clock_ms = 0
-        """Shard time, as of the last entry."""
+        """The shard time in milliseconds, as of the last applied entry."""
         self.time_of_day_ms = 0
-        """The earliest that it can be, by the entry that is being applied."""
+        """The lower bound of the wall-clock time that the entry being applied states, in milliseconds since 1970."""
         self.ahead_ms = 0
-        """During a read: how far shard time has gone on since `clock_ms`, by the reader's estimate. 0 during an apply."""
+        """During a read, the reader's estimate of how far shard time has advanced past `clock_ms`. It is 0 during
+        apply.
+        """
         self.hid_early = False
-        """Whether that read has missed a key which is expired by the estimate only."""
+        """Whether the current read has hidden a key that is expired by the reader's estimate, but not yet by the
+        log.
+        """
         self.changed_locks: dict[bytes, None] = {}
-        """Names of the locks whose queues have changed. The machine's owner clears it."""
+        """The names of the locks whose queues have changed. The state machine's owner clears it."""
         self.owned = _ALL_SLOTS
-        """One byte per slot: 1 where the shard owns it."""
+        """One byte for each slot, which is 1 if the shard owns that slot."""
         self.has_foreign_keys = False
         """Whether there are records in slots that the shard does not own, which scans must skip."""
         self.changes: ChangeList | None = None
-        """Those of the entry that is being applied; None while nobody wants them."""
+        """The changes made by the current step of apply, or None if there are no subscribers."""
         self.work_bytes = 0
-        """A running total of the bytes of records that were read or written, with `RECORD_WORK_BYTES` for each. A MiB of it takes
-        about a millisecond. It says when to pause between two commands, and decides no state."""
+        """A running total of work: the bytes of all records read or written, plus `RECORD_WORK_BYTES` for each. One MiB
+        takes about 1 ms. It decides when apply pauses, and never affects the state.
+        """
         self.pending_work: Iterator[None] | None = None
-        """Work that the current command has left to the machine, which may pause wherever it yields. Only the end of leases has any."""
+        """A generator with the unfinished work of the current command, or None. Only the removal of a lease's keys uses
+        it. The state machine runs it, and may pause wherever it yields.
+        """
         self._expired_leases: dict[int, None] = {}
         """The expired leases whose keys the current command has overwritten."""
         self.scrub_cursor = b""
+        """The record key below which the running `LiveStateCheck` has read everything. It is empty if no check is
+        running.
+        """
         self.scrub_sum = 0
-        """The cursor of an `LiveStateCheck`, empty without one; and the sum of the hashes of the records below it."""
+        """The sum of the hashes of the records below `scrub_cursor`. Writes behind the cursor keep it current."""
 
     def set_owned_slots(self, ranges: Sequence[tuple[Slot, Slot]]) -> None:
-        """From here on the shard owns the slots `[lo, hi)` of each range."""
+        """Sets the slots that the shard owns to exactly these `[lo, hi)` ranges."""
         owned = bytearray(SLOT_COUNT)
         for lo, hi in ranges:
             owned[lo:hi] = b"\1" * (hi - lo)
@@ -128,7 +155,9 @@ class KeyTable:
         self.has_foreign_keys = any(not owned[slot] for slot in self.hashes.counts())
 
     def forget_unused(self) -> None:
-        """Once a tick: frees the memory of finished scans and of purged namespaces. Changes no state."""
+        """Frees the memory of idle slot indexes and of purged namespaces. Call it once per tick. It changes no
+        replicated state.
+        """
         for namespace, order in list(self.slot_indexes.items()):
             order.idle_ticks += 1
             if order.idle_ticks > IDLE_TICKS_MAX:
@@ -141,12 +170,18 @@ class KeyTable:
     # --- Reading ------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes, namespace: int = DEFAULT_NAMESPACE) -> KeyEntry | None:
-        """The key, unless it is absent or expired. Raises: `Corruption`, also where the records hide a key; `UnsupportedVersion`."""
+        """Returns the entry of `key`, or None if the key is absent or expired.
+
+        Raises: `Corruption` if the record is damaged or the store hides it; `UnsupportedVersion` if a newer release
+        wrote it.
+        """
         entry = self.stored(key, namespace)
         return None if entry is None else self.if_alive(entry)
 
     def stored(self, key: bytes, namespace: int) -> KeyEntry | None:
-        """The key, even if it is expired. Raises: as `get`."""
+        """Returns the stored entry of `key` even if it is expired, or None. Raises: `Corruption`,
+        `UnsupportedVersion`.
+        """
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
         self.work_bytes += RECORD_WORK_BYTES if record is None else RECORD_WORK_BYTES + len(record)
@@ -156,7 +191,7 @@ class KeyTable:
         return decode_record(record_key, record)
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
-        """The entry with its remaining time; None if it is expired, or its lease is."""
+        """Returns `entry` with its remaining `ttl_ms` filled in, or None if the key or its lease has expired."""
         if entry.lease and not leases.is_alive(self, entry.lease):
             return None
         if entry.expiry_ms:
@@ -173,7 +208,9 @@ class KeyTable:
         return passed
 
     def is_expired(self, key: bytes, namespace: int) -> bool:
-        """Whether the key is expired and not removed yet. Raises: as `get`."""
+        """Returns whether `key` is expired and its record has not been removed yet. Raises: `Corruption`,
+        `UnsupportedVersion`.
+        """
         entry = self.stored(key, namespace)
         return entry is not None and self.if_alive(entry) is None
 
@@ -191,7 +228,9 @@ class KeyTable:
         return first
 
     def fixed_lifetime(self, ttl_ms: int, namespace: int) -> Lifetime:
-        """Of a key that is written now; 0: the write names no TTL, and gets its namespace's default."""
+        """Returns the lifetime of a key that is written now with a fixed TTL. A `ttl_ms` of 0 means the namespace's
+        default TTL.
+        """
         if not ttl_ms and (share := self.namespaces.shares.get(namespace)) is not None:
             ttl_ms = share.namespace.default_ttl_ms
         return Lifetime(self.clock_ms + ttl_ms) if ttl_ms else FOREVER
@@ -199,7 +238,10 @@ class KeyTable:
     # --- Quotas -------------------------------------------------------------------------------------------------------
 
     def over_quota(self, writes: dict[bytes, bytes | None], namespace: int) -> Failure | None:
-        """The refusal of writes that go together, if their namespace has no room for them. Raises: as `get`."""
+        """Returns a quota `Failure` if the namespace cannot take all `writes` together, and None if it can.
+
+        `writes` maps keys to their new values, where None deletes. Raises: `Corruption`, `UnsupportedVersion`.
+        """
         if namespace not in self.namespaces.limited:
             return None
         prefix, added_bytes, added_keys = data_prefix(namespace), 0, 0
@@ -218,7 +260,9 @@ class KeyTable:
         return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
 
     def has_quota_for_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
-        """Whether the namespace exists and has room for these puts even if every key is new. Reads no record."""
+        """Returns whether the namespace exists and its quota admits these puts even if every key is new. It reads no
+        record.
+        """
         if namespace not in self.namespaces.limited:
             return namespace in self.namespaces.shares
         size = 0
@@ -229,7 +273,11 @@ class KeyTable:
     # --- Eviction -----------------------------------------------------------------------------------------------------
 
     def count_use(self, entry: KeyEntry, namespace: int, *, in_log: bool) -> None:
-        """The key was read: by every replica, if that was `in_log`."""
+        """Tells the namespace's eviction policy that `entry` was read.
+
+        `in_log` says that a logged command read it, so every replica sees the read. Otherwise the key is also added to
+        `hits`, to be sent to the other replicas.
+        """
         ranking = self.eviction_policies.get(namespace)
         if ranking is not None and not entry.lease:
             ranking.on_write(entry.key)
@@ -237,10 +285,12 @@ class KeyTable:
                 self.hits.setdefault(namespace, []).append(entry.key)
 
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision) -> None:
-        """Remove keys, in order and at one revision, until the namespace fits into its share. Raises: as `get`.
+        """Evicts `keys` in order, at one revision, until the namespace fits into this shard's quota share.
 
-        A key stays if it was written after `chosen_at`, has a lease, or has no TTL where the policy asks for one. So do the keys
-        after the first `MAINTENANCE_RECORD_BYTES_MAX` of records.
+        It skips a key that was written after the revision `chosen_at`, has a lease, or has no TTL under the TTL policy.
+        It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         prefix, revision = data_prefix(namespace), Revision(self.revision + 1)
         needs_ttl = self.namespaces.evicting[namespace] is Eviction.TTL
@@ -263,7 +313,8 @@ class KeyTable:
                 self._replace(kind, namespace, key, record_key, slot_of(key), old, None)
                 size = record_footprint(len(key), old)
                 if size > share.bytes_max or not share.keys_max:
-                    # Shares follow what is held, and such a key is never held long enough.
+                    # Quota shares follow usage, and a key above the share is evicted too soon to count. So record its
+                    # demand.
                     self.namespaces.stats[namespace].record_demand(size=size, keys=1, now_ms=self.clock_ms)
 
     # --- Writing ------------------------------------------------------------------------------------------------------
@@ -274,7 +325,9 @@ class KeyTable:
         """Writes unconditional puts that share one TTL, each at its own revision, and returns how many it wrote.
 
         It returns early once the work counter `work_bytes` has reached `pause_at`, or after a put has found an expired
-        lease, which the caller must first end by running `pending_work`. Raises: `Corruption`, `UnsupportedVersion`.
+        lease, which the caller must first end by running `pending_work`.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         lifetimes = [self.fixed_lifetime(ttl_ms, namespace)] * len(keys)
         return self.write(keys, values, namespace, slots=slots, lifetimes=lifetimes, pause_at=pause_at)
@@ -355,18 +408,22 @@ class KeyTable:
         return True
 
     def _end_expired_leases(self) -> Iterator[None]:
+        """Ends the expired leases that the current command has run into, and yields after each removed key."""
         for lease in self._expired_leases:
             yield from leases.end(self, lease, ChangeKind.EXPIRED)
         self._expired_leases.clear()
 
     def next_revision(self) -> None:
-        """Begins a revision, for `put_record` and `discard`."""
+        """Increments the shard's revision, so that later calls of `put_record` and `discard` use the new one."""
         self.revision = Revision(self.revision + 1)
 
     def put_record(
         self, key: bytes, namespace: int, value: bytes, lifetime: Lifetime = FOREVER, version: int = 1
     ) -> None:
-        """Write a record of the shard's own, or of a backup, at the present revision. Raises: as `get`."""
+        """Writes one record at the current revision, without a quota check. Leases, locks and restores use it.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         record_key = data_prefix(namespace) + key
         flags, after_head = encode_lifetime(lifetime)
         record = seal(
@@ -377,12 +434,17 @@ class KeyTable:
         )
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
-        """Remove a stored key, at the present revision. Raises: as `get`."""
+        """Removes a stored key at the current revision. `kind` tells subscribers why. Raises: `Corruption`,
+        `UnsupportedVersion`.
+        """
         record_key = data_prefix(namespace) + key
         self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
-        """Remove keys at one revision, whatever their slots. Each must be stored, and named once. Raises: as `get`."""
+        """Removes `keys` at one new revision. Each key must be stored and listed once; they may lie in any slots.
+
+        `kind` tells subscribers why. Raises: `Corruption`, `UnsupportedVersion`.
+        """
         if keys:
             self.revision = Revision(self.revision + 1)
         prefix = data_prefix(namespace)
@@ -391,7 +453,9 @@ class KeyTable:
             self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
 
     def set_lifetime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
-        """Give a stored key another lifetime, without a revision. Raises: as `get`."""
+        """Gives a stored key another TTL or lease, without taking a revision. Raises: `Corruption`,
+        `UnsupportedVersion`.
+        """
         record_key = data_prefix(namespace) + key
         old = self.records.get(record_key)
         assert old is not None, f"{key[:80]!r} gets a lifetime, and is not there"
@@ -402,7 +466,11 @@ class KeyTable:
         self._replace(ChangeKind.TTL_CHANGED, namespace, key, record_key, slot_of(key), old, record)
 
     def _verified_record(self, record_key: bytes) -> bytes | None:
-        """The record that a write replaces. Raises: as `get`."""
+        """Returns the current record under `record_key`, or None, and verifies its checksum unless it was written
+        recently.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         old = self.records.active.get(record_key)
         if old is None:
             old = self.records.get_below_active(record_key)
@@ -424,7 +492,10 @@ class KeyTable:
         old: bytes | None,
         new: bytes | None,
     ) -> None:
-        """Replace the verified record `old` by `new`; None: absent."""
+        """Replaces a key's verified record `old` by `new`, and updates the state hash, the usage and all indexes.
+
+        None stands for an absent key. Every change of a key goes through this method.
+        """
         tally = self.hashes.touch(slot)
         used = self.usage.get(namespace)
         if used is None:
@@ -471,11 +542,12 @@ class KeyTable:
                 ranking.on_write(key)
         if old_lease != new_lease:
             leases.move_key(self, (namespace, key), old=old_lease, new=new_lease)
-        # Lists of members are long, and change with each of their keys.
+        # Subscribers do not get the key lists of leases: they are long, and change with each of their keys.
         if self.changes is not None and namespace != leases.MEMBERS:
             self.changes.add(kind, namespace, key, self.revision, old, new)
 
     def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
+        """Moves a key in the expiry index from the expiry `old_ms` to `new_ms`, where 0 means no TTL."""
         order = self.expiries.of(namespace)
         if old_ms:
             order.discard(old_ms, key)

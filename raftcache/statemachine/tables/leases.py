@@ -1,18 +1,23 @@
-"""Leases, the queues of locks, and fences. They are ordinary records in namespaces that no client can name.
+"""Leases, lock queues and fences. They are ordinary records in reserved namespaces that clients cannot name.
 
-    namespace   key                          value                                    expires
-    LEASES      tag of the slot, lease id    TTL, name of its lock, value             with the lease
-    MEMBERS     the same                     the keys that have the lease
-    LOCKS       the lock's name              lease ids, in the order of arrival
-    FENCES      tag of the slot, hashed name the highest token that the slot has seen  after `FENCE_TTL_MS`
+    namespace   key                       value                                       expires
+    LEASES      slot tag, lease id        TTL, name of its lock, value                with the lease
+    MEMBERS     slot tag, lease id        the keys that are attached to the lease
+    LOCKS       the lock's name           lease ids, in order of arrival
+    FENCES      slot tag, hashed name     the highest token that the slot has seen    after `FENCE_TTL_MS`
 
-Each key hashes to the slot that it belongs to. So state hash, checkpoints, snapshots and the expiry index know nothing of leases.
+Each of these keys hashes to the slot that it belongs to. So the state hash, checkpoints, snapshots and the expiry index
+need no code for leases. A leased key is absent for everybody as soon as the lease's record is expired. The log entry
+that ends a lease names only the lease, not its keys.
 
 Rules of this file:
-- a lease id is the revision that granted it, and its slot. It is never used again;
-- each claim to a lock is a lease of its own, and the first living one holds the lock. Its fencing token is the revision in its id;
-- a list of members is exact: `KeyTable` reports each key that changes its lease. So counting them reads none of their values;
-- nothing here takes a revision: records change at the revision of the command that calls.
+- A lease id consists of the revision that granted it and its slot. It is never reused.
+- Each claim to a lock is a lease of its own, and the oldest live one holds the lock. Its fencing token is the revision
+  in its id. A shard split must therefore carry the revision over.
+- A fence is kept for each slot and lock, because tokens from different shards are not comparable.
+- A lease's key list is exact, because `KeyTable` reports each key that changes its lease. So counting the keys reads no
+  values.
+- Only `expire` takes revisions. All other functions change records at the revision of the calling command.
 """
 
 from collections.abc import Iterator
@@ -39,34 +44,42 @@ LOCKS: Final = 4
 FENCES: Final = 5
 
 LEASE_KEYS_MAX: Final = 256
-"""With small values they are removed in one step of the event loop, of a few milliseconds."""
+"""The most keys of one lease. With small values, removing that many blocks the event loop for a few milliseconds."""
 LOCK_CLAIMS_MAX: Final = 1024
-"""The holder and its waiters. Each arrival rewrites the queue, 8 KiB at most."""
+"""The most claims to one lock, counting the holder and the waiters. Each new claim rewrites the queue of at most 8
+KiB.
+"""
 LOCK_VALUE_BYTES_MAX: Final = 1024
-"""Enough for an address or a name. Each keep-alive rewrites it."""
+"""The largest value of a lock claim, enough for an address or a name. Each keep-alive rewrites the value."""
 FENCE_TTL_MS: Final = 30 * 86_400_000
-"""From the last guarded command. Without an end, each name that was ever locked would take space for ever."""
+"""How long a slot remembers a lock's highest token after the last guarded command. Otherwise old locks would take space
+for ever.
+"""
 
 _LEASE: Final = Struct(">QH")
-"""TTL, bytes of the lock's name."""
+"""The head of encoded `LeaseTerms`: the TTL in milliseconds, and the length of the lock's name."""
 _SEPARATOR: Final = b"\xff\0"
 _ESCAPED: Final = b"\xff\1"
-"""A list has borders around its members, namespace u32 and key, in which 0xff is escaped. So it is searched without parsing."""
+"""The escape sequence for the byte 0xff in a lease's key list.
+
+Each item (namespace u32 and key) is escaped and enclosed in `_SEPARATOR`, so the list can be searched without parsing
+it.
+"""
 _CRC_POLYNOMIAL: Final = 0x11021
 
 LeasedKey = tuple[int, bytes]
-"""Namespace and key."""
+"""A key that is attached to a lease, as `(namespace, key)`."""
 
 
 @dataclass(slots=True)
 class LeaseTerms:
-    """What a lease was granted with."""
+    """The parameters that a lease was granted with: its TTL and, for a lock claim, the lock's name and value."""
 
     ttl_ms: int
     lock: bytes = b""
-    """The lock that it claims; empty: none."""
+    """The name of the lock that the lease claims, or empty for a plain lease."""
     value: bytes = b""
-    """What observers of that lock see."""
+    """The value that observers of the lock see while this lease holds it."""
 
     def encode(self) -> bytes:
         return _LEASE.pack(self.ttl_ms, len(self.lock)) + self.lock + self.value
@@ -81,18 +94,20 @@ class LeaseTerms:
 
 
 def slot_of_lease(lease: int) -> Slot:
-    """Raises: `InvalidRequest` if it cannot be an id."""
+    """Returns the slot that is encoded in a lease id. Raises: `InvalidRequest` if the number cannot be a lease id."""
     check_integer("lease", lease, lo=1)
     return Slot(lease % SLOT_COUNT)
 
 
 def token_of(lease: int) -> int:
-    """The revision that granted it."""
+    """Returns the fencing token of a lease, which is the revision that granted it."""
     return lease // SLOT_COUNT
 
 
 def check_lease(lease: int, key: bytes) -> None:
-    """A key must lie in the slot of its lease, if it has one. Raises: `InvalidRequest`, `CrossSlot`."""
+    """Checks that `key` lies in the same slot as `lease`, unless `lease` is 0. Raises: `InvalidRequest`,
+    `CrossSlot`.
+    """
     if lease and slot_of_lease(lease) != slot_of(key):
         raise CrossSlot(
             f"{describe_key(key)} lies in slot {slot_of(key)}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "
@@ -103,7 +118,9 @@ def check_lease(lease: int, key: bytes) -> None:
 
 @cache
 def tag_of(slot: int) -> bytes:
-    """A prefix that puts any key into `slot`: two bytes in braces, found by running the CRC backwards."""
+    """Returns a hash tag, two bytes in braces, that puts any key with this prefix into `slot`. It runs the CRC
+    backwards.
+    """
     for crc in range(slot, 1 << 16, SLOT_COUNT):
         number = crc
         for _ in range(16):
@@ -115,7 +132,7 @@ def tag_of(slot: int) -> bytes:
 
 
 def key_of(lease: int) -> bytes:
-    """Of its records."""
+    """Returns the key under which a lease's terms and its key list are stored. The key hashes to the lease's slot."""
     return tag_of(lease % SLOT_COUNT) + lease.to_bytes(8, "big")
 
 
@@ -123,12 +140,14 @@ def key_of(lease: int) -> bytes:
 
 
 def is_alive(table: "KeyTable", lease: int) -> bool:
-    """Whether it is granted, and neither expired nor revoked."""
+    """Returns whether `lease` was granted and has neither expired nor been revoked."""
     return table.get(key_of(lease), LEASES) is not None
 
 
 def require_alive(table: "KeyTable", lease: int) -> tuple[LeaseTerms, int]:
-    """Its terms, and the milliseconds that it has left. Raises: `LeaseExpired`."""
+    """Returns the terms of a live lease and its remaining time in milliseconds. Raises: `LeaseExpired` if it is not
+    alive.
+    """
     entry = table.get(key_of(lease), LEASES)
     if entry is None:
         raise LeaseExpired(f"lease {lease} has expired, was revoked, or was never granted; nothing was changed")
@@ -136,7 +155,10 @@ def require_alive(table: "KeyTable", lease: int) -> tuple[LeaseTerms, int]:
 
 
 def grant(table: "KeyTable", slot: Slot, terms: LeaseTerms) -> int:
-    """Returns the id. The caller has taken a revision for it."""
+    """Creates a lease in `slot`, queues it for its lock if it claims one, and returns its id.
+
+    The caller must have taken a new revision, which becomes part of the id.
+    """
     lease = table.revision * SLOT_COUNT + slot
     table.put_record(key_of(lease), LEASES, terms.encode(), Lifetime(table.clock_ms + terms.ttl_ms))
     if terms.lock:
@@ -178,17 +200,20 @@ def expire(table: "KeyTable", keys: list[bytes]) -> Iterator[None]:
                 yield
 
 
-# --- Their keys -----------------------------------------------------------------------------------------------------
+# --- The keys of a lease ----------------------------------------------------------------------------------------------
 
 
 def members(table: "KeyTable", lease: int) -> list[LeasedKey]:
-    """The stored keys that have this lease, in order."""
+    """Returns the stored keys that are attached to `lease`, as sorted `(namespace, key)` pairs."""
     found = [item.replace(_ESCAPED, b"\xff") for item in _encoded_members(table, lease).split(_SEPARATOR)[1:-1]]
     return [(int.from_bytes(item[:4]), item[4:]) for item in sorted(found)]
 
 
 def check_capacity(table: "KeyTable", lease: int, joining: list[LeasedKey]) -> None:
-    """Raises: `LeaseExpired`, `InvalidRequest` if the lease would have too many keys."""
+    """Checks that `lease` is alive and can take the keys `joining`.
+
+    Raises: `LeaseExpired`; `InvalidRequest` if it would have more than `LEASE_KEYS_MAX` keys.
+    """
     require_alive(table, lease)
     listed = _encoded_members(table, lease)
     added = [member for member in joining if _SEPARATOR + _encode_member(member) not in listed]
@@ -197,7 +222,7 @@ def check_capacity(table: "KeyTable", lease: int, joining: list[LeasedKey]) -> N
 
 
 def move_key(table: "KeyTable", member: LeasedKey, *, old: int, new: int) -> None:
-    """A key has changed its lease; 0: none."""
+    """Moves a key from the key list of the lease `old` to that of the lease `new`. An id of 0 means no lease."""
     if old and (listed := _encoded_members(table, old)) != _SEPARATOR:
         rest = listed.replace(_SEPARATOR + _encode_member(member), _SEPARATOR)
         if rest == _SEPARATOR:
@@ -209,11 +234,13 @@ def move_key(table: "KeyTable", member: LeasedKey, *, old: int, new: int) -> Non
 
 
 def _encoded_members(table: "KeyTable", lease: int) -> bytes:
+    """Returns the encoded key list of `lease`. An empty list is a single separator."""
     entry = table.stored(key_of(lease), MEMBERS)
     return _SEPARATOR if entry is None else entry.value
 
 
 def _encode_member(member: LeasedKey) -> bytes:
+    """Encodes one key for a lease's key list, including the separator after it."""
     namespace, key = member
     return (namespace.to_bytes(4, "big") + key).replace(b"\xff", _ESCAPED) + _SEPARATOR
 
@@ -222,13 +249,13 @@ def _encode_member(member: LeasedKey) -> bytes:
 
 
 def claims(table: "KeyTable", name: bytes) -> list[int]:
-    """The stored leases that claim a lock, oldest first."""
+    """Returns the ids of all stored leases that claim the lock `name`, oldest first. Some may have expired."""
     entry = table.stored(name, LOCKS)
     return [] if entry is None else list(unpack(f">{len(entry.value) // 8}Q", entry.value))
 
 
 def queue(table: "KeyTable", name: bytes) -> list[int]:
-    """The holder of a lock, then those who came later; empty if it is free."""
+    """Returns the lease ids of the lock's holder and of all later claims, or an empty list if the lock is free."""
     found = claims(table, name)
     for place, lease in enumerate(found):
         if is_alive(table, lease):
@@ -237,6 +264,7 @@ def queue(table: "KeyTable", name: bytes) -> list[int]:
 
 
 def _store_claims(table: "KeyTable", name: bytes, leases: list[int]) -> None:
+    """Stores the queue of the lock `name`, or deletes it if it is empty, and marks the lock as changed."""
     if leases:
         table.put_record(name, LOCKS, pack(f">{len(leases)}Q", *leases))
     else:
@@ -245,7 +273,10 @@ def _store_claims(table: "KeyTable", name: bytes, leases: list[int]) -> None:
 
 
 def check_fence(table: "KeyTable", slot: Slot, name: bytes, token: int) -> bytes:
-    """The key of the fence that `slot` keeps for a lock: tokens of different locks do not compare. Raises: `Fenced`."""
+    """Checks a fencing token against the highest one that `slot` has seen for the lock `name`.
+
+    Returns the key of the fence record, for `raise_fence`. Raises: `Fenced` if `token` is lower.
+    """
     key = tag_of(slot) + xxh3_128_digest(name)
     fence = table.get(key, FENCES)
     if fence is not None and (highest := int.from_bytes(fence.value)) > token:
@@ -256,5 +287,7 @@ def check_fence(table: "KeyTable", slot: Slot, name: bytes, token: int) -> bytes
 
 
 def raise_fence(table: "KeyTable", key: bytes, token: int) -> None:
-    """From now on lower tokens do not pass."""
+    """Stores `token` in the fence record under `key`, so that writes with lower fencing tokens are refused from now
+    on.
+    """
     table.put_record(key, FENCES, token.to_bytes(8, "big"), Lifetime(table.clock_ms + FENCE_TTL_MS))

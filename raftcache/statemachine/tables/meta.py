@@ -1,14 +1,14 @@
-"""The records of the machine's own state: how far it has applied, what it owns, who its members are.
+"""The state machine's metadata records: how far it has applied, which slots it owns, and its Raft configuration.
 
-    M state           positions, clock, counts and sums; written at every flush
-    M ownership       shard, epoch, slot ranges; written when they change
-    M configuration   the group's members, opaque here; written when they change
-    M sessions        the limits of sessions, which decide state; written once, at creation
-    M inventory       time of day, and what each namespace holds; written at every flush
-    M namespaces      their settings and this shard's shares (`namespaces.py`); at every flush once there are any
+    M state           applied position, clock, counts and hashes; written at every flush
+    M ownership       shard, epoch and slot ranges; written when they change
+    M configuration   the Raft configuration, as opaque bytes; written when it changes
+    M sessions        the session limits, which decide state; written once, at creation
+    M inventory       the wall-clock time, and the usage of each namespace; written at every flush
+    M namespaces      their settings and quota shares (`namespaces.py`); written at every flush once there are any
 
-Rules of this file: as in `layout.py`, every record is sealed and versioned; a missing one is corruption, because
-`StateMachine.create` writes all but the last.
+Every record has a checksum and a version. `StateMachine.create` writes all but the last, so a missing one means
+corruption.
 """
 
 from dataclasses import dataclass
@@ -56,22 +56,25 @@ _USAGE = Struct(">IQQQ")
 
 @dataclass(slots=True, kw_only=True)
 class AppliedState:
-    """`M state`."""
+    """The stored record that describes a flushed state: its applied index and term, revision, clock, counts and hashes.
+
+    It is deleted before a write-back and written last in a flush, so its presence marks the store as consistent.
+    """
 
     complete: bool
-    """Whether hashes and sessions were flushed with it. If not, only a replica that goes on living may use it."""
+    """Whether the hashes and sessions were flushed with this record. A state without them cannot be loaded."""
     applied_index: Index
     applied_term: Term
     revision: Revision
     clock_ms: int
-    """Shard time. Invariant: never goes back."""
+    """The shard time in milliseconds. Invariant: it never decreases."""
     record_count: int
     state_hash: int
     session_number: int
     """The number in the id of the newest session that the shard has opened; 0 before the first."""
     session_count: int
     session_hash: int
-    """Sum modulo 2^128 of the hashes of the session records. 0 and meaningless where not `complete`."""
+    """The sum modulo 2^128 of the hashes of all session records. It is meaningless unless `complete` is set."""
 
     def store(self, records: Records) -> None:
         body = _STATE.pack(
@@ -114,7 +117,7 @@ class AppliedState:
 
 @dataclass(slots=True)
 class SlotOwnership:
-    """`M ownership`: the slot ranges `[lo, hi)` that the shard owns, as of a catalog epoch."""
+    """The stored record of the slot ranges `[lo, hi)` that a shard owns, as of an epoch of the cluster metadata."""
 
     shard: ShardId
     epoch: int
@@ -140,7 +143,7 @@ class SlotOwnership:
 
 @dataclass(slots=True)
 class StoredConfiguration:
-    """`M configuration`: the newest applied configuration of the group, in the bytes of its log entry."""
+    """The stored record of the newest applied Raft configuration: the index, term and payload of its log entry."""
 
     index: Index
     term: Term
@@ -162,7 +165,9 @@ class StoredConfiguration:
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class SessionLimits:
-    """`M sessions`: the limits of sessions. They decide which command is refused, so all replicas must have the same."""
+    """The stored record of a shard's session limits. They decide which commands are refused, so all replicas must have
+    the same.
+    """
 
     window: int
     reply_bytes_max: int
@@ -201,16 +206,16 @@ class SessionLimits:
 
 @dataclass(slots=True)
 class NamespaceUsage:
-    """What one namespace holds in a shard. Expired keys count until they are removed."""
+    """The keys and bytes that one namespace holds in one shard. Expired keys count until they are removed."""
 
     keys: int = 0
     record_bytes: int = 0
-    """What they count for: the sum of their `footprint`."""
+    """The bytes that the keys count for in the quota: the sum of their `footprint`."""
     expiring: int = 0
-    """Keys with a TTL."""
+    """The number of keys with a TTL."""
 
     def keys_within(self, bytes_max: int) -> int:
-        """How many keys of the average size take `bytes_max`; one at least."""
+        """Returns how many keys of this namespace's mean size fit into `bytes_max`, but at least 1."""
         return max(1, bytes_max * self.keys // max(1, self.record_bytes))
 
 
@@ -219,9 +224,11 @@ class ShardUsage:
     """The stored record of a shard's wall-clock time and of the keys and bytes in each namespace."""
 
     time_of_day_ms: int
-    """The latest that it can have been at `AppliedState.clock_ms`; 0: no entry has told it yet."""
+    """The upper bound of the wall-clock time at the flushed shard time, in milliseconds since 1970; 0 if no entry has
+    stated it.
+    """
     usage: dict[int, NamespaceUsage]
-    """By namespace."""
+    """The keys and bytes of each namespace, by namespace number."""
 
     def encode(self) -> bytes:
         parts = [_USAGE_HEAD.pack(META_VERSION, self.time_of_day_ms)]
@@ -244,7 +251,7 @@ class ShardUsage:
 
 
 def count_usage(records: Records) -> dict[int, NamespaceUsage]:
-    """By reading all records: half a second for a million."""
+    """Computes the usage of every namespace by reading all key records. A million records take half a second."""
     usage: dict[int, NamespaceUsage] = {}
     prefix, used = TABLE_META, NamespaceUsage()
     for record_key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
@@ -258,7 +265,10 @@ def count_usage(records: Records) -> dict[int, NamespaceUsage]:
 
 
 def load_body(records: Records, key: bytes) -> bytes:
-    """The verified body of a record of this table. Raises: `Corruption`, `UnsupportedVersion`."""
+    """Returns the verified body of the metadata record under `key`.
+
+    Raises: `Corruption` if the record is missing or damaged, `UnsupportedVersion` if a newer release wrote it.
+    """
     record = records.get(key)
     if record is None:
         raise Corruption(

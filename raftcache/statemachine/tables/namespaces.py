@@ -1,13 +1,15 @@
-"""The namespaces as one shard knows them: their settings, and the shard's share of their limits.
+"""The namespaces of one shard: their settings, and the shard's share of their quotas.
 
-The directory says which namespaces exist. A shard goes by its own `QuotaAllocation`, which reaches it through its log (`SetNamespaces`), so
-all replicas refuse the same writes.
+The cluster metadata says which namespaces exist. But a shard follows its own `QuotaAllocation`, which arrives through
+its log (`SetNamespaces`), so all replicas refuse the same writes.
 
 Rules of this file:
-- a number is never used again. One below `QuotaAllocation.next_number` that is not listed was dropped; a higher one has not arrived yet;
-- without eviction a write is refused if it adds bytes or keys beyond the share. With eviction only a write that the whole namespace
-  could not hold is refused, and the leader removes the excess; if it finds nothing to remove, the first rule holds;
-- the cluster's own namespaces, between the default one and `FIRST_NAMED_NAMESPACE`, have neither settings nor limits.
+- A namespace number is never reused. An unlisted number below `QuotaAllocation.next_number` was dropped, and a higher
+  one has not arrived yet.
+- Without eviction, a write is refused if it adds bytes or keys beyond the shard's share. With eviction, a write is
+  refused only if the whole namespace could not hold it, and the leader evicts the excess. If the leader finds nothing
+  to evict, the first rule applies.
+- The internal namespaces, between the default one and `FIRST_NAMED_NAMESPACE`, have neither settings nor quotas.
 """
 
 from dataclasses import dataclass
@@ -30,7 +32,7 @@ from raftcache.statemachine.tables.meta import META_VERSION, NAMESPACES_KEY, Nam
 
 DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
-"""The largest number that compiled code keeps in a machine word."""
+"""The quota value that means no limit. It is the largest number that compiled code keeps in a machine word."""
 
 _ALLOCATION = Struct(">QQQIH")
 _SHARE = Struct(">IQQBQQQB")
@@ -38,7 +40,7 @@ _REMOVALS = Struct(">IQQ?")
 
 
 class Eviction(IntEnum):
-    """Which keys a full namespace gives up. Values are part of the command format."""
+    """Which keys a namespace evicts when it exceeds its quota. The numeric values are part of the log format."""
 
     NONE = 0
     LRU = 1
@@ -48,16 +50,18 @@ class Eviction(IntEnum):
 
 @dataclass(slots=True, frozen=True)
 class Namespace:
-    """What operators decide for a namespace. The limits are those of all shards together."""
+    """The settings of a namespace: its name, quotas, eviction policy and default TTL. The quotas are for all shards
+    together.
+    """
 
     number: int = DEFAULT_NAMESPACE
     name: str = DEFAULT_NAME
     bytes_max: int = UNLIMITED
-    """Counted by `footprint`."""
+    """The quota in bytes, where each key counts for its `footprint`."""
     keys_max: int = UNLIMITED
     eviction: Eviction = Eviction.NONE
     default_ttl_ms: int = 0
-    """Of a key whose write names no TTL; 0: none."""
+    """The TTL of a key whose write names none, or 0 if such keys never expire."""
 
     def is_limited(self) -> bool:
         return min(self.bytes_max, self.keys_max) < UNLIMITED
@@ -65,7 +69,9 @@ class Namespace:
 
 @dataclass(slots=True, frozen=True)
 class QuotaShare:
-    """What one shard may hold of a namespace. 0 is a limit like any other."""
+    """One shard's share of a namespace's quota: the bytes and keys that the shard may hold. A value of 0 allows
+    nothing.
+    """
 
     namespace: Namespace
     bytes_max: int = UNLIMITED
@@ -74,18 +80,23 @@ class QuotaShare:
 
 @dataclass(slots=True, frozen=True)
 class QuotaAllocation:
-    """All namespaces of one shard."""
+    """The list of all namespaces with one shard's share of each quota. The controller sends it through the shard's
+    log.
+    """
 
     stamp: tuple[int, int]
-    """The term of the catalog's leader that made it, and how many allotments the shard has had with it."""
+    """The term of the catalog leader that made this allocation, and its sequence number among the shard's
+    allocations.
+    """
     epoch: int
-    """Of the list of namespaces that it was made from."""
+    """The epoch of the cluster's namespace list that this allocation was made from."""
     next_number: int
+    """The number that the next new namespace gets. A lower number that is not in `shares` was dropped."""
     shares: tuple[QuotaShare, ...]
-    """The first one is the default namespace's."""
+    """The shard's quota share of each namespace, starting with the default namespace."""
 
     def encode(self) -> bytes:
-        """Raises: `struct.error` where a number does not fit."""
+        """Returns the allocation in its binary format. Raises: `struct.error` if a number does not fit its field."""
         parts = [_ALLOCATION.pack(*self.stamp, self.epoch, self.next_number, len(self.shares))]
         for share in self.shares:
             of, name = share.namespace, share.namespace.name.encode("ascii")
@@ -98,7 +109,10 @@ FIRST_ALLOCATION: Final = QuotaAllocation((0, 0), 0, FIRST_NAMED_NAMESPACE, (Quo
 
 
 def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
-    """The inverse of `QuotaAllocation.encode`, and where it ends. Raises: `MalformedBytes`, `struct.error`."""
+    """Decodes a `QuotaAllocation` at offset `at`, and returns it with the offset of its end.
+
+    Raises: `MalformedBytes`, `struct.error`.
+    """
     term, count, epoch, next_number, listed = _ALLOCATION.unpack_from(data, at)
     at += _ALLOCATION.size
     shares: list[QuotaShare] = []
@@ -115,43 +129,57 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
 
 @dataclass(slots=True)
 class NamespaceStats:
-    """What has happened to a namespace in one shard."""
+    """The counters of one namespace in one shard: evictions, expirations, hits, misses, and unmet demand for quota.
+
+    `evictions`, `expirations` and `exhausted` are replicated. The other fields are local, and start at 0 when the state
+    is loaded.
+    """
 
     evictions: int = 0
     expirations: int = 0
-    """Keys removed, ever."""
+    """The total number of keys that were removed because they expired."""
     exhausted: bool = False
-    """The leader found nothing to evict (`Evict`). These three are replicated; the others are this replica's own, since it loaded its state."""
+    """Whether the leader found nothing to evict although the namespace exceeded its share."""
     hits: int = 0
     misses: int = 0
     wanted_bytes: int = 0
     wanted_keys: int = 0
     wanted_ms: int = 0
-    """Room that a write lacked and has not found since, and its shard time."""
+    """The shard time at which a write last lacked quota. `wanted_bytes` and `wanted_keys` say how much, until a write
+    finds it.
+    """
 
     def record_demand(self, *, size: int, keys: int, now_ms: int) -> None:
-        """The shard is to borrow so much room."""
+        """Records that a write needed `size` bytes and `keys` keys of quota, so that the controller can raise this
+        shard's share.
+        """
         self.wanted_bytes, self.wanted_keys, self.wanted_ms = max(0, size), max(0, keys), now_ms
 
 
 class NamespaceTable:
-    """See the module."""
+    """The namespaces that one shard knows, with their quota shares, usage and statistics. It decides which writes
+    fit.
+    """
 
     def __init__(self, usage: dict[int, NamespaceUsage]) -> None:
-        """`usage` is kept up to date by the `KeyTable`."""
+        """Starts with only the default namespace. `usage` is shared with the `KeyTable`, which keeps it up to date."""
         self._usage = usage
         self.allocation = FIRST_ALLOCATION
         self.shares: dict[int, QuotaShare] = {}
         self.stats: dict[int, NamespaceStats] = {}
-        """Both by number, of the default namespace and the named ones."""
+        """The statistics of the default namespace and of each named one, by number. It has the same keys as
+        `shares`.
+        """
         self.limited: set[int] = set()
-        """Those with a limit."""
+        """The numbers of the namespaces that have a quota."""
         self.evicting: dict[int, Eviction] = {}
-        """Those of them with a policy."""
+        """The eviction policy of each namespace that has both a quota and a policy, by number."""
         self.adopt(FIRST_ALLOCATION)
 
     def adopt(self, allocation: QuotaAllocation) -> None:
-        """Go by it from now on."""
+        """Replaces the shard's namespaces and quota shares by the given ones. Namespaces that remain keep their
+        statistics.
+        """
         self.allocation = allocation
         self.shares = {share.namespace.number: share for share in allocation.shares}
         self.stats = {number: self.stats.get(number) or NamespaceStats() for number in self.shares}
@@ -160,7 +188,7 @@ class NamespaceTable:
         self.evicting = {number: policy for number, policy in policies.items() if policy is not Eviction.NONE}
 
     def count_get(self, number: int, *, hit: bool) -> None:
-        """A get was answered."""
+        """Counts one get in the namespace's statistics, as a hit or a miss."""
         activity = self.stats.get(number)
         if activity is not None:
             if hit:
@@ -168,39 +196,46 @@ class NamespaceTable:
             else:
                 activity.misses += 1
 
-    # --- What they hold -----------------------------------------------------------------------------------------------
+    # --- Usage --------------------------------------------------------------------------------------------------------
 
     def usage(self, number: int) -> NamespaceUsage:
-        """What the shard holds of a namespace."""
+        """Returns the keys and bytes that this shard holds of the namespace `number`."""
         return self._usage.get(number) or NamespaceUsage()
 
     def excess(self, number: int) -> tuple[int, int]:
-        """Bytes and keys that a namespace of `shares` holds beyond its share; negative where there is room."""
+        """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share. Negative
+        values are free quota.
+        """
         share, used = self.shares[number], self.usage(number)
         return used.record_bytes - share.bytes_max, used.keys - share.keys_max
 
     def is_over_share(self, number: int) -> bool:
-        """Whether it has any excess."""
+        """Returns whether the namespace holds more bytes or more keys than this shard's quota share allows."""
         excess_bytes, excess_keys = self.excess(number)
         return excess_bytes > 0 or excess_keys > 0
 
     def capacity(self, number: int) -> int:
-        """How many keys of its mean size fit into its share. Fewer than it has, exactly if it `is_over_share`."""
+        """Returns how many keys of the namespace's mean size fit into this shard's quota share.
+
+        The result is below the current key count exactly if the namespace exceeds its share.
+        """
         share, used = self.shares[number], self.usage(number)
         return min(share.keys_max, share.bytes_max * max(1, used.keys) // max(1, used.record_bytes))
 
     def is_dropped(self, number: int) -> bool:
-        """Whether the namespace has existed, and does no more."""
+        """Returns whether the namespace once existed and has been dropped."""
         return FIRST_NAMED_NAMESPACE <= number < self.allocation.next_number and number not in self.shares
 
     def dropped_with_keys(self) -> list[int]:
-        """The dropped namespaces that still have records."""
+        """Returns the numbers of the dropped namespaces that still have stored keys."""
         return [number for number, used in self._usage.items() if used.keys and self.is_dropped(number)]
 
-    # --- What they refuse ---------------------------------------------------------------------------------------------
+    # --- Quota checks -------------------------------------------------------------------------------------------------
 
     def failure_if_missing(self, number: int) -> Failure | None:
-        """Why the namespace cannot be used; None if it can."""
+        """Returns a `Failure` if the namespace was dropped or has not reached this shard yet, and None if it can be
+        used.
+        """
         if number < FIRST_NAMED_NAMESPACE or number in self.shares:
             return None
         if self.is_dropped(number):
@@ -208,7 +243,11 @@ class NamespaceTable:
         return Failure(Unavailable.reason, "the namespace is new, and has not reached this shard yet")
 
     def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
-        """Whether a write may add so much to a namespace of `shares`. Room that it takes is wanted no more."""
+        """Returns whether a write may add this many bytes and keys to an existing namespace.
+
+        A namespace that evicts admits writes beyond its share. A write that fits clears the recorded demand that it
+        covers.
+        """
         namespace, activity = self.shares[number].namespace, self.stats[number]
         excess_bytes, excess_keys = self.excess(number)
         if added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys):
@@ -219,7 +258,10 @@ class NamespaceTable:
         return evicts and added_bytes <= namespace.bytes_max
 
     def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
-        """The answer to a write without room. Notes what it wanted, so that the shard may borrow it."""
+        """Returns the quota `Failure` for a write that does not fit.
+
+        It also records the demand, so that the controller can move quota here from other shards.
+        """
         share, used, activity = self.shares[number], self.usage(number), self.stats[number]
         name = share.namespace.name
         if added_bytes > share.namespace.bytes_max:
@@ -258,7 +300,7 @@ class NamespaceTable:
             records.put(NAMESPACES_KEY, seal(NAMESPACES_KEY, body))
 
     def load(self, records: Records) -> None:
-        """Raises: `Corruption`, `UnsupportedVersion`."""
+        """Loads the namespaces that `store` wrote to `records`, if any. Raises: `Corruption`, `UnsupportedVersion`."""
         if records.get(NAMESPACES_KEY) is None:
             return
         body = load_body(records, NAMESPACES_KEY)

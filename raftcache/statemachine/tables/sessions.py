@@ -1,24 +1,26 @@
-"""Client sessions: a write that is sent twice is applied once, and answered twice with the same reply.
+"""Client sessions: a write that is sent twice is applied once, and both attempts get the same reply (Thesis §6.3).
 
-A client opens a session in a shard and numbers its writes there from 1. Each write says which is the first number whose
-reply the client has *not* received; every reply below it is forgotten, every reply from it on is kept. A number that
-has a reply gets that reply again, at its old revision; a number below the first unacknowledged one, or `window` or more
-above it, is refused. Numbers inside the window may arrive in any order: clients pipeline. (Thesis §6.3.)
+A client opens a session in a shard, and numbers its writes there from 1. Each write also carries the first number whose
+reply the client has *not* received. The shard forgets the replies below that number, and caches all others. A number
+with a cached reply gets that reply again, with its old revision. A number below the first unacknowledged one, or
+`window` or more above it, is refused. Numbers within the window may arrive in any order, because clients pipeline.
 
 Rules of this file:
-- everything here is a function of the log: ids, order, evictions. No clock; a session ends when the client closes it,
-  or when it is the least recently used and there are too many, or too many bytes of replies, in the shard;
-- an id names its shard, and is never given out again. A stamp with another shard's id finds no session, and changes nothing;
-- a session that is gone is *gone*: its commands get SESSION_EXPIRED, and are never applied as if they were new;
-- refusals are kept like any other reply. Otherwise a late duplicate could be applied after the client has read that the
-  command was refused. Two are not kept: refusals by the session itself, which change nothing, and WRONG_SHARD, after which
-  the client turns to another shard;
-- the rules above decide state and cannot change. A leader avoids their bad choices by closing sessions in time, with a
-  command like any other: see `to_close`;
-- sessions live in memory. Those touched go to records at a complete flush, and a record depends on the log alone, not
-  on when flushes were.
+- Ids, order and evictions depend only on the log, never on a clock. A session ends when the client closes it, or when
+  it is the least recently used one and the shard has too many sessions or too many bytes of replies.
+- A session id names its shard, and is never reused. A stamp with another shard's id finds no session, and changes
+  nothing.
+- The commands of an ended session get SESSION_EXPIRED, and are never applied as if they were new.
+- Refusals are cached like other replies. Otherwise a late duplicate could be applied after the client was told that the
+  command failed. Not cached are refusals by the session itself, and those after which the client must retry, such as
+  WRONG_SHARD.
+- These rules decide state, and so cannot change. A leader avoids their bad choices by closing sessions early, with
+  ordinary commands: see `SessionTable.to_close`.
+- Sessions live in memory. A flush writes the changed ones to records, whose content depends only on the log and not on
+  when flushes happened.
 
-Caveat: of a kept failure only the reason is stored. Messages may change between releases, and the stored state may not.
+Caveat: only the reason of a cached failure is stored. Messages may change between releases, but the stored state may
+not.
 """
 
 from dataclasses import dataclass, field
@@ -48,38 +50,49 @@ from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 SESSION_VERSION = 1
 _HEAD = Struct(">BQQII")
-"""Version, first unacked, used index, used position, count of replies."""
+"""The head of a session record: version, first unacknowledged number, log index and position of the last use, and reply
+count.
+"""
 _REPLY = Struct(">QI")
 
 SHARD_BITS = 16
-"""A session's id is `number << 16 | shard`, so no two shards give out the same id. The number counts from 1, and has 47 bits."""
+"""The low bits of a session id, which hold the shard, so that ids are unique across shards. The other 47 bits count
+from 1.
+"""
 
 REPLY_OVERHEAD_BYTES = 128
-"""What one kept reply costs in memory beyond its bytes (dict slot, int, bytes header), counted into the byte limits."""
+"""The memory of one cached reply beyond its bytes (dict slot, int and bytes header). It counts towards the byte
+limits.
+"""
 
 _PLAIN = encode_result(WriteResult(Revision(0)))
 PLAIN_REPLY_BYTES = len(_PLAIN) + REPLY_OVERHEAD_BYTES
 _PLAIN_HEAD = _REPLY.pack(0, len(_PLAIN))[8:] + _PLAIN[:-8]
 _PLAIN_REPLY = Struct(f">Q{len(_PLAIN_HEAD)}sQ")
-"""A plain reply in one piece: its number, what is the same in all of them, its revision. A checkpoint writes 100,000 of them."""
+"""The encoding of a plain write's cached reply in one struct: sequence number, constant bytes, revision. A checkpoint
+writes 100,000 of them.
+"""
 
 IDLE_ROUNDS = 4
-"""A session is idle if its last use lies this many times as far back as that of the median session."""
+"""A session counts as idle if its last use lies this many times as far back as that of the median session."""
 CLOSE_AT_ONCE_MAX = 64
-"""Sessions closed at once for the bytes of their replies. By default each keeps at most 1/32 of the shard's limit."""
+"""The most sessions that a leader closes at once to free reply bytes. By default each holds at most 1/32 of the shard's
+limit.
+"""
 
 SAMPLE_SESSIONS = 128
 SAMPLE_BYTES = 32 << 10
-"""Of a `sample`; either takes a quarter of a millisecond."""
+"""The size at which `SessionTable.sample` stops. This limit, like `SAMPLE_SESSIONS`, takes 0.25 ms."""
 
 RETRIED_FAILURE = "the first attempt of this command was refused for this reason; nothing was changed"
 
 
 @dataclass(slots=True, frozen=True)
 class SessionStamp:
-    """Makes a write exactly-once: the same (`session`, `sequence`) is applied at most once per shard.
+    """The session id and sequence number of a write. A shard applies each pair at most once, so the write is safe to
+    retry.
 
-    `sequence` counts from 1. Every reply below `first_unacked` has been received and may be forgotten.
+    `sequence` counts from 1. The client has received every reply below `first_unacked`, so the shard may forget those.
     """
 
     session: int
@@ -87,7 +100,7 @@ class SessionStamp:
     first_unacked: int
 
     def check(self) -> None:
-        """Check the numbers as such. Raises: `InvalidRequest`."""
+        """Raises `InvalidRequest` if a number is out of range, or if `first_unacked` is above `sequence`."""
         check_integer("session", self.session, lo=1)
         check_integer("first_unacked", self.first_unacked, lo=1)
         check_integer("sequence", self.sequence, lo=1)
@@ -100,35 +113,45 @@ class SessionStamp:
 
 @dataclass(slots=True)
 class ReplyRun:
-    """The plain replies to the sequence numbers `[lo, hi)`, whose revisions are consecutive too."""
+    """The cached replies of successful puts with the sequence numbers `[lo, hi)` and consecutive revisions, stored as
+    one range.
+    """
 
     lo: int
     hi: int
     offset: int
-    """A reply's revision minus its sequence number."""
+    """The revision of each reply minus its sequence number."""
 
 
 @dataclass(slots=True)
 class ShardSession:
-    """One client's session. Invariant: every number in `replies` is at least `first_unacked`."""
+    """One client's session in a shard: the cached replies that the client has not acknowledged yet.
+
+    Invariant: every sequence number in `replies` is at least `first_unacked`.
+    """
 
     id: int
     first_unacked: int = 1
-    """Every reply below was received by the client; only rises."""
+    """The lowest sequence number whose reply the client may not have received. It only rises."""
     replies: dict[int, bytes | int] = field(default_factory=dict)
-    """Sequence number -> what a decided command was answered: an encoded result, or, for what nearly all of them are,
-    a plain `WriteResult`, just its revision."""
+    """The cached reply for each sequence number: an encoded result, or just the revision for a plain successful
+    write.
+    """
     reply_bytes: int = 0
-    """Of `replies` and `runs`, with overhead."""
+    """The bytes of the cached replies in `replies` and `runs`, including overhead."""
     used_index: Index = Index(0)
     used_position: int = 0
-    """Log position of the last command under this session; orders sessions by use, uniquely."""
+    """The position of the session's last command within the log entry `used_index`. Together they order sessions by
+    use.
+    """
     runs: list[ReplyRun] = field(default_factory=list)
-    """More replies, in a form that costs a batch of puts no more than one put. Invariant: they ascend, and were decided after all of
-    `replies`."""
+    """Cached replies of batched puts, stored as ranges so that a batch costs no more than one put.
+
+    Invariant: the ranges ascend, and were applied after everything in `replies`.
+    """
 
     def unfold_runs(self) -> None:
-        """Moves the replies of `runs` to `replies`."""
+        """Expands the ranges of replies in `runs` into single entries of `replies`."""
         for run in self.runs:
             for sequence in range(run.lo, run.hi):
                 self.replies[sequence] = sequence + run.offset
@@ -136,7 +159,9 @@ class ShardSession:
 
 
 class SessionTable:
-    """The sessions of one shard, least recently used first."""
+    """The client sessions of one shard, in least recently used order. It detects retried writes and caches their
+    replies.
+    """
 
     def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
         assert 0 <= shard < 1 << SHARD_BITS, f"shard {shard} does not fit into a session's id"
@@ -145,35 +170,39 @@ class SessionTable:
         self._shard = shard
         self._limits = limits
         self._sessions: dict[int, ShardSession] = {}
-        """By id, in order of use: a dict keeps insertion order, and use means removing and inserting again."""
+        """The sessions by id, least recently used first. Each use removes a session and inserts it again."""
         self._latest: ShardSession | None = None
-        """The most recently used one, if it is still there: a batch of commands uses one session many times."""
+        """The most recently used session, or None. It saves lookups, because a batch uses one session many times."""
         self._reply_bytes = 0
         self._touched: dict[int, None] = {}
-        """Ids whose record is not what memory says, or is to be deleted."""
+        """The ids of the sessions that were changed or removed since the last flush began."""
         self._flushed: dict[int, int] = {}
-        """Id -> hash of its record."""
+        """The hash of each session's stored record, by session id."""
         self._hash = 0
         self._unwritten: dict[int, None] = {}
-        """Ids whose record the present flush still has to write. Each is as it was when the flush began: whoever changes one writes it
-        first."""
+        """The ids of the sessions that the current flush still has to write. Such a session is written before it is
+        next changed.
+        """
         self._records: Records | None = None
-        """Where that flush writes to."""
+        """The store that the current flush writes to."""
 
     def __len__(self) -> int:
         return len(self._sessions)
 
     @property
     def reply_bytes(self) -> int:
-        """Bytes of all kept replies, with overhead."""
+        """The bytes of the cached replies of all sessions, including overhead."""
         return self._reply_bytes
 
     def flushed_hash(self) -> int:
-        """Sum modulo 2^128 of the hashes of the session records, as of the last flush."""
+        """Returns the sum modulo 2^128 of the hashes of the stored session records."""
         return self._hash & HASH_MASK
 
     def sample(self, draw: int) -> bytes:
-        """Some sessions with their replies, chosen by a large number: equal on equal replicas. All would take too long."""
+        """Returns the encoding of some sessions, for comparison between replicas. Encoding all would take too long.
+
+        The large number `draw` selects the sessions, so equal replicas return equal bytes for the same `draw`.
+        """
         sessions = list(self._sessions.values())
         sample = self._reply_bytes.to_bytes(8, "big") + self.last_number.to_bytes(8, "big")
         for place in range(min(len(sessions), SAMPLE_SESSIONS)):
@@ -187,14 +216,15 @@ class SessionTable:
     # --- For a leader, before it proposes ---
 
     def to_close(self, *, opening: int) -> list[int]:
-        """The sessions that a leader closes before its next commands, so that the rules above need not choose.
+        """Returns the ids of the sessions that a leader should close before its next commands, to avoid plain LRU
+        eviction.
 
-        For the `opening`th new session of a batch it closes the least recently used session if that is idle, else the median
-        one. With one client too many and all of them active, the least recently used session is the one that writes next: it
-        would open a new session and push out the next client, at every write.
+        With `opening` = n, it makes space for the n-th new session of a batch. It picks the least recently used session
+        if that is idle, and otherwise the median one. With one active client too many, the least recently used session
+        writes next; closing it would make every write reopen a session and push out the next client.
 
-        For bytes it closes the sessions that keep the most, instead of the oldest ones with small replies: once for each batch
-        (`opening` 0), because it has to look at all of them.
+        With `opening` = 0, it picks the sessions with the most reply bytes if the shard nears its limit. That looks at
+        all sessions, so call it once per batch.
         """
         limits, chosen = self._limits, list[int]()
         if opening:
@@ -216,10 +246,10 @@ class SessionTable:
     # --- For the machine, while it applies ---
 
     def open(self, index: Index, position: int, number_min: int) -> int:
-        """Opens a session for the command at this log position. If there are too many sessions, the least recently used
-        one is removed.
+        """Opens a session for the command at this log position, and returns its id.
 
-        Returns its id, whose number is at least `number_min` (see `restore_revisions.session_number_min`).
+        The number in the id is at least `number_min`. If there are too many sessions, the least recently used one is
+        removed.
         """
         self.last_number = max(self.last_number + 1, number_min)
         assert self.last_number < 1 << (63 - SHARD_BITS), f"session number {self.last_number} does not fit into an id"
@@ -232,14 +262,18 @@ class SessionTable:
         return session.id
 
     def close(self, session_id: int) -> bool:
-        """Forget a session. False if it is not there."""
+        """Removes a session with its cached replies, and returns whether it existed."""
         if session_id not in self._sessions:
             return False
         self._remove(session_id)
         return True
 
     def admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
-        """What to do with a stamped command: apply it in this session (and `cache_reply` its reply), or answer this result."""
+        """Decides whether the command with this session stamp is executed. `index` and `position` locate it in the log.
+
+        Returns the session if the command is new; the caller executes it and calls `cache_reply`. Otherwise it returns
+        the result to send: the cached reply of a retry, or a `Failure`.
+        """
         session_id = stamp.session
         session = self._latest
         if session is None or session.id != session_id:
@@ -264,7 +298,7 @@ class SessionTable:
         return self._refuse(session, sequence)
 
     def cache_reply(self, session: ShardSession, sequence: int, result: Result) -> None:
-        """Keep the reply of a command that `admit` let through."""
+        """Caches the result of a command that `admit` accepted, so that a retry gets the same reply."""
         if session is not self._latest and session.id not in self._sessions:
             # The command itself ended its session: by closing it, or by opening one too many.
             return
@@ -284,7 +318,10 @@ class SessionTable:
             self._evict_for_bytes(session)
 
     def admit_run(self, stamp: SessionStamp, count: int, index: Index, position: int) -> ShardSession | None:
-        """`admit` for `count` numbers from `stamp` on, where it would let all of them through; None, and nothing done, elsewhere."""
+        """Admits `count` consecutive sequence numbers from `stamp` on, and returns their session.
+
+        It returns None if any of them is a retry or would be refused. The caller must then admit them one by one.
+        """
         session = self._sessions.get(stamp.session)
         if session is None:
             return None
@@ -310,7 +347,9 @@ class SessionTable:
         return session
 
     def cache_run_replies(self, session: ShardSession, sequence: int, revision: int, count: int) -> None:
-        """`cache_reply` for the plain replies of a run, whose revisions follow `revision`."""
+        """Caches the replies of `count` successful puts, numbered from `sequence`, whose revisions start at `revision +
+        1`.
+        """
         session.runs.append(ReplyRun(sequence, sequence + count, revision + 1 - sequence))
         session.reply_bytes += count * PLAIN_REPLY_BYTES
         self._reply_bytes += count * PLAIN_REPLY_BYTES
@@ -343,6 +382,7 @@ class SessionTable:
         return Failure(SessionWindow.reason, f"sequence number {sequence} of session {session.id} is refused: {why}")
 
     def _acknowledge(self, session: ShardSession, first_unacked: int) -> None:
+        """Drops the session's cached replies below `first_unacked`, which the client has received."""
         replies = session.replies
         freed = 0
         # Cost: the smaller of the numbers acknowledged and the replies kept.
@@ -366,9 +406,10 @@ class SessionTable:
         self._reply_bytes -= freed
 
     def _evict_for_bytes(self, current: ShardSession) -> None:
-        """Too many bytes of replies: the least recently used sessions that hold any go, until a tenth is free.
+        """Closes the least recently used sessions with cached replies, except `current`, until a tenth of the byte
+        limit is free.
 
-        A tenth, so that this pass over all sessions is rare.
+        Freeing a tenth makes this pass over all sessions rare.
         """
         target = self._limits.reply_bytes_total_max - self._limits.reply_bytes_total_max // 10
         for session in list(self._sessions.values()):
@@ -378,6 +419,7 @@ class SessionTable:
                 self._remove(session.id)
 
     def _use(self, session_id: int) -> ShardSession | None:
+        """Marks a session as the most recently used one, and returns it, or None if it does not exist."""
         if session_id in self._unwritten:
             self._write(session_id)
         session = self._sessions.pop(session_id, None)
@@ -403,15 +445,17 @@ class SessionTable:
     # --- Records ---
 
     def begin_flush(self, records: Records) -> None:
-        """From here on `flush_some` writes what changed since the last flush, as it is now."""
+        """Starts a flush. `flush_some` then writes the sessions that changed since the last flush to `records`, as they
+        are now.
+        """
         assert not self._unwritten, f"{len(self._unwritten)} sessions of the flush before are not written yet"
         self._unwritten, self._touched = self._touched, {}
         self._records = records
-        # The next use, by whomever, has to be noted again.
+        # Forget the shortcut, so that the next use marks its session as changed again.
         self._latest = None
 
     def flush_some(self, most: int) -> bool:
-        """Write the next sessions, at most so many; whether none is left."""
+        """Writes up to `most` sessions of the current flush, and returns whether the flush is finished."""
         for session_id in list(islice(self._unwritten, most)):
             self._write(session_id)
         return not self._unwritten
@@ -434,7 +478,7 @@ class SessionTable:
 
     @staticmethod
     def load(records: Records, shard: ShardId, last_number: int) -> "SessionTable":
-        """What was flushed. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Loads the flushed sessions from `records`. Raises: `Corruption`, `UnsupportedVersion`."""
         found: list[ShardSession] = []
         sessions = SessionTable(SessionLimits.load(records), shard, last_number)
         for key, record in records.scan(TABLE_SESSIONS, table_end(TABLE_SESSIONS)):
@@ -449,7 +493,7 @@ class SessionTable:
 
 
 def shard_of_session(session_id: int) -> ShardId:
-    """The shard that gave out this session id."""
+    """Returns the shard that issued this session id."""
     return ShardId(session_id & ((1 << SHARD_BITS) - 1))
 
 
@@ -461,7 +505,7 @@ def _cached_result(reply: bytes | int) -> Result:
 
 
 def _is_plain(result: Result) -> TypeGuard[WriteResult]:
-    """Whether a result is a write's that says nothing but its revision."""
+    """Returns whether `result` is that of a successful write and carries nothing but its revision."""
     return (
         type(result) is WriteResult
         and result.succeeded
@@ -484,12 +528,12 @@ def _refused_stamp(stamp: SessionStamp) -> Failure:
 
 
 def session_key(session_id: int) -> bytes:
-    """The record key of a session."""
+    """Returns the key under which a session's record is stored."""
     return TABLE_SESSIONS + session_id.to_bytes(8, "big")
 
 
 def _encode(session: ShardSession) -> bytes:
-    # In the order in which they were decided: that of the log, which reloading keeps.
+    # Replies are stored in log order, and loading keeps that order.
     parts = [
         _HEAD.pack(
             SESSION_VERSION, session.first_unacked, session.used_index, session.used_position, len(session.replies)

@@ -1,13 +1,13 @@
-"""The state hash: what a shard's data amounts to, as one number that every replica must agree on at every index.
+"""The state hash: one number over all keys of a shard, on which all replicas must agree at every log index.
 
-Each record adds the 64-bit hash that it ends in (`layout.hash_of`), summed modulo 2^128. A sum does not depend on
-order, so it is kept up incrementally, one subtraction and one addition per write; and it is kept *per slot*, with a
-count of records, so that a split hands sums over instead of rescanning, and a mismatch is narrowed to a slot.
+It is the sum modulo 2^128 of the 64-bit checksums of all key records. A sum does not depend on order, so each write
+updates it with one subtraction and one addition. It is kept *per slot*, with a record count. So a split can pass sums
+on without a scan, and a mismatch can be narrowed down to a slot.
 
-Stored are pages of 64 slots, not slots: 1,000 random puts touch nearly as many slots, but at most 256 pages, and a
-full flush is 256 puts of 1.5 KiB instead of 16,384 small ones.
+The sums are stored in pages of 64 slots. 1,000 random puts touch nearly 1,000 slots but at most 256 pages, and a full
+flush writes 256 records of 1.5 KiB instead of 16,384 small ones.
 
-Caveat: the sum finds damage and divergence. It is not built to withstand somebody who can choose records at will.
+Caveat: the sum detects damage and divergence. It does not withstand an attacker who can choose records.
 """
 
 from dataclasses import dataclass
@@ -34,9 +34,9 @@ HASH_MASK = (1 << 128) - 1
 PAGE_SLOTS: Final = 64
 PAGE_VERSION = 1
 _PAGE = Struct(">B" + "Q16s" * PAGE_SLOTS)
-"""A version, then for each slot its count of records and the sum of their hashes."""
+"""The body of a stored hash page: a version, then each slot's record count and sum of hashes."""
 _SLOT = Struct(">Q12sI")
-"""One slot of a page."""
+"""One slot in a stored hash page: its record count, and the high 96 and low 32 bits of its sum."""
 _LOW_BITS: Final = 0xFFFF_FFFF
 _EMPTY_PAGE = bytes([PAGE_VERSION]) + bytes(_PAGE.size - 1)
 
@@ -46,9 +46,10 @@ assert SLOT_COUNT // PAGE_SLOTS <= 1 << 16, "a page's number has two bytes in it
 
 @dataclass(slots=True)
 class SlotHash:
-    """The records of one slot: their number, and the sums of the high and of the low 32 bits of their hashes.
+    """The number of records in one slot, and the sum of their checksums.
 
-    Compiled, halves are added as machine words; a sum of whole hashes would be a new object for each write.
+    The high and low 32 bits are summed separately. Compiled code then adds machine words, instead of allocating a big
+    integer for each write.
     """
 
     count: int = 0
@@ -56,44 +57,51 @@ class SlotHash:
     low: int = 0
 
     def add(self, record: bytes) -> None:
-        """A sealed record has come."""
+        """Counts a new record, and adds its checksum to the sum."""
         self.count += 1
         self.high += _u32(record, -8)
         self.low += _u32(record, -4)
 
     def subtract(self, record: bytes) -> None:
-        """A verified record has gone."""
+        """Takes a removed record out of the count and the sum. Its checksum must have been verified."""
         self.count -= 1
         self.high -= _u32(record, -8)
         self.low -= _u32(record, -4)
 
     def hash(self) -> int:
-        """The sum of the whole hashes, modulo 2^128."""
+        """Returns the sum of the checksums of the slot's records, modulo 2^128."""
         return ((self.high << 32) + self.low) & HASH_MASK
 
 
 @dataclass(slots=True)
 class HashPage:
-    """`PAGE_SLOTS` neighbouring slots."""
+    """The counts and hashes of `PAGE_SLOTS` adjacent slots, which are stored as one record."""
 
     slots: list[SlotHash]
     touched: bool = False
-    """Whether it has changed since the last flush began."""
+    """Whether the page has changed since the last flush began."""
 
 
 class StateHash:
-    """Counts and sums per slot. Writers change the `SlotHash` that `touch` gives them."""
+    """The record count and the sum of record checksums of each slot in a shard. Replicas compare their total to detect
+    divergence.
+
+    A writer updates the `SlotHash` that `touch` returns.
+    """
 
     def __init__(self) -> None:
         self._pages: list[HashPage | None] = [None] * (SLOT_COUNT // PAGE_SLOTS)
-        """By number; None: never written."""
+        """The pages by number. A page that was never written is None."""
         self._frozen: dict[int, list[SlotHash]] = {}
-        """What that flush still has to write. Nobody changes them."""
+        """The pages that the current flush still has to write, as they were when it began."""
         self._stored: dict[int, None] = {}
-        """Pages that are in the records. A dict, because sets have no order."""
+        """The numbers of the pages that are in the store. It is a dict because a set's order is not deterministic."""
 
     def touch(self, slot: int) -> SlotHash:
-        """The tally of a slot, which may be changed until the next flush begins."""
+        """Returns the count and hash of `slot` for the caller to update, and marks its page as changed.
+
+        The returned object may be changed until the next flush begins.
+        """
         number = slot // PAGE_SLOTS
         page = self._pages[number]
         if page is None:
@@ -105,7 +113,7 @@ class StateHash:
         return page.slots[slot % PAGE_SLOTS]
 
     def prefetch(self, slots: list[Slot]) -> None:
-        """Brings their tallies into the processor's caches, as `Memtable.prefetch` does records."""
+        """Loads the counts and hashes of `slots` into the CPU cache before a batch of writes. It changes nothing."""
         for slot in slots:
             if (page := self._pages[slot // PAGE_SLOTS]) is not None:
                 _ = page.slots[slot % PAGE_SLOTS]
@@ -114,7 +122,7 @@ class StateHash:
         return [(number, page) for number, page in enumerate(self._pages) if page is not None]
 
     def total(self) -> int:
-        """The hash of all slots."""
+        """Returns the state hash: the sum over all slots, modulo 2^128."""
         high = low = 0
         for _, page in self._written():
             for tally in page.slots:
@@ -123,7 +131,7 @@ class StateHash:
         return SlotHash(0, high, low).hash()
 
     def record_count(self) -> int:
-        """The records of all slots."""
+        """Returns the number of key records in all slots."""
         count = 0
         for _, page in self._written():
             for tally in page.slots:
@@ -131,7 +139,7 @@ class StateHash:
         return count
 
     def counts(self) -> dict[int, int]:
-        """Slot -> records in it, of the slots that have any."""
+        """Returns the number of records in each slot that has any, by slot."""
         return {
             number * PAGE_SLOTS + at: tally.count
             for number, page in self._written()
@@ -140,27 +148,30 @@ class StateHash:
         }
 
     def short_hashes(self) -> dict[int, list[int]]:
-        """The low 32 bits of each slot's hash, by the number of its page."""
+        """Returns the low 32 bits of each slot's hash, as one list for each page number. They show in which slots
+        replicas differ.
+        """
         return {number: [tally.low & _LOW_BITS for tally in page.slots] for number, page in self._written()}
 
     def of(self, slot: Slot) -> tuple[int, int]:
-        """Count and hash of one slot."""
+        """Returns the record count and the hash of `slot`."""
         page = self._pages[slot // PAGE_SLOTS]
         tally = SlotHash() if page is None else page.slots[slot % PAGE_SLOTS]
         return tally.count, tally.hash()
 
     def begin_flush(self) -> None:
-        """From here on `flush_some` writes the touched pages as they are now."""
+        """Starts a flush. `flush_some` then writes the changed pages as they are now."""
         assert not self._frozen, "the pages of the flush before are not written yet"
         for number, page in self._written():
             if page.touched:
                 self._frozen[number], page.touched = page.slots, False
 
     def flush_some(self, records: Records, most: int) -> bool:
-        """Write the next pages, at most so many; whether none is left. A page without records is deleted, so that records depend on
-        the state alone.
+        """Writes up to `most` pages of the current flush to `records`, and returns whether the flush is finished.
 
-        Raises: `Corruption` where an empty slot has a hash.
+        An empty page is deleted, so that the stored records depend only on the state.
+
+        Raises: `Corruption` if a slot without records has a nonzero hash.
         """
         for number in list(islice(self._frozen, most)):
             key = page_key(number)
@@ -174,13 +185,18 @@ class StateHash:
         return not self._frozen
 
     def flush(self, records: Records) -> None:
-        """Write the touched pages in one go. Raises: as `flush_some`."""
+        """Writes all changed pages to `records` in one call. Raises: `Corruption` if a slot without records has a
+        nonzero hash.
+        """
         self.begin_flush()
         self.flush_some(records, SLOT_COUNT)
 
     def delete_stored_pages(self, records: Records) -> None:
-        """Delete all pages until the next flush. They lie right behind the data, so new keys in ascending order would be
-        inserted before them, which leaves LMDB's pages a quarter full."""
+        """Deletes all hash pages from the store. The next flush writes them again.
+
+        The pages sort right after the keys. New ascending keys would be inserted before them, which leaves LMDB's pages
+        a quarter full.
+        """
         for number in self._stored:
             records.delete(page_key(number))
             self.touch(number * PAGE_SLOTS)
@@ -188,7 +204,7 @@ class StateHash:
 
     @staticmethod
     def load(records: Records) -> "StateHash":
-        """What was flushed. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Loads the flushed counts and hashes from `records`. Raises: `Corruption`, `UnsupportedVersion`."""
         state = StateHash()
         for key, record in records.scan(TABLE_HASHES, table_end(TABLE_HASHES)):
             body = unseal(key, record)
@@ -204,12 +220,18 @@ class StateHash:
 
 
 def _u32(data: bytes, at: int) -> int:
-    """Big-endian. Compiled, this takes a quarter of the time of `struct` or `int.from_bytes`."""
+    """Reads a big-endian 32-bit integer at offset `at`. Compiled, it takes a quarter of the time of `struct` or
+    `int.from_bytes`.
+    """
     return ((data[at] * 256 + data[at + 1]) * 256 + data[at + 2]) * 256 + data[at + 3]
 
 
 def _encode(number: int, tallies: list[SlotHash]) -> bytes:
-    """All slots of the page at once: one by one, 16,384 slots would block the event loop for 30 ms."""
+    """Encodes the slots of the hash page `number` with one `pack`. Slot by slot, a full flush would block the event
+    loop for 30 ms.
+
+    Raises: `Corruption` if a slot has a negative count, or a hash without records.
+    """
     counts, sums = [tally.count for tally in tallies], [tally.hash() for tally in tallies]
     if min(counts) <= 0:
         for slot, (count, total) in enumerate(zip(counts, sums, strict=True), number * PAGE_SLOTS):
@@ -223,5 +245,5 @@ def _encode(number: int, tallies: list[SlotHash]) -> bytes:
 
 
 def page_key(page: int) -> bytes:
-    """The record key of a page."""
+    """Returns the key under which a page of the state hash is stored."""
     return TABLE_HASHES + page.to_bytes(2, "big")

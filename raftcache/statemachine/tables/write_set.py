@@ -1,10 +1,11 @@
-"""The keys of a shard as one command sees them: the state, and the command's own writes over it.
+"""The write set of one command: its buffered writes, laid over the shard's keys.
 
 Rules of this file:
-- nothing is written before `commit`, and there only once the command can no longer be refused. So a refused
-  command has changed nothing;
-- a command sees its own writes, sees no expired key, and reads no record twice;
-- a command is refused as soon as the values that it reads and writes exceed `COMMAND_VALUE_BYTES_CEILING`. All replicas refuse it alike.
+- Nothing is written before `commit`, and there only once the command can no longer be refused. So a refused command
+  changes nothing.
+- A command sees its own writes, sees no expired key, and reads no record twice.
+- A command is refused as soon as the values that it reads and writes exceed `COMMAND_VALUE_BYTES_CEILING`. All replicas
+  refuse it alike.
 """
 
 from raftcache.errors import BatchTooLarge
@@ -18,7 +19,10 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 
 class WriteSet:
-    """One command, one evaluation, one revision."""
+    """The view of one namespace that a single command reads and writes through.
+
+    It buffers the command's writes, and `commit` applies all of them at one revision.
+    """
 
     def __init__(self, keys: KeyTable, namespace: int) -> None:
         self._keys = keys
@@ -26,15 +30,15 @@ class WriteSet:
         self.revision = Revision(keys.revision + 1)
         """What the command's writes will carry, if there are any: the shard's revision plus 1."""
         self.writes: dict[bytes, bytes | None] = {}
-        """Key -> its new value, None = deleted. In the order of the operations, each key once."""
+        """The new value of each written key, in the order of the operations. None means that the key is deleted."""
         self._lifetimes: dict[bytes, Lifetime] = {}
-        """Of the keys in `writes`, and of those that only get another lifetime."""
+        """The new lifetime of each key that is written, or that only gets another TTL."""
         self._stored: dict[bytes, KeyEntry | None] = {}
-        """What was read."""
+        """The stored entry of each key that the command has read; None if the key is absent or expired."""
         self._value_bytes = 0
         """Bytes of the values that were read, and of those that are to be written."""
         self._fence: tuple[bytes, int] | None = None
-        """The fence that the command has passed, and its token."""
+        """The record key of the fence that the command has passed, and the fencing token to store there at commit."""
 
     @property
     def revision_after(self) -> Revision:
@@ -70,7 +74,10 @@ class WriteSet:
         return self._keys.if_alive(entry)
 
     def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
-        """What a write asks for, in shard time. `entry` is what it finds."""
+        """Converts the TTL that a write asks for into a `Lifetime` with an absolute expiry in shard time.
+
+        `entry` is the key's current entry, or None if it is absent. It matters for `TtlKind.KEEP`.
+        """
         now_ms = self._keys.clock_ms
         if kind is TtlKind.FIXED or (kind is TtlKind.KEEP and entry is None):
             return self._keys.fixed_lifetime(ttl_ms, self._namespace)
@@ -83,14 +90,22 @@ class WriteSet:
         return FOREVER
 
     def leased_lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None, lease: int) -> Lifetime:
-        """The same for a write that may name a lease. A leased key has no TTL but one that is asked for."""
+        """Returns the `Lifetime` for a write that may attach its key to `lease` (0 for none).
+
+        `entry` is the key's current entry. A leased key gets no default TTL, only one that the write asks for.
+        """
         own = self.lifetime(ttl_ms, kind, entry)
         if not lease:
             return own
         return Lifetime(own.expiry_ms, own.sliding_ms, lease) if ttl_ms or kind else Lifetime(0, 0, lease)
 
     def check_fence(self, key: bytes, name: bytes, token: int) -> None:
-        """Show a lock's token to the slot of `key`. Raises: `Fenced`."""
+        """Checks the fencing `token` of the lock `name` against the highest one that the slot of `key` has seen.
+
+        The commit stores the token as the new highest one.
+
+        Raises: `Fenced` if the slot has seen a higher token.
+        """
         self._fence = leases.check_fence(self._keys, slot_of(key), name, token), token
 
     def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
@@ -114,6 +129,7 @@ class WriteSet:
         self._lifetimes[key] = lifetime
 
     def _count_value_bytes(self, value: bytes) -> None:
+        """Adds `value` to the bytes that the command has touched. Raises: `BatchTooLarge` beyond the ceiling."""
         self._value_bytes += len(value)
         if self._value_bytes > COMMAND_VALUE_BYTES_CEILING:
             raise BatchTooLarge(
@@ -122,7 +138,10 @@ class WriteSet:
             )
 
     def commit(self) -> None:
-        """Make the command's changes. Raises: `LeaseExpired`, `InvalidRequest`, before the first of them."""
+        """Applies the buffered writes to the shard's keys, at one revision.
+
+        Raises: `LeaseExpired` or `InvalidRequest` if a key cannot join its lease. Nothing was changed then.
+        """
         self._check_leases()
         writes, lifetimes = self.writes, self._lifetimes
         if self._keys.eviction_policies:
@@ -139,7 +158,9 @@ class WriteSet:
             leases.raise_fence(self._keys, *self._fence)
 
     def _check_leases(self) -> None:
-        """Those that gain keys must live, and have room. Raises: as `commit`."""
+        """Checks that each lease that gains keys is alive and can hold them. Raises: `LeaseExpired`,
+        `InvalidRequest`.
+        """
         joining: dict[int, list[leases.LeasedKey]] = {}
         for key, lifetime in self._lifetimes.items():
             if lifetime.lease and ((entry := self._stored.get(key)) is None or entry.lease != lifetime.lease):

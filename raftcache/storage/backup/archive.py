@@ -1,14 +1,15 @@
-"""A backup at rest, in a directory or in any object store that fsspec knows.
+"""A stored backup, in a directory or in any object store that fsspec supports.
 
     LOCATION/NAME/manifest.json
     LOCATION/NAME/shard-<shard>-<number>-<checksum>.part
 
 Rules of this file:
-- a file appears whole or not at all, and a part is durable before the manifest names it. So a save may be killed at any moment, and
-  go on behind the last part of each shard;
-- a backup counts once its manifest says `complete`, and never changes afterwards;
-- of two saves of one backup, the one that finds the manifest changed stops. That is no lock: object stores have none in common;
-- no error of a store's library leaves this file.
+- A file appears whole or not at all, and a part is durable before the manifest names it. So a save may be killed at any
+  moment, and resume after the last part of each shard.
+- A backup is valid once its manifest says `complete`, and never changes afterwards.
+- If two saves write the same backup, the one that finds the manifest changed stops. This is not a lock, because object
+  stores have no common locking.
+- Errors of a store's library are translated to `ArchiveError`.
 """
 
 import fnmatch
@@ -31,15 +32,20 @@ from raftcache.storage.fs.disk import OsDisk
 
 MANIFEST = "manifest.json"
 PART_BYTES = 16 << 20
-"""What an interrupted save loses of a shard, and holds in memory. Object stores reach their full speed at about this size."""
+"""The size of one part file of a backup. Object stores reach full speed at about this size. A save buffers one part per
+shard, and loses it if interrupted.
+"""
 
 
 class ArchiveError(OSError):
-    """The directory or object store has failed."""
+    """Raised when the directory or object store that holds a backup fails."""
 
 
 class BackupArchive:
-    """One backup. Threads may save or read different shards at once. Every method may raise `ArchiveError`."""
+    """One named backup in a directory or object store, which it saves and reads.
+
+    Threads may save or read different shards at the same time. Every method may raise `ArchiveError`.
+    """
 
     def __init__(self, location: str, name: str) -> None:
         self.location, self.name = location, name
@@ -51,7 +57,9 @@ class BackupArchive:
 
     @staticmethod
     def all_in(location: str) -> list["BackupArchive"]:
-        """By name. The folder of one backup, as `url` gives it, holds that one."""
+        """Returns the backups in `location`, sorted by name. If `location` is itself the folder of a backup, it returns
+        that one.
+        """
         with _as_archive_error(location):
             files, root = url_to_fs(location, use_listings_cache=False)
             paths = files.ls(root, detail=False) if files.exists(root) else []
@@ -62,14 +70,16 @@ class BackupArchive:
         return [BackupArchive(location, name) for name in sorted(names)]
 
     def exists(self) -> bool:
-        """Whether a save of this name has begun."""
+        """Returns whether this backup has a manifest, which is true as soon as a save has begun."""
         with _as_archive_error(self.url):
             return bool(self._files.exists(f"{self._directory}/{MANIFEST}"))
 
     # --- Saving -------------------------------------------------------------------------------------------------------
 
     def begin(self, *, cluster: int, settings: dict[str, str], now_ms: int) -> BackupManifest:
-        """A new backup without shards. Raises: `PreconditionFailed` if the name is taken."""
+        """Starts a new backup by storing a manifest without shards, and returns it. Raises: `PreconditionFailed` if the
+        name is taken.
+        """
         if self.exists():
             raise PreconditionFailed(f"{self.url} exists already, and is never overwritten: choose another name")
         manifest = BackupManifest(id=secrets.randbits(62) + 1, cluster=cluster, settings=settings, started_ms=now_ms)
@@ -83,7 +93,10 @@ class BackupArchive:
         blocks: Iterable[BackupBlock],
         begun: SavedShard | None = None,
     ) -> None:
-        """Stores a shard's stream, or the rest of one that was `begun`. Raises: what `blocks` raises."""
+        """Stores the `blocks` of one shard as part files, and updates the manifest after each part.
+
+        `begun` is the shard's entry from an interrupted save, which `blocks` continue. Errors of `blocks` pass through.
+        """
         saved = begun
         for group in _group_into_parts(blocks):
             head, parts = (group[0].head(), []) if saved is None else (saved.head, saved.parts)
@@ -104,7 +117,10 @@ class BackupArchive:
                 self._write(MANIFEST, manifest.encode())
 
     def finish(self, manifest: BackupManifest) -> None:
-        """Removes the parts of abandoned attempts, and declares the backup complete. Raises: `Corruption`."""
+        """Marks the backup as complete, after removing the part files of abandoned attempts.
+
+        Raises: `Corruption` if a part in the manifest is missing or has the wrong size.
+        """
         assert all(shard.complete for shard in manifest.shards.values()), f"{self.url} has an unfinished shard"
         self._require_unchanged(manifest)
         with _as_archive_error(self.url):
@@ -118,13 +134,19 @@ class BackupArchive:
         self._write(MANIFEST, manifest.encode())
 
     def _require_unchanged(self, manifest: BackupManifest) -> None:
+        """Raises `ArchiveError` if the stored manifest differs from `manifest`, which means that another save is
+        writing this backup.
+        """
         if self.manifest() != manifest:
             raise ArchiveError(f"{self.url}: another save has taken this backup over")
 
     def save_states(
         self, states: Iterable[Records], *, cluster: int, settings: dict[str, str], now_ms: int
     ) -> BackupManifest:
-        """A whole backup of flushed states, one for each shard. Raises: `Corruption`, `PreconditionFailed`."""
+        """Writes a complete backup from local flushed `states`, one for each shard, and returns its manifest.
+
+        Raises: `Corruption` if a state is damaged, `PreconditionFailed` if the backup's name is taken.
+        """
         manifest = self.begin(cluster=cluster, settings=settings, now_ms=now_ms)
         for records in states:
             self.save_shard(manifest, BackupSource(node=0, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
@@ -134,11 +156,14 @@ class BackupArchive:
     # --- Reading ------------------------------------------------------------------------------------------------------
 
     def manifest(self) -> BackupManifest:
-        """Raises: `Corruption`, `UnsupportedVersion`."""
+        """Reads the backup's manifest. Raises: `Corruption` if it is missing or damaged, `UnsupportedVersion`."""
         return BackupManifest.decode(self._read(MANIFEST), path=f"{self.url}/{MANIFEST}")
 
     def read_shard(self, shard: SavedShard) -> Iterator[Columns]:
-        """Its records. Raises: `Corruption`, perhaps only at the end."""
+        """Yields the verified records of a saved shard, block by block, as lists of keys and of records.
+
+        Raises: `Corruption`, possibly only after the last block.
+        """
         blocks = blocks_of(map(self._read_part, shard.parts))
         return verify_records(shard.head, (block.columns() for block in blocks if block.records))
 
@@ -166,7 +191,7 @@ class BackupArchive:
 
 
 def _group_into_parts(blocks: Iterable[BackupBlock]) -> Iterator[list[BackupBlock]]:
-    """The blocks of each part."""
+    """Groups `blocks` into lists of about `PART_BYTES`, one list for each part file."""
     group, size = [], 0
     for block in blocks:
         group.append(block)
@@ -177,7 +202,9 @@ def _group_into_parts(blocks: Iterable[BackupBlock]) -> Iterator[list[BackupBloc
 
 
 def _write_durably(path: Path, data: bytes) -> None:
-    """What an object store does by itself, and fsspec does not do for a directory."""
+    """Writes a local file atomically and durably. Object stores do this themselves, but fsspec does not for a
+    directory.
+    """
     created = [directory for directory in path.parents if not directory.exists()]
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = path.with_name(f"{path.name}.draft")
@@ -193,6 +220,7 @@ def _write_durably(path: Path, data: bytes) -> None:
 
 @contextmanager
 def _as_archive_error(url: str) -> Iterator[None]:
+    """Turns any exception of a store's library into an `ArchiveError` that names `url`."""
     try:
         yield
     except RaftCacheError:

@@ -1,4 +1,4 @@
-"""What a backup says about itself: `manifest.json`, with a format version and a checksum of its own."""
+"""`manifest.json`, which lists the shards and files of a backup. It has a format version and its own checksum."""
 
 import json
 from dataclasses import asdict, dataclass, field
@@ -11,12 +11,14 @@ from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader
 
 FORMAT = 1
-"""Of the manifest and the streams."""
+"""The format version of a backup, which covers its manifest and its shard streams."""
 
 
 @dataclass(slots=True, frozen=True)
 class BackupPart:
-    """One file: whole blocks of a shard's stream."""
+    """The manifest's entry for one part file, which holds whole blocks of a shard's stream: name, checksum, sizes and
+    record count.
+    """
 
     file: str
     sha256: str
@@ -27,17 +29,19 @@ class BackupPart:
 
 @dataclass(slots=True, frozen=True)
 class BackupSource:
-    """The copy from which a shard is saved. Only the same one can be resumed."""
+    """Identifies the temporary copy on a node from which a shard is saved. An interrupted save can resume only from the
+    same copy.
+    """
 
     node: int
     copy: int
     taken_ms: int = field(compare=False)
-    """The time of day of its state, by the clock of whoever saves."""
+    """The wall-clock time at which the copy was taken, in milliseconds since 1970, by the clock of the saving host."""
 
 
 @dataclass(slots=True, frozen=True)
 class SavedShard:
-    """As much of a shard as is stored."""
+    """The manifest's entry for one shard: its header, its source, the parts stored so far, and whether they are all."""
 
     head: BackupShardHeader
     source: BackupSource
@@ -47,40 +51,44 @@ class SavedShard:
 
 @dataclass(slots=True, kw_only=True)
 class BackupManifest:
-    """See the module. Times are times of day."""
+    """The table of contents of a backup: its cluster, settings and shards. Times are milliseconds since 1970."""
 
     id: int
-    """Random. Nodes know the backup by it."""
+    """The backup's random id, by which nodes identify the copies that they hold for it."""
     cluster: int
     settings: dict[str, str]
-    """Those of `raftcache cluster set`."""
+    """The cluster-wide settings at the time of the backup, as `raftcache cluster set` takes them."""
     started_ms: int
     complete: bool = False
     shards: dict[int, SavedShard] = field(default_factory=dict)
 
     @property
     def parts(self) -> list[BackupPart]:
-        """Of all shards."""
+        """The part files of all shards."""
         return [part for shard in self.shards.values() for part in shard.parts]
 
     @property
     def records(self) -> int:
-        """Keys, and the records of leases, locks and fences."""
+        """The number of saved records: keys, and the internal records of leases, locks and fences."""
         return sum(part.records for part in self.parts)
 
     @property
     def window_ms(self) -> int:
-        """Each shard is as it was at some moment within this time after the start."""
+        """The milliseconds from the start of the backup until its last shard was copied. Each shard's state lies within
+        this window.
+        """
         return max([0, *[shard.source.taken_ms - self.started_ms for shard in self.shards.values()]])
 
     @property
     def missing_slots(self) -> int:
-        """How many slots belong to none of its shards."""
+        """The number of slots that no shard of the backup covers."""
         return SLOT_COUNT - sum(hi - lo for shard in self.shards.values() for lo, hi in shard.head.ranges)
 
     @property
     def namespaces(self) -> list[Namespace]:
-        """The newest list that any shard knows. Keys of other namespaces were dropped."""
+        """The namespaces of the backup, from the shard with the newest list. Keys of other namespaces belong to dropped
+        ones.
+        """
         heads = [shard.head for shard in self.shards.values()]
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
 
@@ -90,7 +98,9 @@ class BackupManifest:
 
     @staticmethod
     def decode(data: bytes, *, path: str) -> "BackupManifest":
-        """Raises: `Corruption`, `UnsupportedVersion`."""
+        """Parses and verifies the content of a `manifest.json`. `path` is only used in errors. Raises: `Corruption`,
+        `UnsupportedVersion`.
+        """
         try:
             fields = json.loads(data)
             intact = fields.pop("sha256") == _digest(fields)

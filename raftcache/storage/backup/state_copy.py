@@ -1,10 +1,10 @@
-"""A copy of a live state that a backup reads at its own pace.
+"""A temporary copy of a replica's live state, which a backup reads at its own pace.
 
-    live state ──thread──► file without a name ──`pack_backup`──► pipe ──`read`──► event loop
+    live state ──thread──► unnamed file ──`pack_backup`──► pipe ──`read`──► event loop
 
 Rules of this file:
-- the file has no name, and the child ends with its pipe: a crash leaves nothing behind;
-- the event loop only moves compressed bytes, and never waits for them.
+- The file has no name, and the child process ends with its pipe. So a crash leaves nothing behind.
+- The event loop only moves compressed bytes, and never waits for them.
 """
 
 import fcntl
@@ -19,39 +19,47 @@ from contextlib import suppress
 from raftcache.errors import Corruption, Unavailable
 
 READ_BYTES = 256 << 10
-"""Of one `read`: sending them holds the event loop for some tenths of a millisecond."""
+"""The most bytes that one `BackupCopy.read` returns. Sending them takes the event loop a few tenths of a
+millisecond.
+"""
 PIPE_BYTES = 1 << 20
-"""How far the child works ahead. The most that Linux allows by default."""
+"""The pipe's capacity, which is how far the child process works ahead. It is the most that Linux allows by default."""
 NICE = 10
-"""Clients come first, and a busy machine still finishes its backup."""
+"""The nice value of the child process. Clients come first, but a busy host still finishes its backup."""
 
 
 class BackupCopy:
-    """See the module. A job fills it; afterwards it belongs to the event loop."""
+    """A temporary copy of a replica's LMDB file, which a child process turns into a compressed backup stream.
+
+    A background task fills it with `append`. Afterwards only the event loop uses it.
+    """
 
     def __init__(self, directory: str) -> None:
-        """Raises: `OSError`."""
+        """Creates an unnamed temporary file in `directory`. Raises: `OSError`."""
         self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - open until `close`
         self._child: subprocess.Popen[bytes] | None = None
         self._offset = 0
-        """Of the child's next byte."""
+        """The offset in the backup stream of the next byte that the child process delivers."""
 
     def append(self, block: bytes) -> None:
-        """The next bytes of the LMDB file. Raises: `OSError`."""
+        """Appends the next bytes of the LMDB file to the copy. Raises: `OSError`."""
         self._file.write(block)
         self._file.flush()
 
     def read(self, offset: int) -> bytes:
-        """The bytes of the backup stream at `offset`; empty if they are not ready yet.
+        """Returns the next bytes of the backup stream at `offset` without blocking, or no bytes if they are not ready
+        yet.
 
-        Raises: `Corruption` if the child has failed, `Unavailable` if it cannot be started.
+        A read at an unexpected offset restarts the child process.
+
+        Raises: `Corruption` if the child process has failed, `Unavailable` if it cannot be started.
         """
         if self._child is None or offset != self._offset:
             self._end_child()
             self._child, self._offset = self._start_child(offset), offset
         child = self._child
         assert child.stdout is not None, "it writes to a pipe"
-        # Asked first: what a child wrote before it ended is in the pipe.
+        # Poll before reading: if the child has ended, all its output is already in the pipe.
         status = child.poll()
         data = child.stdout.read(READ_BYTES) or b""
         if not data and status is not None:
@@ -62,7 +70,7 @@ class BackupCopy:
         return data
 
     def close(self) -> None:
-        """Frees everything."""
+        """Kills the child process and deletes the temporary file, without blocking."""
         self._end_child()
         _free_in_thread(self._file.close)
 
@@ -88,7 +96,7 @@ class BackupCopy:
 
 
 def _free_in_thread(free: Callable[[], object]) -> None:
-    """Frees a file or a process beside the event loop: that takes 0.2 ms a MiB."""
+    """Calls `free` in a new thread, because releasing a file or a process takes 0.2 ms per MiB."""
 
     def run() -> None:
         with suppress(OSError):

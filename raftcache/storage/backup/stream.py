@@ -1,4 +1,4 @@
-"""One shard's keys as a backup holds them: compressed blocks that depend on no storage engine.
+"""The backup stream: one shard's keys as compressed blocks that do not depend on the storage engine.
 
     stream      head block | record blocks ... | end block
     block       compressed bytes u32 | plain bytes u32 | records u32 | one Zstandard frame
@@ -7,10 +7,10 @@
     end         a block of no bytes
 
 Rules of this file:
-- records stay sealed (`statemachine/model/layout.py`). Writer and reader both verify each of them, and compare count and state hash with the shard's
-  own. So damage is neither saved nor restored;
-- the same state gives the same bytes, so a reader can resume at an offset;
-- a block is handled by column, with loops in C: a Python statement per record costs as much as compressing it.
+- Records keep their checksums. Writer and reader both verify each record, and compare the count and the state hash with
+  the shard's own. So damage is neither saved nor restored.
+- The same state gives the same bytes, so a reader can resume at an offset.
+- Blocks are processed by column, with loops in C. One Python statement per record would cost as much as compressing it.
 """
 
 import json
@@ -33,37 +33,41 @@ from raftcache.statemachine.tables.namespaces import Eviction, Namespace, Namesp
 from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 BLOCK_BYTES = 256 << 10
-"""A block ends with the record that fills it. This much stays in the CPU's cache."""
+"""The uncompressed size at which a block of a backup ends. This much stays in the CPU cache."""
 COMPRESSION_LEVEL = 1
-"""The fastest of the regular levels: a backup takes its CPU time from a machine that serves clients."""
+"""The fastest regular Zstandard level, because a backup takes its CPU time from a host that serves clients."""
 
 _BLOCK = struct.Struct(">III")
 END = _BLOCK.pack(0, 0, 0)
 _body_of, _seal_of = itemgetter(slice(-HASH_BYTES)), itemgetter(slice(-HASH_BYTES, None))
 
 Columns = tuple[list[bytes], list[bytes]]
-"""Record keys, and their records."""
+"""A batch of records as two parallel lists: the record keys, and the records."""
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class BackupShardHeader:
-    """Which state a stream holds."""
+    """The first block of a shard's backup stream. It describes the saved state: slots, log index, counts, hash and
+    namespaces.
+    """
 
     shard: int
     ranges: list[list[int]]
-    """Its slots `[lo, hi)`."""
+    """The slot ranges `[lo, hi)` that the shard owned."""
     index: int
     revision: int
     records: int
     state_hash: int
     day_offset_ms: int
-    """The time of day minus shard time."""
+    """The wall-clock time minus the shard time, in milliseconds. It converts the records' expiries to wall-clock
+    times.
+    """
     namespaces_epoch: int
     namespaces: list[Namespace]
 
     @staticmethod
     def of(records: Records) -> "BackupShardHeader":
-        """Of a flushed state. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Builds the header from the metadata of a flushed state. Raises: `Corruption`, `UnsupportedVersion`."""
         state, ownership, inventory = AppliedState.load(records), SlotOwnership.load(records), ShardUsage.load(records)
         namespaces = NamespaceTable({})
         namespaces.load(records)
@@ -88,19 +92,19 @@ class BackupShardHeader:
 
 @dataclass(slots=True)
 class BackupBlock:
-    """One block, still compressed."""
+    """One compressed block of a shard's backup stream, with its uncompressed size and its record count."""
 
     data: bytes
-    """As it stands in the stream."""
+    """The block's bytes as they appear in the stream, including its header."""
     plain_bytes: int
     records: int
 
     def head(self) -> BackupShardHeader:
-        """Of the first block. Raises: `Corruption`."""
+        """Decodes this block as the shard header, which is the first block of a stream. Raises: `Corruption`."""
         return BackupShardHeader.decode(json.loads(self._plain()))
 
     def columns(self) -> Columns:
-        """Of a record block. Raises: `Corruption`."""
+        """Decompresses a block of records, and returns its keys and its records as two lists. Raises: `Corruption`."""
         plain = self._plain()
         try:
             keys, at = read_column(plain, 0, self.records)
@@ -117,7 +121,10 @@ class BackupBlock:
 
 
 def pack(records: Records) -> Iterator[bytes]:
-    """The stream of a flushed state, block by block. Raises: `Corruption`, in place of the end block at the latest."""
+    """Yields the backup stream of a flushed state, block by block.
+
+    Raises: `Corruption` if the state is damaged, at the latest in place of the end block.
+    """
     compress = zstandard.ZstdCompressor(COMPRESSION_LEVEL, write_checksum=True).compress
 
     def block(plain: bytes, count: int) -> bytes:
@@ -146,7 +153,10 @@ def _columns_of(records: Records) -> Iterator[Columns]:
 
 
 def verify_records(head: BackupShardHeader, columns: Iterable[Columns]) -> Iterator[Columns]:
-    """Passes all records of a shard on. Raises: `Corruption` at a damaged record, and at the end if any is missing or stale."""
+    """Yields the batches of records in `columns` unchanged, while it checks them against the shard's header.
+
+    Raises: `Corruption` at a damaged record, or at the end if the count or the state hash differs.
+    """
     count = total = 0
     for keys, records in columns:
         seals = b"".join(map(xxh3_64_digest, map(add, keys, map(_body_of, records)), map(len, keys)))
@@ -163,7 +173,10 @@ def verify_records(head: BackupShardHeader, columns: Iterable[Columns]) -> Itera
 
 
 def blocks_of(pieces: Iterable[bytes]) -> Iterator[BackupBlock]:
-    """The blocks in pieces of any size, up to the end block. Raises: `Corruption` if that does not come."""
+    """Splits a backup stream, given in pieces of any size, into its blocks, including the end block.
+
+    Raises: `Corruption` if the end block is missing.
+    """
     held = bytearray()
     for piece in pieces:
         held += piece

@@ -1,14 +1,14 @@
-"""Work that would hold up the loop, run beside it, with its outcome back on the loop.
+"""Runs slow work in a thread, and delivers its outcome on the event loop.
 
-A job is a function that runs elsewhere and returns a *continuation*, which runs on the loop. Whoever started the job
-may cancel it: after `BackgroundTask.cancel` the work has ended and its continuation will not run.
+A *task function* runs in the background and returns a *continuation*, a callback that then runs on the event loop.
+After `BackgroundTask.cancel` returns, the function has ended and its continuation will not run.
 
-`ThreadRunner` has a thread per job: jobs are checkpoints and removals, a handful a minute. The simulator does the work at
-once, and the continuation comes later through `post`.
+`ThreadRunner` starts one thread per task, because tasks are rare: a few checkpoints and removals a minute. The
+simulator runs the function at once, and posts the continuation for later.
 
 Rules of this file:
-- the work touches nothing that belongs to the loop; its continuation does;
-- an exception that leaves the work is a bug and is raised again on the loop, where it stops the replica.
+- A task function must not touch anything that belongs to the event loop. Its continuation may.
+- An exception that leaves a task function is a bug. It is raised again on the event loop, where it stops the replica.
 """
 
 import threading
@@ -16,50 +16,57 @@ from collections.abc import Callable
 from typing import Protocol
 
 Post = Callable[[Callable[[], None]], object]
-"""Runs a callable on the node's loop, soon; safe from any thread: `call_soon_threadsafe`, or the simulator's queue."""
+"""A thread-safe function that schedules a callback on the node's event loop, such as `call_soon_threadsafe`."""
 
 Continuation = Callable[[], None]
+"""A callback that runs on the event loop after a background task has ended."""
 
 
 class TaskCancelled(Exception):
-    """Raised inside a job's work, at its next `check` or `pause`, after the job was cancelled."""
+    """Raised inside a background task, by its next `check` or `pause`, after the task was cancelled."""
 
 
 class BackgroundTask:
-    """One piece of work, as both sides see it."""
+    """The handle of one piece of background work.
+
+    The event loop uses it to cancel the work, and the work uses it to notice that.
+    """
 
     def __init__(self) -> None:
         self._cancelled = threading.Event()
         self._ended = threading.Event()
         self.delivered = False
-        """The continuation ran (or began to). Loop only."""
+        """Whether the task's continuation has started to run. Only the event loop may read it."""
 
-    # --- The work's side ---
+    # --- Called by the background work --------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Raises: `TaskCancelled`."""
+        """Raises `TaskCancelled` if the task was cancelled. The background work calls this between its steps."""
         if self._cancelled.is_set():
             raise TaskCancelled
 
     def pause(self, seconds: float) -> None:
-        """Wait, unless cancelled. Raises: `TaskCancelled`."""
+        """Sleeps for `seconds` in the background work. Raises: `TaskCancelled` as soon as the task is cancelled."""
         if self._cancelled.wait(seconds):
             raise TaskCancelled
 
     def wait(self) -> None:
-        """Until the work has ended; for another job that goes on from there."""
+        """Blocks until the task's work has ended. Only another background task may call it."""
         self._ended.wait()
 
-    # --- The loop's side ---
+    # --- Called by the event loop and the runner ----------------------------------------------------------------------
 
     def cancel(self) -> bool:
-        """End the work and wait for that: as long as one write, sync or removal takes. False if it was delivered."""
+        """Cancels the task, and blocks until its work has stopped, which may take one write, sync or removal.
+
+        Returns False if the task's continuation has already run.
+        """
         self._cancelled.set()
         self._ended.wait()
         return not self.delivered
 
     def run(self, work: "TaskFunction", post: Post) -> None:
-        """Do the work, and post what follows."""
+        """Runs `work` in the calling thread, and then posts its continuation, or its exception, to the event loop."""
         failure: BaseException | None = None
         continuation: Continuation | None = None
         try:
@@ -84,16 +91,20 @@ class BackgroundTask:
 
 
 TaskFunction = Callable[[BackgroundTask], Continuation]
+"""A function that runs in the background, and returns the callback to run on the event loop afterwards."""
 
 
 class BackgroundRunner(Protocol):
-    """Who runs the work."""
+    """Starts background tasks: in threads in production, and inline in the simulator."""
 
     def start(self, name: str, work: TaskFunction) -> BackgroundTask: ...
 
 
 class ThreadRunner:
-    """A named thread per job. Daemonic: a node that exits waits for nothing; half-done work is swept at the start."""
+    """Runs each background task in its own daemon thread.
+
+    An exiting node does not wait for them, and the next start cleans up their unfinished files.
+    """
 
     def __init__(self, post: Post) -> None:
         self._post = post
@@ -105,16 +116,21 @@ class ThreadRunner:
 
 
 class BackgroundTasks:
-    """The jobs of one owner: what runs, and what becomes of it when the owner moves on. Loop only."""
+    """The running background tasks of one owner, which can cancel all of them at once. Use it only on the event
+    loop.
+    """
 
     def __init__(self, background: BackgroundRunner, post: Post) -> None:
         self.post = post
         self._background = background
         self._running: dict[BackgroundTask, Continuation] = {}
-        """With what is posted in place of a continuation if all are cancelled."""
+        """Each running task, with the callback that `cancel_all` posts in place of its continuation."""
 
     def start(self, name: str, work: TaskFunction, cancelled: Continuation) -> BackgroundTask:
-        """Run `work` beside the loop and its continuation on it; `cancelled` instead after `cancel_all`."""
+        """Runs `work` in the background, and then the callback that it returns on the event loop.
+
+        If `cancel_all` comes first, the callback `cancelled` runs instead.
+        """
 
         def tracked(task: BackgroundTask) -> Continuation:
             continuation = work(task)
@@ -130,12 +146,12 @@ class BackgroundTasks:
         return task
 
     def cancel(self, task: BackgroundTask) -> None:
-        """End one job and wait for that; nothing is posted."""
+        """Cancels one task, and blocks until its work has stopped. None of its callbacks runs."""
         task.cancel()
         self._running.pop(task, None)
 
     def cancel_all(self) -> None:
-        """End every job and wait for that, so that none touches anything any more; whoever waits for one is told."""
+        """Cancels every task, blocks until their work has stopped, and posts each task's `cancelled` callback."""
         running, self._running = self._running, {}
         for task, cancelled in running.items():
             task.cancel()
@@ -143,4 +159,4 @@ class BackgroundTasks:
 
 
 def do_nothing() -> None:
-    """The continuation of a job that nobody waits for."""
+    """Does nothing. It is the continuation of a background task whose outcome nobody needs."""

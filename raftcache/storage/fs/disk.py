@@ -1,16 +1,16 @@
-"""The seam to the disk: what the storage layer asks of a file system, and the real one.
+"""The file system interface of the storage layer, its real implementation, and helpers for durable writes.
 
 Rules of this file:
-- every call is the system call of the same name, unbuffered: what `pwrite` returned from is in the page cache, what
-  `fdatasync` returned from is on the disk, and a name is on the disk only after `fsync_directory` of its directory;
-- errors are `OSError`, untranslated: what they mean is decided by the caller (most are fatal, see `exit_process`);
-- paths are plain strings with "/" between the parts.
+- Each method is the unbuffered system call of the same name. Data is in the page cache after `pwrite`, and on the disk
+  after `fdatasync`. A file's name is durable only after `fsync_directory` of its directory.
+- Errors are plain `OSError`s, and the caller decides what they mean. Most are fatal; see `exit_process`.
+- Paths are plain strings, separated by "/".
 
-The second implementation is the simulator's, which loses what was not synced.
+The simulator has the second implementation, which loses unsynced writes in a crash.
 
-Caveats. After a failed `fdatasync` the kernel marks the pages clean: the page cache still shows the data, the disk
-lacks it, and the next `fdatasync` succeeds (measured on ext4; "fsyncgate", 2018). Hence nobody may retry one, and a
-recovery scan first calls `drop_cache`.
+Caveat: after a failed `fdatasync` the kernel marks the pages as clean. The page cache still shows the data, the disk
+lacks it, and the next `fdatasync` succeeds (measured on ext4; "fsyncgate", 2018). So a failed sync must never be
+retried, and recovery calls `drop_cache` before it reads.
 """
 
 import errno
@@ -31,30 +31,41 @@ _ZEROS = bytes(ZERO_FILL_CHUNK_BYTES)
 
 
 class DiskFile(Protocol):
-    """One open file. Offsets and sizes in bytes."""
+    """An open file with unbuffered positional reads and writes. Offsets and sizes are in bytes."""
 
     def pwrite(self, data: Buffer, offset: int) -> None:
-        """Write all of `data`, or raise; after an error any part of it may have been written."""
+        """Writes all of `data` at `offset`, or raises `OSError`. After an error any part of it may have been
+        written.
+        """
 
     def pread(self, length: int, offset: int) -> bytes:
-        """Up to `length` bytes; fewer only at the end of the file."""
+        """Reads `length` bytes at `offset`. It returns fewer only at the end of the file."""
         ...
 
     def fdatasync(self) -> None:
-        """Make data and size durable. After an error nothing may be assumed, and it must not be retried."""
+        """Makes the file's data and size durable. After an error the content is unknown, and the call must not be
+        retried.
+        """
 
     def size(self) -> int: ...
 
     def truncate(self, size: int) -> None: ...
 
     def allocate(self, size: int) -> None:
-        """Reserve space so that writes below `size` cannot fail with ENOSPC; the file becomes at least that long."""
+        """Reserves disk space, so that writes below `size` cannot fail with ENOSPC. The file grows to at least that
+        size.
+        """
 
     def drop_cache(self, end: int = 0) -> None:
-        """Forget clean pages (below `end`, if given), so that the next read shows what the disk holds. Dirty pages stay."""
+        """Drops the file's clean pages from the page cache, so that the next read comes from the disk.
+
+        A nonzero `end` limits this to the bytes below it. Dirty pages stay.
+        """
 
     def lock(self) -> bool:
-        """Take the exclusive lock, without waiting; held until `close` or the end of the process."""
+        """Tries to lock the file exclusively without waiting, and returns whether it did. The lock lasts until `close`
+        or process exit.
+        """
         ...
 
     def close(self) -> None: ...
@@ -64,21 +75,21 @@ class Disk(Protocol):
     """A file system. Creating, renaming and unlinking are durable only after `fsync_directory` of the parent."""
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
-        """Open for reading and writing. Raises FileNotFoundError unless `create`."""
+        """Opens a file for reading and writing. Raises: `FileNotFoundError` if it is missing and `create` is false."""
         ...
 
     def rename(self, source: str, target: str) -> None:
-        """Atomic; replaces `target` if it exists."""
+        """Renames `source` to `target` atomically, and replaces `target` if it exists."""
 
     def unlink(self, path: str) -> None: ...
 
     def mkdir(self, path: str) -> None:
-        """Raises FileExistsError, FileNotFoundError (no parent)."""
+        """Creates a directory. Raises: `FileExistsError`, or `FileNotFoundError` if its parent is missing."""
 
     def rmdir(self, path: str) -> None: ...
 
     def listdir(self, path: str) -> list[str]:
-        """Names, sorted. Raises FileNotFoundError, NotADirectoryError."""
+        """Returns the sorted names in a directory. Raises: `FileNotFoundError`, `NotADirectoryError`."""
         ...
 
     def fsync_directory(self, path: str) -> None: ...
@@ -86,15 +97,15 @@ class Disk(Protocol):
     def exists(self, path: str) -> bool: ...
 
     def free_bytes(self, path: str) -> int:
-        """What an unprivileged process may still write on the file system of `path`."""
+        """Returns the bytes that an unprivileged process may still write on the file system of `path`."""
         ...
 
 
-# --- The real one -------------------------------------------------------------------------------------------------
+# --- The real file system ---------------------------------------------------------------------------------------------
 
 
 class OsFile:
-    """A file descriptor. Closed explicitly; nothing is buffered above the kernel."""
+    """A `DiskFile` on a real file descriptor. It buffers nothing, and must be closed explicitly."""
 
     __slots__ = ("_descriptor", "path")
 
@@ -158,7 +169,7 @@ class OsFile:
 
 
 class OsDisk:
-    """The machine's own file systems."""
+    """The `Disk` of production, which uses the host's real file systems."""
 
     __slots__ = ()
 
@@ -197,26 +208,27 @@ class OsDisk:
         return facts.f_bavail * facts.f_frsize
 
 
-# --- What every user of a disk needs --------------------------------------------------------------------------------
+# --- Helpers ----------------------------------------------------------------------------------------------------------
 
 
 def exit_process(reason: str) -> NoReturn:
-    """The production answer to an I/O error that must not be survived: one line, and the process is gone.
+    """Prints `reason` and ends the process at once, with status 70 (EX_SOFTWARE). It is the response to a fatal I/O
+    error.
 
-    No `finally`, no reply, no retry: a reply after a failed fsync would be a lie, and a retried fsync would succeed
-    without the data. 70 is EX_SOFTWARE; a supervisor restarts the node, which then reads what the disk really holds.
+    No cleanup runs. A reply after a failed fsync would be false, and a retried fsync would succeed without the data. A
+    supervisor restarts the node, which then reads what the disk really holds.
     """
-    # Nobody may be reading that line, and the write then waits: the kernel ends the process all the same (SIGALRM).
+    # The write blocks if nobody reads standard error. SIGALRM then ends the process anyway.
     signal.alarm(1)
     os.write(2, f"raftcache: fatal error, exiting: {reason}\n".encode())
     os._exit(70)
 
 
 def zero_fill(file: DiskFile, size: int) -> None:
-    """Allocate `size` bytes and write zeros to all of them, durably.
+    """Allocates the first `size` bytes of `file`, and durably fills them with zeros.
 
-    Blocks that were only allocated are "unwritten extents": the first write to each costs a journal commit in the
-    next fdatasync (measured: 218 against 101 us a batch), so the log pays for that ahead of time.
+    Blocks that are only allocated are "unwritten extents": the first write to each costs a journal commit in the next
+    fdatasync (measured: 218 instead of 101 us per batch). Filling them pays that cost ahead of time.
     """
     file.allocate(size)
     for offset in range(0, size, ZERO_FILL_CHUNK_BYTES):
@@ -226,7 +238,10 @@ def zero_fill(file: DiskFile, size: int) -> None:
 
 
 def read_file(disk: Disk, path: str) -> bytes:
-    """The whole file as the disk holds it. Raises FileNotFoundError; `Corruption` where the disk cannot read it."""
+    """Returns a whole file as read from the disk, bypassing the page cache.
+
+    Raises: `FileNotFoundError`; `Corruption` if the disk cannot read it.
+    """
     file = disk.open(path)
     try:
         file.drop_cache()
@@ -240,9 +255,9 @@ def read_file(disk: Disk, path: str) -> bytes:
 
 
 def write_file_atomically(disk: Disk, path: str, data: Buffer) -> None:
-    """Replace `path` by `data`, durably: after a crash it holds the old content or the new one, never a mixture.
+    """Durably replaces the file at `path` by `data`. After a crash it has the old or the new content, never a mixture.
 
-    Raises OSError; the caller decides whether that is fatal. Leaves `path` + ".tmp" behind where interrupted.
+    An interrupted call may leave a ".tmp" file behind. Raises: `OSError`; the caller decides whether that is fatal.
     """
     temporary = path + ".tmp"
     file = disk.open(temporary, create=True)
@@ -257,17 +272,17 @@ def write_file_atomically(disk: Disk, path: str, data: Buffer) -> None:
 
 
 def make_directory(disk: Disk, path: str) -> None:
-    """Create `path` durably; nothing to do where it exists. The parent must exist."""
+    """Creates the directory `path` durably, unless it exists. Its parent must exist."""
     if not disk.exists(path):
         disk.mkdir(path)
         disk.fsync_directory(parent_of(path))
 
 
 def make_durable_directory(disk: Disk, path: str) -> None:
-    """`make_directory` where the parent is ours as well, and whatever has a name in either of them keeps it from now on.
+    """Creates the directory `path` if it is missing, and always syncs both it and its parent.
 
-    What a killed process had created or renamed is there to be seen, and not durable: a power cut would take it, and what
-    was built on it since.
+    A killed process may have left names there that are visible but not durable. A power cut would lose them, and
+    everything that was built on them since.
     """
     if not disk.exists(path):
         disk.mkdir(path)
@@ -276,7 +291,7 @@ def make_durable_directory(disk: Disk, path: str) -> None:
 
 
 def remove_tree(disk: Disk, path: str) -> None:
-    """Unlink `path` and all below it. Durable after `fsync_directory` of its parent, which this does."""
+    """Deletes `path` and everything below it, durably."""
     _remove(disk, path)
     disk.fsync_directory(parent_of(path))
 
@@ -293,5 +308,5 @@ def _remove(disk: Disk, path: str) -> None:
 
 
 def parent_of(path: str) -> str:
-    """The directory that holds the name `path`."""
+    """Returns the directory that contains `path`, or "." for a bare name."""
     return os.path.dirname(path) or "."

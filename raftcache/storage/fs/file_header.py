@@ -1,11 +1,13 @@
-"""Whether a file may be read: it must be of a known format, and of this node."""
+"""The checks of a file's header: its format must be known, and the file must belong to this node."""
 
 from raftcache.errors import IdentityMismatch, UnsupportedVersion
 from raftcache.ids import ClusterId, NodeId
 
 
 def check_format(path: str, found: int, supported: int) -> None:
-    """Raises: `UnsupportedVersion` for the format of a newer release."""
+    """Raises `UnsupportedVersion` if the format version `found` in the file at `path` is newer than the `supported`
+    one.
+    """
     if found > supported:
         raise UnsupportedVersion(
             f"{path} has format {found}, this release reads up to {supported}: start the newer release again",
@@ -14,7 +16,10 @@ def check_format(path: str, found: int, supported: int) -> None:
 
 
 def check_owner(path: str, found_cluster: int, found_node: int, *, cluster: ClusterId, node: NodeId) -> None:
-    """Raises: `IdentityMismatch` for a file of another node or cluster. `found_cluster` is 0 where the file was made before `init`."""
+    """Raises `IdentityMismatch` if the file at `path` names another node or cluster.
+
+    A `found_cluster` of 0 is accepted: the file was written before the node joined a cluster.
+    """
     if found_node != node or found_cluster not in (0, cluster):
         raise IdentityMismatch(
             f"{path} belongs to node {found_node} of cluster {found_cluster}, "

@@ -1,9 +1,9 @@
-"""Small JSON files with a checksum, and a mirror for those that a node cannot do without.
+"""Small JSON files with a checksum. Those that a node cannot start without also have a second copy, the *mirror*.
 
-The file is written first, its mirror second, each atomically. So after a crash or damage one of them holds all that anybody has
-relied on. Every start writes both again.
+The file is written first and its mirror second, each atomically. So after a crash or damage, one of them holds
+everything that was relied on. Every start writes both again.
 
-A disk may lose the write of either copy, so a reader decides by their content which of the two is newer.
+A disk may lose the write of either copy, so readers decide by content which copy is newer.
 """
 
 import json
@@ -19,18 +19,20 @@ from raftcache.storage.fs.small_files import SmallFiles
 MIRROR = ".mirror"
 
 _OWN_KEY = {"identity.json": "format_version", "lives.json": "ended"}
-"""A key that only this file has. The checksum does not cover the name, so it also fits another file's content."""
+"""A JSON key that identifies each mirrored file. The checksum does not cover the file's name, so it would also accept
+another file's content.
+"""
 
 Facts = dict[str, Any]
 
 
 def seal(facts: Mapping[str, object]) -> bytes:
-    """The facts as a file holds them."""
+    """Encodes a JSON object with an added `crc32c` field, as the content of a file."""
     return json.dumps({**facts, "crc32c": _checksum(facts)}).encode() + b"\n"
 
 
 def unseal(data: bytes) -> Facts:
-    """The inverse of `seal`. Raises: `ValueError` for damage."""
+    """Decodes a JSON object that `seal` wrote, and verifies its checksum. Raises: `ValueError` if it is damaged."""
     facts = json.loads(data)
     if not isinstance(facts, dict) or facts.pop("crc32c", None) != _checksum(facts):
         raise ValueError("the checksum is wrong")
@@ -38,16 +40,19 @@ def unseal(data: bytes) -> Facts:
 
 
 def write_mirrored(files: SmallFiles, path: str, facts: Mapping[str, object]) -> None:
-    """Both are durable on return. Raises: OSError."""
+    """Durably writes a JSON document with a checksum to `path`, and then to its mirror copy. Raises: `OSError`."""
     data = seal(facts)
     for copy in (path, path + MIRROR):
         files.write(copy, data)
 
 
 def read_mirrored(disk: Disk, path: str) -> tuple[list[Facts], list[str]]:
-    """The content of the intact copies, the file's first, and the paths of the damaged ones. Both are empty if neither exists.
+    """Reads the file at `path` and its mirror copy.
 
-    Raises: `Corruption` if there is damage and no intact copy; OSError.
+    Returns the content of the intact copies, the main file's first, and the paths of the damaged ones. Both lists are
+    empty if neither file exists.
+
+    Raises: `Corruption` if a copy is damaged and none is intact; `OSError`.
     """
     intact, damaged = [], []
     for copy in filter(disk.exists, (path, path + MIRROR)):

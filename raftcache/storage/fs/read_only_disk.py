@@ -1,4 +1,6 @@
-"""The `Disk` of tools that look at a data directory. They work on a read-only mount, and cannot change the evidence."""
+"""The `Disk` of offline tools that inspect a data directory. It works on a read-only mount, and cannot change any
+file.
+"""
 
 import errno
 import os
@@ -8,10 +10,10 @@ from raftcache.storage.fs.disk import OsDisk, OsFile
 
 
 class ReadOnlyDisk(OsDisk):
-    """Whatever would write raises `OSError`."""
+    """A `Disk` on the real file system that raises `OSError` for every write."""
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
-        # A pipe or a device in a file's place would never end.
+        # Reading a pipe or a device in place of a file might never end.
         if not stat.S_ISREG(os.stat(path).st_mode):
             raise OSError(errno.EINVAL, "not a regular file", path)
         return OsFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))

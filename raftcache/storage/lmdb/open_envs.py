@@ -1,8 +1,8 @@
-"""Which live states of a node have their files open. An LMDB environment takes three descriptors, so idle ones are *suspended*:
+"""Limits how many LMDB environments a node keeps open. Each takes three file descriptors, so idle ones are *suspended*:
 closed until their next use.
 
-The open states stand in a queue. One that reaches the front goes to the back if it was used meanwhile, and is suspended
-otherwise (the CLOCK algorithm). Everything runs on the loop.
+The open environments form a queue. The one at the head moves to the back if it was used in the meantime, and is
+suspended otherwise (the CLOCK algorithm). Everything runs on the event loop.
 """
 
 from collections.abc import Callable
@@ -10,36 +10,41 @@ from typing import Protocol
 
 FILES_PER_STATE = 3
 KEPT_OPEN = 80
-"""So many stay open however idle they are: a node with 64 shards never pays for reopening."""
+"""How many environments stay open even if they are idle, so that a node with 64 shards never has to reopen one."""
 SWEEP_STATES = 16
-"""Looked at in one `sweep`, which so takes a few milliseconds at most."""
+"""How many environments one `sweep` examines, which takes at most a few milliseconds."""
 
 
 class Suspendable(Protocol):
-    """A live state."""
+    """A replica's live state that can close its files while it is idle."""
 
     def suspend_if_idle(self) -> bool:
-        """Closes its files unless it is being copied, or was used since the last call; whether it did."""
+        """Closes the state's files unless it is being copied or was used since the last call. Returns whether they are
+        closed.
+        """
         ...
 
 
 class OpenEnvironments:
-    """See the module."""
+    """Tracks a node's open LMDB environments, and closes idle ones to limit the use of file descriptors."""
 
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
-        """`open_max` is exceeded only by states that are being copied. `on_many` is called once, when `KEPT_OPEN` is."""
+        """Allows `open_max` open environments; only those that are being copied may exceed it.
+
+        `on_many` is called once, when space has to be made and more than `KEPT_OPEN` environments stay open.
+        """
         self._on_many = on_many
         self._open_max = open_max
         self._queue: dict[Suspendable, None] = {}
 
     def add(self, state: Suspendable) -> None:
-        """The state has opened its files. At the limit another one is suspended."""
+        """Registers an environment that has opened its files. At the limit, another one is suspended first."""
         if len(self._queue) >= self._open_max:
             self.suspend_one()
         self._queue[state] = None
 
     def suspend_one(self) -> None:
-        """Frees the descriptors for one more state."""
+        """Suspends an environment that was not used recently, to free file descriptors for one more."""
         count = len(self._queue)
         # In the second round none has been used since.
         self._suspend(down_to=min(count, self._open_max) - 1, looks=2 * count)
@@ -48,11 +53,11 @@ class OpenEnvironments:
             self._on_many = None
 
     def remove(self, state: Suspendable) -> None:
-        """The state is closed for good."""
+        """Stops tracking an environment that was closed for good."""
         self._queue.pop(state, None)
 
     def sweep(self) -> None:
-        """Suspends some idle states. Call it a few times a second."""
+        """Suspends a few idle environments if more than `KEPT_OPEN` are open. Call it a few times a second."""
         self._suspend(down_to=KEPT_OPEN, looks=SWEEP_STATES)
 
     def _suspend(self, *, down_to: int, looks: int) -> None:

@@ -1,6 +1,9 @@
-"""`python -m raftcache.storage.lmdb.pack_backup OFFSET`: writes the backup stream of the LMDB file on standard input, from OFFSET on.
+"""The child process that turns the LMDB file on its standard input into a backup stream.
 
-It is a process of its own for the reasons in `verify_checkpoint.py`. A failure is one line on standard error.
+    python -m raftcache.storage.lmdb.pack_backup OFFSET
+
+It writes the stream from OFFSET on to standard output, and a failure as one line to standard error.
+`verify_checkpoint.py` explains why such work needs its own process.
 """
 
 import sys
@@ -12,7 +15,10 @@ from raftcache.storage.state.engine import StateDamaged
 
 
 def main(offset: int) -> None:
-    """Blocks while the pipe is full, so the reader sets the pace."""
+    """Writes the backup stream of the LMDB file on standard input to standard output, without its first `offset` bytes.
+
+    It blocks while the pipe is full, so the reader sets the pace.
+    """
     try:
         for block in pack(ReadOnlyRecords("/proc/self/fd/0")):
             sys.stdout.buffer.write(block[offset:])

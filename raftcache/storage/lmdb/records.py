@@ -1,21 +1,21 @@
-"""The live state machine's records in LMDB: one environment per replica, one write transaction that is always open.
+"""A replica's live records in LMDB: one environment per replica, with one write transaction that is always open.
 
 Rules of this file:
-- The write transaction lives on the node's loop thread and serves reads and writes alike, so a read sees every applied
-  write, flushed or not. py-lmdb releases the GIL on every put: in a thread beside a busy loop puts fall a
-  hundredfold.
-- `flush` commits LMDB's transaction, **without a sync**. Unsynced LMDB breaks silently on power loss, which is why nothing here is ever trusted
-  after an unclean stop: the log and the checkpoints are the truth, this is the state that they produce (see
-  `state.py`).
-- WRITEMAP never: a full disk is then SIGBUS, and one stray write corrupts. The map is large, sparse and fixed:
-  `set_mapsize` in service invalidates open readers.
-- No `lmdb.Error` leaves this file. Whatever LMDB reports on a read, a write or a flush may have rolled state that was
-  already *answered* back to the last flush, so all of it becomes `StateLost`: stop serving, discard, rebuild.
-- A suspended environment (`open_states`) is reopened by its next use, and must then stand at the commit that closed it.
-- One environment per path and process; never fork after opening one (child processes are spawned by exec).
+- The write transaction lives on the event loop's thread, and serves reads too. So a read sees every write, flushed or
+  not. A separate thread would be a hundred times slower beside a busy loop, because py-lmdb releases the GIL on every
+  put.
+- `flush` commits the transaction **without a sync**. Unsynced LMDB files break silently on power loss, so they are
+  never trusted after an unclean stop. The state is then rebuilt from a checkpoint and the log.
+- WRITEMAP is never used: with it a full disk causes SIGBUS, and one stray write corrupts the file. The map is large,
+  sparse and fixed, because `set_mapsize` invalidates open readers.
+- No `lmdb.Error` leaves this file. Any error may have rolled acknowledged writes back to the last flush, so each
+  becomes `StateLost`.
+- A suspended environment (`open_envs.py`) is reopened by its next use, and must then be at the commit with which it was
+  closed.
+- A process opens each path once, and never forks afterwards. Child processes are started by exec.
 
-Caveats: a cursor does not survive `flush()`; a scan that is continued across one fails an assertion. Anonymous memory
-is what the open transaction has dirtied, so flushes bound it.
+Caveats: a cursor does not survive `flush`, so a scan that continues across one fails an assertion. The open
+transaction's dirty pages take memory, which only flushes bound.
 """
 
 from __future__ import annotations
@@ -35,62 +35,69 @@ from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.state.engine import StateDamaged, StateLost
 
 KEY_BYTES_MAX = 511
-"""LMDB 0.9's compiled-in maximum. User keys are capped far below (`limits.key_bytes_max`), so exceeding it is a bug,
-not bad input."""
+"""The longest key of LMDB 0.9. User keys are limited earlier, so exceeding this is a bug and not bad input."""
 
 ENGINE = 0
-"""`lib_version` of py-lmdb: LMDB 0.9. Neither engine reads the other's files; checkpoints name theirs."""
+"""The `lib_version` that selects LMDB 0.9 in py-lmdb. The LMDB versions cannot read each other's files, so checkpoints
+name theirs.
+"""
 
 DATA_FILE = "data.mdb"
 
 MAP_SIZE_FACTOR = 2
-"""The map, in sizes of the largest state. While a checkpoint is copied no page that is given up may be used again, and a state
-that is rewritten meanwhile takes new ones: without room for them a state was lost at 85 % of its limit."""
+"""The size of LMDB's memory map, as a multiple of the largest allowed state.
+
+While a checkpoint is copied, freed pages cannot be reused, so rewritten keys take new pages. Without this headroom a
+state was lost at 85 % of its limit.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class LmdbConfig:
-    """How environments are opened."""
+    """The settings with which a node opens the LMDB environments of its replicas."""
 
     map_bytes: int = 64 << 30
-    """What the records may take. Address space is reserved for `MAP_SIZE_FACTOR` times as much; sparse, so it costs nothing until
-    used. 64 GiB times 64 shards is 8 TiB of 128 TiB of user address space."""
+    """The most bytes that one replica's records may take.
+
+    `MAP_SIZE_FACTOR` times as much address space is reserved, which costs nothing until it is used. 64 shards of 64 GiB
+    reserve 8 TiB of the 128 TiB available.
+    """
     waste_bytes_min: int = 256 << 20
-    """Free pages below this are not worth replacing an environment for: a checkpoint
-    under load leaves some behind every time (its reader pins the old pages; measured: 170 MiB at 20,000 random puts/s),
-    and the writer uses them up again."""
+    """The bytes of free pages below which an environment is never rebuilt.
+
+    Every checkpoint under load leaves some free pages (measured: 170 MiB at 20,000 random puts/s), and later writes
+    reuse them.
+    """
     readers_max: int = 16
-    """Reader slots. A replica has a reader for a checkpoint and one for a backup; the rest is headroom for a slot that LMDB
-    frees late."""
+    """The number of LMDB reader slots. A replica needs one for a checkpoint and one for a backup; the rest covers slots
+    that are freed late.
+    """
     open_states: OpenEnvironments | None = None
-    """Of the node. None: the environment is never suspended."""
+    """The node's tracker that closes idle environments. With None the environment always stays open."""
 
 
 @dataclass(slots=True)
 class _Suspended:
-    """What is known of an environment while it is closed."""
+    """The last commit id and the sizes of an LMDB environment that is closed while idle."""
 
     commit: int = 0
     live_bytes: int = 0
     used_bytes: int = 0
     lost: StateLost | None = None
-    """Why it cannot be reopened."""
+    """The error that prevents reopening the environment, or None."""
 
 
 class LmdbRecords:
-    """`kv.Records` over one LMDB environment. Not thread-safe: belongs to the thread that opened it."""
+    """The `Records` of one replica in an LMDB environment. Only the thread that opened it may use it."""
 
     def __init__(self, directory: Path, config: LmdbConfig) -> None:
-        """Open (or create) the environment in `directory` and begin the write transaction.
-
-        Raises: `StateLost` if LMDB cannot open it.
-        """
+        """Opens or creates the environment in `directory`, and begins its write transaction. Raises: `StateLost`."""
         self.directory = directory
         self.flushes = 0
-        """Since opening; a cursor belongs to the time between two of them."""
+        """The number of flushes since opening. A cursor is valid only between two flushes."""
         self._config = config
         self._used = True
-        """Since the last `suspend_if_idle`."""
+        """Whether the environment was used since the last `suspend_if_idle`."""
         self._copies: list[PinnedCopy] = []
         self._suspended: _Suspended | None = None
         self._open()
@@ -122,6 +129,7 @@ class LmdbRecords:
             config.open_states.add(self)
 
     def _use(self) -> lmdb.Transaction[bytes]:
+        """Returns the write transaction, after reopening the environment if it was suspended."""
         self._used = True
         if self._suspended is not None:
             self._resume(self._suspended)
@@ -148,7 +156,11 @@ class LmdbRecords:
         raise suspended.lost
 
     def suspend_if_idle(self) -> bool:
-        """See `Suspendable`. Never raises: the next use meets the error."""
+        """Closes the environment's files unless it is being copied or was used since the last call. Returns whether
+        they are closed.
+
+        The next use reopens them. It never raises; an error surfaces at that use.
+        """
         used, self._used = self._used, False
         if self._suspended is not None:
             return True
@@ -165,7 +177,7 @@ class LmdbRecords:
     # --- kv.Records -----------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """The value at `key`, or None. Raises: `StateLost`."""
+        """Returns the value under `key`, or None. Raises: `StateLost`."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
             return self._use().get(key)
@@ -173,7 +185,7 @@ class LmdbRecords:
             self._fail("get", error)
 
     def put(self, key: bytes, value: bytes) -> None:
-        """Write `key`. Raises: `StateLost`, also where the map or the disk is full."""
+        """Writes `value` under `key`. Raises: `StateLost`, also if the map or the disk is full."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
             self._use().put(key, value)
@@ -181,7 +193,7 @@ class LmdbRecords:
             self._fail("put", error)
 
     def delete(self, key: bytes) -> bool:
-        """Remove `key`; True if it was there. Raises: `StateLost`."""
+        """Removes `key`, and returns whether it existed. Raises: `StateLost`."""
         assert 0 < len(key) <= KEY_BYTES_MAX, f"key of {len(key)} bytes, LMDB takes 1..{KEY_BYTES_MAX}"
         try:
             return self._use().delete(key)
@@ -189,10 +201,12 @@ class LmdbRecords:
             self._fail("delete", error)
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Records with keys in `[lo, hi)`, ascending; `hi=None`: to the end. Lazy: the caller bounds it by stopping.
+        """Lazily yields `(key, value)` for the keys in `[lo, hi)`, ascending. A `hi` of None means no upper bound.
 
-        Must be finished or dropped before the next `flush()`, and before other records of the node are used, which may
-        suspend these. Raises: `StateLost`.
+        Finish or drop the iterator before the next `flush`, and before using another replica's records, which may
+        suspend these.
+
+        Raises: `StateLost`.
         """
         begun_at = self.flushes
         try:
@@ -203,7 +217,7 @@ class LmdbRecords:
             self._fail("scan", error)
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-        """The first `most` keys in `[lo, hi)`, ascending. Raises: `StateLost`."""
+        """Returns the first `most` keys in `[lo, hi)`, ascending. Raises: `StateLost`."""
         try:
             return _keys(self._use(), lo, hi, most)
         except lmdb.Error as error:
@@ -212,9 +226,9 @@ class LmdbRecords:
     # --- The owner's side -----------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Commit LMDB's transaction, unsynced, and begin the next.
+        """Commits the write transaction without a sync, and begins the next one.
 
-        Raises: `StateLost`: all since the last flush may be gone.
+        Raises: `StateLost`; all writes since the last flush may then be gone.
         """
         self.flushes += 1
         try:
@@ -224,9 +238,10 @@ class LmdbRecords:
             self._fail("flush", error)
 
     def pin(self) -> PinnedCopy:
-        """A copy of the state as of the last flush, to be drawn by another thread while this one goes on writing.
+        """Returns a read-only view of the state as of the last `flush`, which another thread can copy while this one
+        writes.
 
-        Everything before the last `flush()` is in the copy, nothing after it. Raises: `StateLost`.
+        Raises: `StateLost`.
         """
         self._use()
         try:
@@ -237,7 +252,7 @@ class LmdbRecords:
         return copy
 
     def used_bytes(self) -> int:
-        """Bytes of the environment's file that hold pages, free ones included."""
+        """Returns the bytes of all pages in the environment's file, including free pages."""
         if self._suspended is not None:
             return self._suspended.used_bytes
         try:
@@ -247,7 +262,9 @@ class LmdbRecords:
             self._fail("info", error)
 
     def live_bytes(self) -> int:
-        """Bytes of pages that hold records, as of now; without LMDB's own list of free pages."""
+        """Returns the bytes of the pages that currently hold records. Free pages and LMDB's list of them are not
+        counted.
+        """
         if self._suspended is not None:
             return self._suspended.live_bytes
         try:
@@ -257,9 +274,9 @@ class LmdbRecords:
         return (2 + pages["branch_pages"] + pages["leaf_pages"] + pages["overflow_pages"]) * pages["psize"]
 
     def close(self, *, synced: bool) -> None:
-        """Close the environment. With `synced` flush and sync it first, without it drop the open transaction.
+        """Closes the environment. With `synced` it first commits and syncs; otherwise it drops the open transaction.
 
-        Copies must be released before. Raises: `StateLost` (only with `synced`).
+        All pinned copies must have been released. Raises: `StateLost`, only with `synced`.
         """
         try:
             if synced:
@@ -282,26 +299,33 @@ class LmdbRecords:
 
 
 class PinnedCopy:
-    """A read transaction for one compact copy: made on the loop thread, drawn in another, released once by either."""
+    """An LMDB read transaction from which one compacted copy of the state is made.
+
+    The event loop creates it, another thread copies it, and either of them releases it once.
+    """
 
     def __init__(self, environment: lmdb.Environment, transaction: lmdb.Transaction[bytes], used_bytes: int) -> None:
         self._environment = environment
         self._transaction = transaction
         self._used_bytes = used_bytes
-        """Of the file, when the copy began."""
+        """The size of the environment's file when the copy began."""
         self.released = False
 
     def is_map_nearly_full(self) -> bool:
-        """Whether the file has grown into the last tenth of its map since the copy began: the state would be lost next."""
+        """Returns whether the file has grown into the last tenth of its memory map since the copy began.
+
+        The copy must then be abandoned, because a full map loses the live state.
+        """
         information = self._environment.info()
         used = (information["last_pgno"] + 1) * self._environment.stat()["psize"]
         return used > self._used_bytes and used * 10 > information["map_size"] * 9
 
     def write_to(self, descriptor: int) -> None:
-        """Write the whole state to `descriptor`, compacted. Blocks, without the GIL, at the pace of the pipe's reader.
+        """Writes a compacted copy of the whole state to the file `descriptor`. It blocks, without holding the GIL.
 
-        Compact only: LMDB's plain copy waits for the writer, and our writer never ends. Raises: `OSError` where the
-        pipe was closed by its reader, `StateDamaged` where LMDB finds its own pages inconsistent.
+        LMDB's uncompacted copy is no option: it waits for the write transaction, which never ends here.
+
+        Raises: `OSError` if the write fails, as on a closed pipe; `StateDamaged` if LMDB finds its pages inconsistent.
         """
         try:
             self._environment.copyfd(descriptor, compact=True, txn=self._transaction)
@@ -311,16 +335,16 @@ class PinnedCopy:
             raise StateDamaged(f"LMDB cannot copy the live state: {error}") from error
 
     def release(self) -> None:
-        """End the read transaction, so that LMDB may reuse pages again. The environment must still be open."""
+        """Ends the read transaction, so that LMDB may reuse its pages. The environment must still be open."""
         self._transaction.abort()
         self.released = True
 
 
 class ReadOnlyRecords:
-    """Read-only `kv.Records` over a closed LMDB file, for the verifier's process; never a live one, it takes no lock.
+    """Read-only `Records` on an LMDB file that nobody is writing, such as a checkpoint. It takes no lock.
 
-    Raises: `StateDamaged` from every method where LMDB finds the file inconsistent. Damage that LMDB does not notice may
-    end the process by a signal; that is why it has one to itself.
+    Every method raises `StateDamaged` if LMDB finds the file inconsistent. Damage that LMDB misses may kill the
+    process, so use this class only in a child process.
     """
 
     def __init__(self, path: str) -> None:
@@ -358,11 +382,12 @@ class ReadOnlyRecords:
             raise StateDamaged(f"{self._path}: {error}") from error
 
     def check_lookups(self) -> int:
-        """Look up every key that a scan finds; the number of keys. Raises: `StateDamaged`.
+        """Checks that every key of a full scan can also be looked up, and returns the number of keys.
 
-        A scan follows the pointers of the tree and passes by its separators, a lookup follows the separators: a
-        damaged one hides keys that a scan, and so a hash over a scan, still sees. If every key is found by lookup,
-        every separator is right, and a lookup of an absent key finds nothing for the right reason.
+        A scan ignores the B-tree's separator keys, but a lookup follows them. So a damaged separator hides keys that a
+        scan still sees. If every lookup succeeds, all separators are right, and misses can be trusted too.
+
+        Raises: `StateDamaged`.
         """
         count = 0
         last = b""
@@ -386,7 +411,7 @@ class ReadOnlyRecords:
 
 
 def page_bytes() -> int:
-    """The page size of environments that this machine creates: LMDB takes the operating system's, up to 32 KiB."""
+    """Returns the page size of LMDB environments on this host: the operating system's page size, up to 32 KiB."""
     return min(mmap.PAGESIZE, 32 << 10)
 
 
@@ -402,7 +427,7 @@ def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> 
 
 def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int) -> list[bytes]:
     with transaction.cursor() as cursor:
-        # No loop of ours: some keys too many are read faster than each is looked at.
+        # Reading a few keys too many in C is faster than testing each key in Python.
         keys = list(islice(cursor.iternext(keys=True, values=False), most)) if cursor.set_range(lo) else []
     return keys[: bisect_left(keys, hi)]
 

@@ -1,13 +1,14 @@
-"""The parts of a `StateStore` in production: an LMDB environment, a copying thread, and a verifying child process.
+"""The production parts of a `StateStore`: an LMDB environment, a thread that copies it, and a child process that
+verifies copies.
 
     <directory>/live/data.mdb, lock.mdb     the environment in use
-    <directory>/live-next/data.mdb          a checkpoint's state file, copied and proven, about to become it
-    <directory>/live-old/                   the one before, being removed
+    <directory>/live-next/data.mdb          a verified copy of a checkpoint, about to replace it
+    <directory>/live-old/                   the previous environment, being deleted
 
 Rules of this file:
-- a live environment is made from a checkpoint by copying its file: LMDB writes in place, a checkpoint never changes;
-- nothing here is synced but in a clean shutdown; the truth is elsewhere;
-- nobody maps a file that was not proven first: by digest, or by a marker's digest.
+- A live environment is a copy of a checkpoint's file, because LMDB writes in place and a checkpoint must never change.
+- These files are synced only in a clean shutdown. The log and the checkpoints are the source of truth.
+- A file is mapped only after it has matched the digest in a checkpoint header or a clean-shutdown marker.
 """
 
 import fcntl
@@ -36,10 +37,12 @@ PIPE_BYTES = 1 << 20
 """LMDB writes copies in pieces of this size; a pipe as large saves the copying thread most of its wake-ups."""
 
 POLL_SECONDS = 0.05
-"""How long a cancelled verification may go on."""
+"""How often the parent checks for cancellation while the verifying child process runs, in seconds."""
 
 _SIGNALS_OF_DAMAGE = (signal.SIGBUS, signal.SIGSEGV, signal.SIGABRT, signal.SIGFPE, signal.SIGILL, signal.SIGXCPU)
-"""Faults while reading, and a processor-time limit that only a tree with a circle in it reaches."""
+"""The signals that mean a damaged file if they kill the verifier: faults, and the CPU limit that only a cyclic B-tree
+reaches.
+"""
 
 
 def lmdb_state_store(
@@ -50,7 +53,9 @@ def lmdb_state_store(
     config: StateConfig | None = None,
     disk: Disk | None = None,
 ) -> StateStore:
-    """A `StateStore` for one replica of a real node. `disk` is a seam for tests; its paths must be real ones."""
+    """Returns the LMDB-backed `StateStore` for the replica in `directory`. Tests may pass a `disk`, which must use real
+    paths.
+    """
     disk = disk or OsDisk()
     return StateStore(
         directory,
@@ -64,7 +69,7 @@ def lmdb_state_store(
 
 
 class LmdbEngine:
-    """`StateEngine` in LMDB."""
+    """The `StateEngine` of production, which keeps a replica's live state in an LMDB environment."""
 
     def __init__(self, directory: str, config: LmdbConfig, disk: Disk) -> None:
         self.format = lmdb_format(page_bytes())
@@ -124,7 +129,7 @@ class LmdbEngine:
         records.close(synced=synced)
         if not synced:
             return {}
-        # The names must be as durable as the pages, or a marker would vouch for a file that a power cut took away.
+        # Sync the directories too, or the marker could describe a file that a power cut has removed.
         self._disk.fsync_directory(os.fspath(self._live))
         self._disk.fsync_directory(os.fspath(self._directory))
         digest = BlockDigest()
@@ -134,7 +139,7 @@ class LmdbEngine:
         return {"bytes": str(digest.size), "digest": digest.digest().hex()}
 
     def space(self) -> tuple[int, int]:
-        # Without free pages: they are taken again, so that what was deleted makes room at once.
+        # Free pages do not count. They are reused, so deleting keys frees space at once.
         return self._open().live_bytes(), self._config.map_bytes
 
     def is_fragmented(self) -> bool:
@@ -157,7 +162,9 @@ def _empty(directory: Path) -> None:
 
 
 class LmdbCopy:
-    """`LiveCopy` of an environment: LMDB writes into a pipe in one thread, the job reads it at its pace in another."""
+    """A `LiveCopy` of an LMDB environment. One thread lets LMDB write into a pipe, which the caller reads at its own
+    pace.
+    """
 
     def __init__(self, pinned: PinnedCopy) -> None:
         self._pinned = pinned
@@ -199,7 +206,7 @@ class LmdbCopy:
 
 
 class SubprocessVerifier:
-    """`StateVerifier` by `verify_checkpoint` in a child process."""
+    """The `StateVerifier` of production, which runs `verify_checkpoint` in a child process."""
 
     def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
         found = self._run(["verify", path], task)
@@ -216,6 +223,10 @@ class SubprocessVerifier:
         self._run(["dump" if to_logical else "load", source, target], task)
 
     def _run(self, arguments: list[str], task: BackgroundTask) -> dict[str, str]:
+        """Runs `verify_checkpoint` with `arguments` until it exits, and returns its JSON output.
+
+        Raises: `StateDamaged` if the file is damaged, `Unavailable` if the child failed otherwise, `TaskCancelled`.
+        """
         # -P: the directory in which the node was started must not decide which code verifies.
         command = [sys.executable, "-P", "-m", "raftcache.storage.lmdb.verify_checkpoint", *arguments]
         with subprocess.Popen(

@@ -1,19 +1,20 @@
-"""`python -m raftcache.storage.lmdb.verify_checkpoint`: what is done to closed state files in a process of its own.
+"""The child process that verifies and converts closed state files: `python -m
+raftcache.storage.lmdb.verify_checkpoint`.
 
-    verify STATE            read everything, recompute everything, print what was found as one line of JSON
-    dump STATE STREAM       write a native state file as a logical record stream
-    load STREAM STATE       and back
+    verify STATE            check every record, count and hash, and print the summary as one line of JSON
+    dump STATE STREAM       convert an LMDB state file to a logical dump
+    load STREAM STATE       convert a logical dump to an LMDB state file
 
-In a process, because a verifying thread slowed the node's loop 3.7 times, and because a damaged LMDB file may end the
-process that maps it. Niced, because nobody waits for it. Started by exec and never by fork, because the node has
+It is a process because a verifying thread slowed the event loop 3.7 times, and because a damaged LMDB file may kill the
+process that maps it. It runs at low priority. It is started by exec and never by fork, because the node has LMDB
 environments open.
 
 Rules of this file:
-- `{"damaged": ...}` and exit status 0 means that the file was read and does not add up; any other end that is not a
-  fault of the process itself (SIGBUS, SIGSEGV, SIGABRT, SIGXCPU) leaves open whether the file is good;
-- the file is digested first: that reads it in order from the disk, at the disk's speed, and the scan finds it cached;
-- afterwards nobody needs it in the page cache, where it would push out the live states that reads are served from;
-- imports stay few: the process lives for a second.
+- The output `{"damaged": ...}` means that the file is inconsistent, and so does death by a fault or by the CPU limit.
+  Any other failure says nothing about the file.
+- The file is digested first. That reads it sequentially at the disk's speed, and the scan then finds it cached.
+- Afterwards the file is dropped from the page cache, where it would push out the live states.
+- Imports stay few, because the process runs for only about a second.
 """
 
 import json
@@ -31,21 +32,27 @@ from raftcache.storage.state.checkpoint_file import BlockDigest
 from raftcache.storage.state.engine import StateDamaged, VerifiedState
 
 NICE = 10
-"""Enough that the node's loop always comes first, not so much that a busy machine starves the check."""
+"""The nice value of the verifier. The node's event loop comes first, but a busy host does not starve the check."""
 
 CPU_SECONDS_MIN = 60
 CPU_BYTES_PER_SECOND_MIN = 2 << 20
-"""CPU time beyond this is a tree with a circle in it:
-SIGXCPU. Measured: 60 MiB/s with records of 100 bytes; the wall clock says nothing, because a niced process may get a
-tenth of a core."""
+"""The slowest plausible verification, in bytes per second of CPU time. A slower one is caught in a cyclic B-tree, and
+gets SIGXCPU.
+
+Measured: 60 MiB/s with 100-byte records. Wall-clock time is no measure, because a low-priority process may get a tenth
+of a core.
+"""
 
 READ_BYTES = 1 << 20
 FLUSH_RECORDS = 10_000
-"""Bounds the dirty pages in memory while a stream is loaded."""
+"""How many records are written between two commits while a dump is loaded. This bounds the dirty pages in memory."""
 
 
 def verify(path: str) -> VerifiedState:
-    """Everything about one state file. Raises: `StateDamaged`, `OSError`."""
+    """Checks the size, B-tree and all records of the LMDB state file at `path`, and returns its summary.
+
+    Raises: `StateDamaged`, `OSError`.
+    """
     digest = BlockDigest()
     for block in _blocks(path):
         digest.update(block)
@@ -68,11 +75,12 @@ def _drop_cache(path: str) -> None:
 
 
 def check_size(path: str) -> None:
-    """Check that a file is as long as its meta pages say, before it is mapped: LMDB meets a short one with SIGBUS.
+    """Checks that an LMDB file is as long as its meta pages say. Mapping a truncated file would cause SIGBUS.
 
-    Raises: `StateDamaged`. The meta page, of 64-bit LMDB 0.9: page header of 16 bytes, magic u32, version u32, address u64,
-    map size u64, two databases of 48 bytes, last page u64, transaction u64. The page size stands in the first
-    database's first field.
+    A meta page of 64-bit LMDB 0.9 has: a 16-byte page header, magic u32, version u32, address u64, map size u64, two
+    databases of 48 bytes, last page u64, transaction u64. The first database's first field is the page size.
+
+    Raises: `StateDamaged`.
     """
     size = os.stat(path).st_size
     with Path(path).open("rb") as file:
@@ -94,7 +102,9 @@ def _at(meta: bytes, offset: int, length: int) -> bytes:
 
 
 def dump_file(state: str, stream: str) -> None:
-    """Native to logical. Raises: `StateDamaged`, `OSError`."""
+    """Converts the LMDB file at the path `state` into a logical dump at the path `stream`. Raises: `StateDamaged`,
+    `OSError`.
+    """
     check_size(state)
     file = ReadOnlyRecords(state)
     try:
@@ -106,7 +116,9 @@ def dump_file(state: str, stream: str) -> None:
 
 
 def load_file(stream: str, state: str) -> None:
-    """Logical to native. Raises: `StateDamaged`, `OSError`."""
+    """Converts the logical dump at the path `stream` into an LMDB file at the path `state`. Raises: `StateDamaged`,
+    `OSError`.
+    """
     directory = Path(f"{state}.loading")
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
@@ -128,7 +140,7 @@ def load_file(stream: str, state: str) -> None:
 
 
 class _AutoFlushRecords:
-    """`Records` that are flushed now and then."""
+    """A wrapper of `LmdbRecords` that commits after every `FLUSH_RECORDS` puts, to bound memory."""
 
     def __init__(self, records: LmdbRecords) -> None:
         self._records = records
@@ -152,7 +164,7 @@ def _blocks(path: str) -> Iterator[bytes]:
 
 
 def main(arguments: list[str]) -> None:
-    """Do one thing and print what came of it."""
+    """Runs the `verify`, `dump` or `load` command in `arguments`, and prints its outcome as one line of JSON."""
     os.nice(NICE)
     if len(arguments) > 1 and os.path.exists(arguments[1]):
         seconds = CPU_SECONDS_MIN + os.stat(arguments[1]).st_size // CPU_BYTES_PER_SECOND_MIN

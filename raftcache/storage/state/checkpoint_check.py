@@ -1,6 +1,6 @@
-"""Whether a checkpoint is still on the disk as it was written. Its records were verified then, so the digest is enough.
+"""The scrub of a checkpoint. Its records were verified when it was written, so comparing its digest is enough.
 
-The files are read by their names and past the page cache, as the next start would read them.
+The files are opened by name and read past the page cache, as the next start would read them.
 """
 
 from contextlib import closing
@@ -11,7 +11,11 @@ from raftcache.storage.state.checkpoint_file import HEADER_FILE, STATE_FILE, Blo
 
 
 class CheckpointCheck:
-    """One pass, in steps that a thread may take. No file stays open between them."""
+    """One incremental pass that rereads a checkpoint's files and compares them with its header.
+
+    Call `step`, from any thread, until `done` is true. `damage` then describes the problem, or is empty. No file stays
+    open between steps.
+    """
 
     def __init__(self, disk: Disk, directory: str, header: CheckpointHeader) -> None:
         self.header = header
@@ -25,14 +29,14 @@ class CheckpointCheck:
         return bool(self.damage) or self._found.size >= self.header.state_bytes
 
     def step(self, bytes_max: int) -> int:
-        """Reads the next bytes; returns how many."""
+        """Reads and checks up to `bytes_max` more bytes of the checkpoint, and returns how many it read."""
         header, found, before = self.header, self._found, self._found.size
         try:
             with closing(self._disk.open(self._path)) as file:
                 if not before:
                     file.drop_cache()
                 found.update(file.pread(bytes_max, before))
-                # What was read would push out the live states, which clients are served from.
+                # Drop these pages, or they would push the live states out of the page cache.
                 file.drop_cache(found.size)
                 if file.size() != header.state_bytes:
                     self.damage = f"{self._path} has {file.size()} bytes, and {header.state_bytes} were written"

@@ -1,20 +1,20 @@
-"""A checkpoint at rest: a directory named `<index>-<term>` that holds a header and one state file.
+"""The format of a checkpoint: a directory named `<index>-<term>` with a header and one state file.
 
-    header.json    one line of JSON and a CRC32C; small, and readable by an operator with `cat`
-    state          an LMDB file (compact copy), or a logical record stream: the header's `format` says which
+    header.json    one line of JSON and a CRC32C, which an operator can read with `cat`
+    state          a compacted LMDB file or a logical dump; the header's `format` says which
 
-On its way to another replica a checkpoint is one stream: length of the header (u32, little endian), header, state file.
+As a snapshot, a checkpoint is sent as one stream: the header's length (u32, little-endian), the header, and the state
+file.
 
 Rules of this file:
-- nothing here does I/O; it encodes, decodes, digests and checks;
-- versions are refused, not guessed: a newer header raises `UnsupportedVersion` and names both versions.
+- Nothing here does I/O.
+- A header of a newer version raises `UnsupportedVersion`, which names both versions.
 
-The digest is CRC32C of each MiB, folded by SHA-256: it runs at memory speed (measured 18 GiB/s against 0.6 for BLAKE2b
-and 1.3 for SHA-256, and every start and every close digests whole files), finds every burst of up to 32 damaged bits,
-and misses random damage to one block with 2^-32; behind it stand a checksum on each record and the state hash over all
-of them.
+The digest is a SHA-256 over the CRC32C of each MiB. Every start and shutdown digests whole files, and this runs at 18
+GiB/s, against 0.6 for BLAKE2b and 1.3 for SHA-256. It finds every burst of up to 32 damaged bits, and misses random
+damage to a block with probability 2^-32. The record checksums and the state hash are further checks behind it.
 
-Caveats: the digest protects against damage, not against malice; peers are authenticated by TLS.
+Caveat: the digest detects damage, not tampering. TLS authenticates the peers.
 """
 
 import hashlib
@@ -35,31 +35,35 @@ HEADER_FILE = "header.json"
 STATE_FILE = "state"
 
 HEADER_BYTES_MAX = 64 << 10
-"""A header has some 400 bytes and 20 a member; groups have less than ten. Bounds what a peer can make us buffer."""
+"""The largest checkpoint header that is accepted from a peer. A real one has about 400 bytes, plus 20 for each
+replica.
+"""
 
 LOGICAL_FORMAT = "logical 1"
-"""The record stream of `statemachine.logical_dump`, readable by every store."""
+"""The format name of a state file that is a logical dump, which every node can read whatever its storage engine."""
 
 DIGEST_BLOCK_BYTES = 1 << 20
 DIGEST_BYTES = 16
 
 STREAM_LENGTH = struct.Struct("<I")
-"""Precedes the header in a stream."""
+"""The length of the checkpoint header, which is the first field of a snapshot stream."""
 
 _NAME = re.compile(r"([0-9]{1,20})-([0-9]{1,20})")
 
 
 class BlockDigest:
-    """The digest of a file, fed in order in pieces of any size."""
+    """Computes the digest of a file incrementally: a SHA-256 over the CRC32C of each MiB. The pieces may have any
+    size.
+    """
 
     def __init__(self) -> None:
         self.size = 0
-        """Bytes fed so far."""
+        """The number of bytes digested so far."""
         self._crc = 0
         self._fold = hashlib.sha256()
 
     def update(self, data: bytes | memoryview) -> None:
-        """Feed the next bytes."""
+        """Adds the next bytes of the file to the digest."""
         view = memoryview(data)
         while view:
             room = DIGEST_BLOCK_BYTES - self.size % DIGEST_BLOCK_BYTES
@@ -72,7 +76,7 @@ class BlockDigest:
             view = view[room:]
 
     def digest(self) -> bytes:
-        """The digest of what was fed; feeding may go on."""
+        """Returns the 16-byte digest of the bytes so far. More bytes may be added afterwards."""
         fold = self._fold.copy()
         fold.update(self._crc.to_bytes(4, "little") + self.size.to_bytes(8, "little"))
         return fold.digest()[:DIGEST_BYTES]
@@ -80,19 +84,25 @@ class BlockDigest:
 
 @dataclass(slots=True, frozen=True)
 class CheckpointHeader:
-    """What a checkpoint says about itself; every part of it is checked against the state file by the verifier."""
+    """The description of a checkpoint: its log position, Raft configuration, counts and digest. Each is verified
+    against the state file.
+    """
 
     format: str
-    """Of the state file: engine, page size and byte order, or `LOGICAL_FORMAT`. Compared for equality only."""
+    """The format of the state file: engine, page size and byte order, or `LOGICAL_FORMAT`. It is only compared for
+    equality.
+    """
     meta: SnapshotMeta
     record_count: int
     state_hash: int
     state_bytes: int
-    """Size of the state file; checked before it is mapped: LMDB reads past the end of a short file by SIGBUS."""
+    """The size of the state file. It is checked before the file is mapped, because LMDB dies of SIGBUS on a truncated
+    file.
+    """
     digest: bytes
 
     def encode(self) -> bytes:
-        """As bytes: a line of JSON, then a line with its CRC32C in hex."""
+        """Returns the content of `header.json`: a line of JSON, then a line with its CRC32C in hex."""
         configuration = self.meta.configuration
         body = json.dumps(
             {
@@ -114,7 +124,9 @@ class CheckpointHeader:
 
 
 def decode_header(data: bytes, *, source: object) -> CheckpointHeader:
-    """The header in `data`. Raises: `Corruption` (names `source`), `UnsupportedVersion`."""
+    """Parses and verifies a checkpoint's `header.json`. `source` is only used in errors. Raises: `Corruption`,
+    `UnsupportedVersion`.
+    """
     body, _, tail = data.partition(b"\n")
     if tail != f"{crc32c.crc32c(body):08x}\n".encode():
         raise Corruption(f"{source}: the checkpoint header fails its checksum; the checkpoint is not used")
@@ -144,16 +156,20 @@ def _replicas(numbers: list[int]) -> tuple[ReplicaId, ...]:
 
 
 def directory_name(meta: SnapshotMeta) -> str:
-    """The name of a checkpoint's directory. Raft §5.3: the log up to an (index, term) is unique, and so is its state."""
+    """Returns the name of a checkpoint's directory, `<index>-<term>`. By Raft §5.3, index and term identify a unique
+    state.
+    """
     return f"{meta.index}-{meta.term}"
 
 
 def parse_directory_name(name: str) -> tuple[Index, Term] | None:
-    """The inverse of `directory_name`; None for anything else (temporary names, strangers)."""
+    """Returns the index and term in the name of a checkpoint's directory, or None for any other name."""
     match = _NAME.fullmatch(name)
     return (Index(int(match[1])), Term(int(match[2]))) if match else None
 
 
 def lmdb_format(page_bytes: int) -> str:
-    """The `format` of LMDB 0.9 files with this page size, on this machine."""
+    """Returns the checkpoint format name of LMDB 0.9 files with this page size, and with this host's byte order and
+    word size.
+    """
     return f"lmdb 0.9, page {page_bytes}, {sys.byteorder} endian, {struct.calcsize('P') * 8} bit"

@@ -1,4 +1,4 @@
-"""What comes of a checkpoint, made or received, and what one looks like on its way out."""
+"""The outcomes of making or receiving a checkpoint, and the interface of a checkpoint that is being sent."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,7 +11,9 @@ from raftcache.storage.state.checkpoints import SyncFailed, storage_error
 
 @dataclass(slots=True, frozen=True)
 class CheckpointVerified:
-    """The checkpoint is complete, verified and durable. The log at or below `meta.index` may be compacted."""
+    """The outcome of a checkpoint that is complete, verified and durable. The log may be compacted up to
+    `meta.index`.
+    """
 
     meta: SnapshotMeta
     bytes: int
@@ -20,22 +22,23 @@ class CheckpointVerified:
 
 @dataclass(slots=True, frozen=True)
 class CheckpointDamaged:
-    """The copy does not add up, though every byte is as it was written: what it was copied *from* is damaged.
+    """The outcome of a checkpoint that was copied correctly but failed verification, so its source is damaged.
 
-    Own checkpoint: the live state is damaged; stop serving and rebuild. Received: the sender's is; nothing was
-    installed.
+    For a local checkpoint the source is the live state, and the replica must stop serving and rebuild. For a received
+    snapshot it is the sender's state, and nothing was installed.
     """
 
     meta: SnapshotMeta
     found: str
-    """What did not add up, for the log and the operator."""
+    """A description of the damage, for the operator."""
 
 
 @dataclass(slots=True, frozen=True)
 class CheckpointFailed:
-    """There is no checkpoint, and nothing is known about the state: disk full, verifier killed, cancelled. Try later.
+    """The outcome of a checkpoint that could not be made, for example on a full disk or after a cancellation.
 
-    `fatal`: an fsync failed. Durability can no longer be judged, so the process must end.
+    It says nothing about the state, so the caller may retry. But if `fatal` is set, an fsync failed, and the process
+    must exit.
     """
 
     meta: SnapshotMeta
@@ -45,24 +48,28 @@ class CheckpointFailed:
 
 CheckpointResult = CheckpointVerified | CheckpointDamaged | CheckpointFailed
 OnCheckpoint = Callable[[CheckpointResult], None]
-"""Called on the loop, exactly once; also for what `discard_live`, `close_clean` and `destroy` cancelled."""
+"""The callback for the outcome of a checkpoint. It is called exactly once, on the event loop, even after a
+cancellation.
+"""
 
 
 class OutgoingCheckpoint(Protocol):
-    """A checkpoint being sent. It is not pruned until `close`."""
+    """A checkpoint that is open for sending as a snapshot. It is not pruned until `close` is called."""
 
     meta: SnapshotMeta
     size: int
-    """Bytes of all chunks together."""
+    """The total bytes of all chunks."""
     digest: bytes
-    """Of the state file in it; the receiver passes it to `begin_incoming`."""
+    """The digest of the checkpoint's state file. The receiver passes it to `StateStore.begin_incoming`."""
 
     def chunk(self) -> bytes:
-        """The next `CHUNK_BYTES` at most; empty at the end. Raises: `Corruption` where the file cannot be read."""
+        """Returns the next chunk of the snapshot, or no bytes at the end. Raises: `Corruption` if the file cannot be
+        read.
+        """
         ...
 
     def close(self) -> None:
-        """Let go of it; idempotent."""
+        """Releases the checkpoint, so that it may be pruned. Further calls do nothing."""
         ...
 
 
@@ -70,14 +77,16 @@ OnConverted = Callable[[OutgoingCheckpoint | CheckpointFailed], None]
 
 
 def failed_result(meta: SnapshotMeta, error: RaftCacheError | OSError) -> CheckpointFailed:
-    """The result for an error on the way."""
+    """Returns the `CheckpointFailed` for an error during a checkpoint. A failed sync makes it fatal."""
     if isinstance(error, OSError):
         error = storage_error(error, action=f"checkpoint at index {meta.index}")
     return CheckpointFailed(meta, error, fatal=isinstance(error, SyncFailed))
 
 
 def cancelled_result(meta: SnapshotMeta) -> CheckpointFailed:
-    """The result for a checkpoint whose replica moved on."""
+    """Returns the `CheckpointFailed` for a checkpoint that was cancelled because its replica's state was closed or
+    replaced.
+    """
     return CheckpointFailed(
         meta, Unavailable(f"the checkpoint at index {meta.index} was cancelled: its replica moved on")
     )

@@ -1,17 +1,18 @@
-"""The checkpoints of one replica on disk: drafts that become checkpoints by one rename, reading, sending, pruning.
+"""The checkpoint directories of one replica: writing, publishing, reading and pruning them.
 
-    checkpoints/<index>-<term>/{state,header.json}    complete, verified, durable
-    checkpoints/draft-<n>/...                         being written; swept at start
-    checkpoints/old-<n>/...                           being removed; swept at start
+    checkpoints/<index>-<term>/{state,header.json}    complete, verified and durable
+    checkpoints/draft-<n>/...                         being written; deleted at the next start
+    checkpoints/old-<n>/...                           being removed; deleted at the next start
 
 Rules of this file:
-- everything goes through the `Disk` seam, so that the simulator crashes the very steps that production takes;
-- order of a publication: state file synced and closed, verified by the caller, header synced, draft's directory synced,
-  RENAME, parent directory synced. Before the rename nothing is there, after it everything is;
-- the order of a removal: rename away first, so that a half-removed checkpoint is never met under its name;
-- a failed sync is told apart (`SyncFailed`), because it must end the process.
+- All I/O goes through `Disk`, so the simulator can crash at the same steps that production takes.
+- A draft is published in this order: sync and close the state file, verify it (the caller does), sync the header, sync
+  the draft's directory, *rename*, sync the parent. Before the rename the checkpoint does not exist, and after it all of
+  it does.
+- A checkpoint is renamed before it is removed, so a half-removed one never appears under its name.
+- A failed sync raises `SyncFailed`, because it must end the process.
 
-The table of known checkpoints belongs to the loop; drafts belong to whoever writes them (one thread at a time).
+Only the event loop uses the `CheckpointTable`. One thread at a time writes a draft.
 """
 
 import errno
@@ -37,29 +38,31 @@ from raftcache.storage.state.checkpoint_file import (
 )
 
 CHUNK_BYTES = 512 << 10
-"""A chunk on its way to another replica: each costs a hop to a thread, and holds up the loop for about half a millisecond."""
+"""The size of one chunk of a snapshot. Each costs a hop to a thread, and about 0.5 ms of the event loop."""
 
 READ_BYTES = 1 << 20
-"""Files are copied and digested in pieces of this size: one block of the digest."""
+"""The size of the pieces in which checkpoint files are copied and digested. It equals one block of the digest."""
 
 SYNC_EVERY_BYTES = 8 << 20
-"""A draft is synced in pieces: the log's fdatasync then queues behind at most 80 ms of ours (at 100 MB/s)."""
+"""A draft is synced after this many bytes, so the WAL's fdatasync waits behind it for at most 80 ms at 100 MB/s."""
 
 _DRAFT = "draft-"
 _OLD = "old-"
 
 OnDamage = Callable[[str, str], None]
-"""Gets the path of something that is not used any more, and what is wrong with it."""
+"""A callback that receives the path of a damaged file that is no longer used, and a description of the damage."""
 
 
 class SyncFailed(RaftCacheError):
-    """A sync failed: what is on the disk is unknown from here on. Fatal for the process; never retried."""
+    """Raised when an fsync fails. The disk's content is then unknown, so the process must exit and never retry."""
 
     reason = "SYNC_FAILED"
 
 
 def storage_error(error: OSError, *, action: str) -> RaftCacheError:
-    """What a failed operation on a checkpoint means to the caller."""
+    """Translates an `OSError` on a checkpoint into `StorageFull` if the disk is full, and into `Corruption`
+    otherwise.
+    """
     message = f"{action}: {error}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StorageFull(message)
@@ -68,15 +71,15 @@ def storage_error(error: OSError, *, action: str) -> RaftCacheError:
 
 @dataclass(slots=True)
 class KnownCheckpoint:
-    """A checkpoint in the table."""
+    """An entry of the `CheckpointTable`: a published checkpoint's header, and how many readers have it open."""
 
     header: CheckpointHeader
     readers: int = 0
-    """Open `CheckpointReader`s; it is not pruned while there are any."""
+    """The number of open `CheckpointReader`s. The checkpoint is not pruned while there are any."""
 
 
 class CheckpointDraft:
-    """A checkpoint being written. Invisible until `publish`, gone after `discard` or a crash."""
+    """A checkpoint that is still being written. `publish` makes it visible; `discard` or a crash removes it."""
 
     def __init__(self, disk: Disk, parent: str, number: int, *, sync_inline: bool) -> None:
         self._disk = disk
@@ -84,11 +87,11 @@ class CheckpointDraft:
         self.directory = f"{parent}/{_DRAFT}{number}"
         self.state_path = f"{self.directory}/{STATE_FILE}"
         self.digest = BlockDigest()
-        """Of what was appended."""
+        """The running digest of the bytes in the state file."""
         self.unsynced = 0
-        """Bytes appended since the last sync; reset by whoever syncs."""
+        """The bytes appended since the last sync began. The code that starts a sync resets it."""
         self.verified = False
-        """`read_back` went to its end; set by its reader."""
+        """Whether `read_back` has run to its end with the right digest. Its caller sets this."""
         self._synced_bytes = 0
         self._discarded = False
         self._sync_inline = sync_inline
@@ -96,7 +99,8 @@ class CheckpointDraft:
         self.file: DiskFile = disk.open(self.state_path, create=True)
 
     def append(self, data: bytes | memoryview) -> None:
-        """Write the next bytes of the state file; with `sync_inline`, sync it now and then.
+        """Appends `data` to the state file. If the draft was created with `sync_inline`, it also syncs every
+        `SYNC_EVERY_BYTES`.
 
         Raises: `OSError`, `SyncFailed`.
         """
@@ -108,15 +112,17 @@ class CheckpointDraft:
             self.sync()
 
     def sync(self) -> None:
-        """What was appended so far is durable after this. Raises: `SyncFailed`."""
+        """Makes all bytes that were appended so far durable. Raises: `SyncFailed`."""
         size = self.digest.size
         self._sync(self.file)
         self._synced_bytes = size
 
     def read_back(self, header: CheckpointHeader, wait: Callable[[], None]) -> Iterator[bytes]:
-        """The state file as the disk holds it. May run beside the writer: it calls `wait` until the next block is synced.
+        """Yields the state file in blocks as read from the disk, and checks it against the digest in `header`.
 
-        Raises: `OSError`; `Corruption` at the end where the digest differs, or once the draft is discarded.
+        It may run while the file is still being written: it calls `wait` until the next block is synced.
+
+        Raises: `OSError`; `Corruption` at the end if the digest differs, or as soon as the draft is discarded.
         """
         found, uncached = BlockDigest(), 0
         with closing(self._disk.open(self.state_path)) as file:
@@ -138,13 +144,14 @@ class CheckpointDraft:
             )
 
     def digest_existing_file(self) -> None:
-        """The state file was written by somebody else: take its digest. Raises: `OSError`."""
+        """Computes the digest of a state file that another process wrote into this draft. Raises: `OSError`."""
         assert self.digest.size == 0, f"{self.digest.size} bytes were appended here"
         while block := self.file.pread(READ_BYTES, self.digest.size):
             self.digest.update(block)
 
     def seal(self) -> None:
-        """All is written: sync and close, and forget the cached pages, so that the verifier reads what the disk holds.
+        """Syncs and closes the finished state file. It also drops its cached pages, so that the verifier reads from the
+        disk.
 
         Raises: `SyncFailed`.
         """
@@ -153,7 +160,9 @@ class CheckpointDraft:
         self.file.close()
 
     def publish(self, header: CheckpointHeader) -> None:
-        """Make it a checkpoint, durably; for a sealed and verified draft. Raises: `OSError`, `SyncFailed`."""
+        """Writes `header`, and durably renames this sealed and verified draft into a checkpoint. Raises: `OSError`,
+        `SyncFailed`.
+        """
         assert header.state_bytes == self.digest.size, (
             f"header says {header.state_bytes}, drafted {self.digest.size} bytes"
         )
@@ -166,13 +175,13 @@ class CheckpointDraft:
         self._sync_directory(self.directory)
         target = f"{self._parent}/{directory_name(header.meta)}"
         if self._disk.exists(target):
-            # It was found damaged: over an intact one nobody publishes, so nothing is lost by a crash in between.
+            # Only a damaged checkpoint is ever replaced, so a crash between the two renames loses nothing.
             retire_checkpoint(self._disk, self._parent, directory_name(header.meta))
         self._disk.rename(self.directory, target)
         self._sync_directory(self._parent)
 
     def discard(self) -> None:
-        """Remove it. Never raises: what cannot be removed is swept at the next start."""
+        """Deletes the draft. It never raises: the next start deletes whatever is left."""
         self._discarded = True
         self.file.close()
         try:
@@ -194,22 +203,25 @@ class CheckpointDraft:
 
 
 class CheckpointTable:
-    """The table of one replica's checkpoints. Call `sweep` once before anything else."""
+    """The list of one replica's checkpoints on disk. Call `sweep` once before any other method."""
 
     def __init__(self, disk: Disk, directory: str, on_damage: OnDamage = lambda path, found: None) -> None:
         self.on_damage = on_damage
         self._disk = disk
         self.directory = directory
         self._known: list[KnownCheckpoint] = []
-        """Newest first; headers intact, state files checked by whoever reads them."""
+        """The checkpoints with an intact header, newest first. Their state files are checked when they are read."""
         self._drafts = 0
         self.refused: dict[str, str] = {}
-        """By name: what `sweep` and `refuse` found damaged, in words, for the error where nothing else is left."""
+        """A description of each checkpoint that was found damaged, by directory name. It is reported if no intact one
+        is left.
+        """
 
     def sweep(self) -> None:
-        """Read the table from disk; remove what was left half-done.
+        """Loads the list of checkpoints from disk, and deletes unfinished drafts and removals.
 
-        Raises: `OSError`; `UnsupportedVersion`, because what a newer release wrote is not to be replaced but kept.
+        Raises: `OSError`; `UnsupportedVersion` for a newer release's checkpoint, which must be kept rather than
+        replaced.
         """
         make_durable_directory(self._disk, self.directory)
         self._known.clear()
@@ -232,11 +244,11 @@ class CheckpointTable:
         return header
 
     def newest(self) -> CheckpointHeader | None:
-        """The newest one that was not found damaged."""
+        """Returns the header of the newest checkpoint that is not known to be damaged, or None."""
         return self._known[0].header if self._known else None
 
     def find(self, meta: SnapshotMeta) -> CheckpointHeader | None:
-        """The one of that index and term, if it is here."""
+        """Returns the header of the checkpoint with the index and term of `meta`, or None."""
         known = self._find(meta)
         return known.header if known else None
 
@@ -247,36 +259,41 @@ class CheckpointTable:
         return None
 
     def state_path(self, header: CheckpointHeader) -> str:
-        """Where its state file lies."""
+        """Returns the path of a checkpoint's state file."""
         return f"{self.directory}/{directory_name(header.meta)}/{STATE_FILE}"
 
     def draft(self, *, sync_inline: bool = True) -> CheckpointDraft:
-        """Begin to write one. Raises: `OSError`."""
+        """Creates an empty draft of a new checkpoint. With `sync_inline`, its `append` syncs periodically. Raises:
+        `OSError`.
+        """
         self._drafts += 1
         make_directory(self._disk, self.directory)
         return CheckpointDraft(self._disk, self.directory, self._drafts, sync_inline=sync_inline)
 
     def add(self, header: CheckpointHeader) -> None:
-        """Take a published draft into the table."""
+        """Adds a newly published checkpoint to the list."""
         self.refused.pop(directory_name(header.meta), None)
         self._known = [known for known in self._known if known.header.meta != header.meta]
         self._known.append(KnownCheckpoint(header))
         self._known.sort(key=lambda known: (known.header.meta.index, known.header.meta.term), reverse=True)
 
     def refuse(self, header: CheckpointHeader, found: str) -> None:
-        """It turned out to be damaged: never hand it out again. Its files stay until the next prune, as evidence."""
+        """Marks a checkpoint as damaged, so that it is never used again, and reports the description `found`.
+
+        Its files stay as evidence until the next prune.
+        """
         self._known = [known for known in self._known if known.header is not header]
         self.refused[directory_name(header.meta)] = found
         self.on_damage(f"{self.directory}/{directory_name(header.meta)}", found)
 
     def check(self, header: CheckpointHeader) -> CheckpointCheck:
-        """For the scrub."""
+        """Returns a new scrub pass over the files of a checkpoint."""
         return CheckpointCheck(self._disk, f"{self.directory}/{directory_name(header.meta)}", header)
 
     def retire_superseded(self) -> list[str]:
-        """Rename away what the newest one supersedes, but for those being read, and everything found damaged.
+        """Renames all damaged checkpoints, and all older ones that nobody is reading, for removal.
 
-        The caller removes the returned directories, at leisure. Raises: `OSError`.
+        Returns the renamed directories, which the caller deletes later. Raises: `OSError`.
         """
         if not self._known:
             return []
@@ -286,7 +303,8 @@ class CheckpointTable:
         removed = []
         for name in self._disk.listdir(self.directory):
             position = parse_directory_name(name)
-            # One that is newer than the newest known was published by a job whose continuation is still to come.
+            # A checkpoint newer than the newest known one was just published by a task whose continuation has not run
+            # yet.
             older = position is not None and position < (newest.header.meta.index, newest.header.meta.term)
             if name.startswith(_OLD):
                 removed.append(f"{self.directory}/{name}")
@@ -296,16 +314,18 @@ class CheckpointTable:
         return removed
 
     def blocks(self, header: CheckpointHeader) -> Iterator[bytes]:
-        """The state file in order. Raises: `Corruption` *at the end* where the bytes are not those that were written.
+        """Yields a checkpoint's state file in blocks.
 
-        So nothing made of them may be used before the iteration has ended.
+        Raises: `Corruption` after the last block if the digest differs. So the caller must not use the data before the
+        iteration has ended.
         """
         yield from checked_blocks(self._disk, self.state_path(header), size=header.state_bytes, digest=header.digest)
 
     def reader(self, header: CheckpointHeader, *, on_closed: Callable[[], None]) -> "CheckpointReader":
-        """Send it; it is kept until then.
+        """Opens a checkpoint for sending, and keeps it from being pruned until the reader is closed. `on_closed` is
+        called then.
 
-        Raises: `Corruption` where it is not as long as its header says or cannot be read.
+        Raises: `Corruption` if the state file has the wrong size or cannot be opened.
         """
         known = self._find(header.meta)
         assert known is not None, f"checkpoint {directory_name(header.meta)} is not in the table"
@@ -330,7 +350,9 @@ class CheckpointTable:
 
 
 class CheckpointReader:
-    """A checkpoint as a stream of chunks: see `checkpoint_file` for the form. `store.OutgoingCheckpoint`."""
+    """Reads a checkpoint as the chunks of a snapshot: first its header, then its state file. It implements
+    `OutgoingCheckpoint`.
+    """
 
     def __init__(self, file: DiskFile, path: str, header: CheckpointHeader, release: Callable[[], None]) -> None:
         self._file = file
@@ -340,7 +362,7 @@ class CheckpointReader:
         self._found = BlockDigest()
         self._state_bytes = header.state_bytes
         self.damage = ""
-        """What sending has found. The receiver would refuse this checkpoint again and again."""
+        """A description of any damage found while reading, or empty. A damaged checkpoint must not be sent again."""
         encoded = header.encode()
         self._head = STREAM_LENGTH.pack(len(encoded)) + encoded
         self.meta = header.meta
@@ -348,9 +370,8 @@ class CheckpointReader:
         self.size = len(self._head) + header.state_bytes
 
     def chunk(self) -> bytes:
-        """The next `CHUNK_BYTES` at most; empty at the end.
-
-        Raises: `Corruption` where the file ends early or cannot be read.
+        """Returns the next chunk of the snapshot, or no bytes at the end. Raises: `Corruption` if the file cannot be
+        read.
         """
         if self._head:
             data, self._head = self._head, b""
@@ -367,14 +388,16 @@ class CheckpointReader:
         return data
 
     def close(self) -> None:
-        """Let go of it; idempotent."""
+        """Releases the checkpoint, so that it may be pruned. Further calls do nothing."""
         if self._release is not None:
             release, self._release = self._release, None
             release()
 
 
 class CheckpointStreamParser:
-    """The receiving end of `CheckpointReader`: takes the header off the front, passes on the state's bytes, counts both."""
+    """Splits a received snapshot stream into its checkpoint header and its state file, and checks the announced
+    size.
+    """
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -383,7 +406,10 @@ class CheckpointStreamParser:
         self.header: CheckpointHeader | None = None
 
     def feed(self, chunk: bytes) -> bytes:
-        """The bytes of the state file in this chunk. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Consumes the next chunk, and returns the part of it that belongs to the state file.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         self._seen += len(chunk)
         if self._seen > self._size:
             raise Corruption(f"an incoming checkpoint of {self._size} bytes has at least {self._seen}")
@@ -408,14 +434,17 @@ class CheckpointStreamParser:
         return bytes(self._front[end:])
 
     def complete(self) -> CheckpointHeader:
-        """The header, when all has come. Raises: `Corruption` where it has not."""
+        """Returns the checkpoint's header at the end of the stream. Raises: `Corruption` if bytes are missing."""
         if self.header is None or self._seen != self._size:
             raise Corruption(f"an incoming checkpoint of {self._size} bytes ended after {self._seen}")
         return self.header
 
 
 def checked_blocks(disk: Disk, path: str, *, size: int, digest: bytes) -> Iterator[bytes]:
-    """A file in order. Raises: `Corruption`, before the first block (size) or after the last one (digest)."""
+    """Yields a file in blocks, and verifies it.
+
+    Raises: `Corruption` before the first block if the size differs, or after the last block if the digest differs.
+    """
     file = _open_sized(disk, path, size)
     found = BlockDigest()
     try:
@@ -446,7 +475,11 @@ def _open_sized(disk: Disk, path: str, size: int) -> DiskFile:
 
 
 def retire_checkpoint(disk: Disk, parent: str, name: str) -> str:
-    """Rename a checkpoint to a name that is never read and swept at start; the new path. Raises: `OSError`."""
+    """Renames the checkpoint directory `name` to an `old-<n>` name, which is never read and is deleted at the next
+    start.
+
+    Returns the new path. Raises: `OSError`.
+    """
     number = 1
     while disk.exists(f"{parent}/{_OLD}{number}"):
         number += 1

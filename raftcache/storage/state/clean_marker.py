@@ -1,8 +1,8 @@
-"""The clean-shutdown marker: what a node that stopped in order says about a live state, for the next start to believe.
+"""The clean-shutdown marker, which lets the next start reuse a replica's live state instead of rebuilding it.
 
-It holds the position of the state (applied index and term, state hash) and the engine's proof (size and digest of its
-file), as one line of JSON and a CRC32C. It is written after the live state is synced and closed, and consumed durably
-before it changes again: a marker vouches once. Without one, or with one that does not hold, the state is rebuilt.
+The marker holds the state's position (applied index, term and state hash) and the size and digest of its file, as one
+line of JSON and a CRC32C. It is written after the live state is synced and closed. It is deleted durably before the
+state changes again, so it is valid only once. Without a marker that matches, the state is rebuilt.
 """
 
 import json
@@ -19,7 +19,10 @@ MARKER_VERSION = "1"
 
 
 def position_of(records: Records) -> dict[str, str] | None:
-    """Where a state says it is; None where it was not flushed completely. Raises: `Corruption`."""
+    """Returns the applied index, term and state hash of a stored state, as strings for the clean-shutdown marker.
+
+    Returns None if the state was not flushed completely. Raises: `Corruption`.
+    """
     state = AppliedState.load(records)
     if not state.complete:
         return None
@@ -31,16 +34,18 @@ def position_of(records: Records) -> dict[str, str] | None:
 
 
 def write_marker(disk: Disk, directory: str, facts: dict[str, str]) -> None:
-    """Leave a marker, durably; the last step of a clean shutdown. Raises: `OSError`."""
+    """Durably writes the clean-shutdown marker into a replica's `directory`, as the last step of a shutdown. Raises:
+    `OSError`.
+    """
     body = json.dumps({"version": MARKER_VERSION, **facts}).encode()
     checksum = f"{crc32c.crc32c(body):08x}\n".encode()
     write_file_atomically(disk, f"{directory}/{MARKER_FILE}", body + b"\n" + checksum)
 
 
 def consume_marker(disk: Disk, directory: str) -> None:
-    """Take the marker away, durably.
+    """Durably deletes the clean-shutdown marker in `directory`, if there is one.
 
-    Raises: `OSError`; the state must not be used then, because the marker might vouch a second time.
+    Raises: `OSError`. The live state must not be used then, because the next start might trust the marker again.
     """
     path = f"{directory}/{MARKER_FILE}"
     for left_over in (f"{path}.tmp",):
@@ -52,7 +57,7 @@ def consume_marker(disk: Disk, directory: str) -> None:
 
 
 def read_marker(disk: Disk, directory: str) -> dict[str, str] | None:
-    """What the marker says; None if it is damaged. Raises: `OSError`."""
+    """Returns the fields of the clean-shutdown marker in `directory`, or None if it is damaged. Raises: `OSError`."""
     try:
         body, _, checksum = read_file(disk, f"{directory}/{MARKER_FILE}").partition(b"\n")
     except RaftCacheError:

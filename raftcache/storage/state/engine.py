@@ -1,6 +1,6 @@
-"""The parts that a `StateStore` is made of: the engine that holds live records, and who verifies closed state files.
+"""The interfaces that a `StateStore` needs: a storage engine for the live state, and a verifier for closed state files.
 
-Two implementations each: `state.py`, and the simulator's.
+`storage/lmdb/state.py` implements them for production, and the simulator in memory.
 """
 
 from collections.abc import Callable, Iterator
@@ -15,26 +15,28 @@ from raftcache.statemachine.verification import verify
 from raftcache.storage.fs.background import BackgroundTask
 
 PROBLEMS_SHOWN = 3
-"""The first findings say what kind of damage it is; the replica is rebuilt whatever the rest say."""
+"""How many problems a verification error lists. The first few show the kind of damage, and the replica is rebuilt
+anyway.
+"""
 
 
 class StateLost(RaftCacheError):
-    """The live records failed in a way that may have undone answered writes.
+    """Raised when a replica's live state (its working database) has failed and may have lost applied writes.
 
-    An LMDB error, or a full map or disk in apply or flush. Indefinite. The replica stops serving at once, calls
-    `discard_live`, opens again and applies the log from there.
+    The cause is an LMDB error, or a full map or disk. The outcome of pending requests is unknown. The replica must stop
+    serving, call `StateStore.discard_live`, and rebuild from its checkpoint and log.
     """
 
     reason: ClassVar[str] = "STATE_LOST"
 
 
 class StateDamaged(Exception):
-    """A state file holds what was written to it, and that does not add up. Says what was found."""
+    """Raised when the content of a state file is inconsistent, such as a wrong record checksum or state hash."""
 
 
 @dataclass(slots=True, frozen=True)
 class VerifiedState:
-    """What was found in a state, all of it read or recomputed from the state itself."""
+    """The log position, configuration, record count and hashes of a state file that has passed verification."""
 
     index: Index
     term: Term
@@ -42,11 +44,14 @@ class VerifiedState:
     record_count: int
     state_hash: int
     digest: bytes
-    """Of the file's bytes."""
+    """The digest of the state file's bytes."""
 
     @staticmethod
     def of(records: Records, digest: bytes) -> "VerifiedState":
-        """Scan everything. Raises: `StateDamaged`, and what reading `records` raises."""
+        """Verifies all `records`, and returns their summary with the file's `digest`.
+
+        Raises: `StateDamaged` if they are inconsistent, and any error of the storage engine.
+        """
         found = verify(records)
         if found.problems:
             rest = len(found.problems) - PROBLEMS_SHOWN
@@ -59,86 +64,106 @@ class VerifiedState:
 
 
 class StateVerifier(Protocol):
-    """Reads closed state files. Called from jobs."""
+    """Verifies and converts closed state files. Its methods block, and are called from background tasks."""
 
     def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
-        """Recompute everything. Raises: `StateDamaged`, `RaftCacheError` (it could not be done), `TaskCancelled`."""
+        """Checks every record, count and hash of the state file at `path`, and returns its summary.
+
+        Raises: `StateDamaged` if it is inconsistent, `RaftCacheError` if the check could not run, `TaskCancelled`.
+        """
         ...
 
     def convert(self, source: str, target: str, *, to_logical: bool, task: BackgroundTask) -> None:
-        """Fill `target`, an empty file, from `source`: native to logical, or back. Raises: as `verify`."""
+        """Converts the state file `source` into the empty file `target`: to a logical dump if `to_logical`, else to the
+        engine's format.
+
+        Raises: `StateDamaged` if the source is inconsistent, `RaftCacheError` if the conversion could not run,
+        `TaskCancelled`.
+        """
         ...
 
 
 class LiveCopy(Protocol):
-    """The live state as of one flush."""
+    """A read-only view of a replica's live state as of one flush, which can be copied while writes continue."""
 
     def stream_to(self, write: Callable[[bytes], None]) -> None:
-        """Pass it all to `write`, in the native format. Runs in a job.
+        """Passes the whole state to `write`, piece by piece, in the engine's file format. It blocks, so run it in a
+        background task.
 
-        Raises: what `write` raises, `StateDamaged`, `OSError`.
+        Raises: `StateDamaged`, `OSError`, and whatever `write` raises.
         """
         ...
 
     def release(self) -> None:
-        """Let LMDB free what only that flush holds. Called once, before the live records are closed."""
+        """Ends the view, so that the engine can reuse its pages. Call it once, before the live state is closed."""
         ...
 
 
 class StateEngine(Protocol):
-    """The live records and the engine that holds them.
+    """The storage engine that holds one replica's live state, which is the database that the replica serves from.
 
-    More than six methods, because it is the engine's whole life cycle, and nothing else names an engine.
+    It has more than six methods because it covers the engine's whole life cycle.
     """
 
     format: str
-    """Names the form of its state files; see `CheckpointHeader.format`."""
+    """The name of the engine's file format, as stored in `CheckpointHeader.format`."""
 
     def create(self) -> Records:
-        """Begin anew, without records. Raises: `StateLost`, `OSError`."""
+        """Replaces the live state by an empty one, and returns its records. Raises: `StateLost`, `OSError`."""
         ...
 
     def prepare(self, blocks: Iterator[bytes]) -> None:
-        """Make a state file, proven only when it is read to its end, ready for `load`. May run in a job.
+        """Copies the `blocks` of a checkpoint's state file to a staging area, for a later `load`. It may run in a
+        background task.
 
-        Raises: what `blocks` raises, `OSError`; then nothing is prepared.
+        Raises: `OSError`, and whatever `blocks` raises, which may be only at its end. Nothing is staged then.
         """
         ...
 
     def load(self) -> Records:
-        """Replace the live records by what was prepared. Raises: `StateLost`, `OSError`."""
+        """Replaces the live state by the one that `prepare` staged, and returns its records. Raises: `StateLost`,
+        `OSError`.
+        """
         ...
 
     def resume(self, proof: dict[str, str]) -> Records:
-        """Open the live records as they were closed. Raises: `Corruption` where `proof` does not hold, `StateLost`."""
+        """Reopens the live state after a clean shutdown, and returns its records. `proof` is what `close` returned
+        then.
+
+        Raises: `Corruption` if the files do not match `proof`; `StateLost`.
+        """
         ...
 
     def flush(self) -> None:
-        """From here on the records so far are one state, for `copy`. Raises: `StateLost`."""
+        """Commits the writes so far without syncing them, so that `copy` sees them. Raises: `StateLost`."""
         ...
 
     def copy(self) -> LiveCopy:
-        """The state of the last flush. Raises: `StateLost`."""
+        """Returns a read-only view of the state as of the last `flush`. Raises: `StateLost`."""
         ...
 
     def close(self, *, synced: bool) -> dict[str, str]:
-        """Close; idempotent. With `synced` everything is flushed and durable before, and the result proves it to `resume`.
+        """Closes the live state, if it is open.
 
-        Raises: only with `synced`: `StateLost`, `OSError`.
+        With `synced` it first makes everything durable, and returns the proof that `resume` needs. Only then can it
+        raise `StateLost` or `OSError`.
         """
         ...
 
     def space(self) -> tuple[int, int]:
-        """Bytes that the records take, and the most that they can take; 0 where the engine has no such figure. Cheap.
+        """Returns the bytes that the records take, and the most that they may take; 0 if the engine cannot tell. It is
+        cheap.
 
         Raises: `StateLost`.
         """
         ...
 
     def is_fragmented(self) -> bool:
-        """Whether more than half of its space is waste, and the waste worth a rebuild."""
+        """Returns whether more than half of the engine's file is free pages, and they are enough to be worth a
+        rebuild.
+        """
         ...
 
     def sweep(self) -> None:
-        """Remove what `load` replaced. May run in a job."""
+        """Deletes the files of the previous live state, which `load` replaced. It may run in a background task."""
         ...

@@ -1,9 +1,9 @@
-"""A checkpoint being received: chunks in, and in the end a draft that is held against its digest.
+"""Receives the chunks of a snapshot into a checkpoint draft.
 
 Rules of this file:
-- on the loop bytes are only written to the page cache. The loop waits for no sync, unless the snapshot is abandoned;
-- what is written is synced in pieces beside the loop, and the sender waits for a disk that is slower than the network. So the
-  log's fdatasync never queues behind hundreds of megabytes.
+- The event loop only writes to the page cache. It waits for a sync only when a snapshot is abandoned.
+- The data is synced in pieces in the background, and the sender waits if the disk is slower than the network. So the
+  WAL's fdatasync never queues behind hundreds of megabytes.
 """
 
 from collections.abc import Callable
@@ -23,17 +23,23 @@ from raftcache.storage.state.checkpoints import (
 )
 
 UNSYNCED_BYTES_MAX = 2 * SYNC_EVERY_BYTES
-"""Written while the piece before is being synced."""
+"""The most bytes of a snapshot that may be written while the previous piece is still being synced."""
 
 OnHeader = Callable[[CheckpointDraft, CheckpointHeader], None]
-"""Is shown a draft whose header has come."""
+"""A callback that receives the draft of an incoming snapshot as soon as its header has arrived."""
 OnReceived = Callable[[CheckpointDraft, SnapshotMeta, CheckpointHeader, Callable[[], None], OnCheckpoint], None]
-"""Takes over a draft whose bytes are all there. Before it touches the draft it calls the function, which waits for the last piece's
-sync and raises `SyncFailed` if any has failed."""
+"""A callback that takes over the draft of a completely received snapshot.
+
+Before it touches the draft, it must call the given function. That waits for the last sync, and raises `SyncFailed` if
+any sync has failed.
+"""
 
 
 class IncomingCheckpoint:
-    """See the module. Nothing is visible until `finish` reported `CheckpointVerified`."""
+    """A snapshot that is being received from another replica, and written to disk chunk by chunk.
+
+    It becomes a checkpoint only when `finish` reports `CheckpointVerified`.
+    """
 
     def __init__(
         self,
@@ -57,10 +63,16 @@ class IncomingCheckpoint:
         self._syncing: BackgroundTask | None = None
         self._resume: Continuation = do_nothing
         self._sync_failures: list[SyncFailed] = []
-        """Appended to by the job itself: a failed sync must not be forgotten, the next one succeeds (see `disk`)."""
+        """The failed syncs, appended by the background task. They must be remembered, because the next sync would
+        succeed without the data.
+        """
 
     def add(self, chunk: bytes) -> None:
-        """Write the next bytes. Raises: `StorageFull`, `Corruption` (not what was announced); abandon it then."""
+        """Writes the next chunk of the snapshot.
+
+        Raises: `StorageFull`, or `Corruption` if the data is not what was announced. The caller must then call
+        `abandon`.
+        """
         if not self._open:
             raise Corruption("the snapshot is not wanted any more: the replica's state was closed or another one begun")
         begins = self._parser.header is None
@@ -75,7 +87,9 @@ class IncomingCheckpoint:
         self._maybe_sync()
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """Whether the sender should wait for the disk. If so, `resume` is called when it may go on."""
+        """Returns whether the sender should pause because too many bytes are not synced yet. If so, `resume` is called
+        when it may go on.
+        """
         if self._draft.unsynced < UNSYNCED_BYTES_MAX:
             return False
         self._resume = resume
@@ -100,14 +114,18 @@ class IncomingCheckpoint:
         resume()
 
     def _await_syncs(self) -> None:
-        """One file, one sync at a time, and its outcome counts. Raises: `SyncFailed`."""
+        """Blocks until the running sync of the draft has ended. Raises: `SyncFailed` if any of its syncs has failed."""
         if (syncing := self._syncing) is not None:
             syncing.wait()
         if self._sync_failures:
             raise self._sync_failures[0]
 
     def finish(self, on_done: OnCheckpoint) -> None:
-        """All is there: verify, make durable, rename, and make ready for `install`."""
+        """Verifies the completely received snapshot in the background, and publishes it as a checkpoint for
+        `StateStore.install`.
+
+        `on_done` receives the outcome.
+        """
         try:
             if not self._open:
                 raise Corruption("the snapshot is not wanted any more")
@@ -124,7 +142,7 @@ class IncomingCheckpoint:
         self._receive(self._draft, self._meta, header, self._await_syncs, on_done)
 
     def abandon(self) -> None:
-        """Drop what was received. Idempotent; does nothing after `finish`."""
+        """Deletes what was received so far. It does nothing after `finish`, or if it was called before."""
         if self._open:
             self._open = False
             if self._syncing is not None:

@@ -1,31 +1,31 @@
-"""A replica's state on disk: live records, checkpoints, and every way from one to the other.
+"""A replica's state on disk: its live state, its checkpoints, and the conversions between them.
 
-    log ──apply──► live records ──begin_checkpoint──► checkpoint ──open_checkpoint_for_read──► other replica
-                        ▲                                 │                                         │
-                        └───────── open, install ─────────┘◄──────────── begin_incoming ────────────┘
+    log ──apply──► live state ──begin_checkpoint──► checkpoint ──open_checkpoint_for_read──► other replica
+                       ▲                                │                                         │
+                       └───────── open, install ────────┘◄──────────── begin_incoming ────────────┘
 
-    <directory>/live/, live-next/     the live records and their successor being prepared; the `StateEngine`'s business
+    <directory>/live/, live-next/     the live state and its staged successor, managed by the `StateEngine`
     <directory>/checkpoints/          see `checkpoints.py`
-    <directory>/clean                 the marker of a clean shutdown
+    <directory>/clean                 the clean-shutdown marker
 
 Rules of this file:
-- **The log and the checkpoints are the truth; the live records are what they produce**, and may be thrown away at
-  any time. `open` throws them away at every start, unless a clean-shutdown marker vouches for them, byte by byte.
-  The marker is consumed durably *before* they are opened: it vouches once.
-- **A checkpoint exists from its rename on.** Nothing is ever there under a checkpoint's name before it is
-  complete, verified and synced; a crash at any step reopens as before the step or as after it.
-- A checkpoint is *verified* when its record checksums, its recomputed hashes, its counts and its index are what it
-  says they are, and its bytes have their digest. Only verified ones are installed, sent, or let the log be compacted.
-- A received checkpoint is verified by its digest alone, as read back from the disk: the node that made it checked every record of
-  these very bytes. A converted one has other bytes, and is checked record by record.
-- Everything is called on the node's loop. What takes long runs as a `background` job, and its continuation on the loop.
+- **The log and the checkpoints are the source of truth.** The live state is derived from them, and may be discarded at
+  any time. `open` discards it at every start, unless it matches a clean-shutdown marker byte for byte. The marker is
+  deleted durably before the state changes.
+- **A checkpoint exists from its rename on.** It gets its name only when it is complete, verified and synced. After a
+  crash at any step, the store reopens as before or as after that step.
+- A checkpoint is *verified* when its record checksums, hashes, counts, index and digest all match. Only verified
+  checkpoints are installed or sent, or let the log be compacted.
+- A received snapshot is verified only by its digest, as read back from disk, because the sender checked every record of
+  these same bytes. A converted snapshot has other bytes, and is checked record by record.
+- All methods are called on the event loop. Slow work runs as a background task.
 
-There is one `StateStore` and two sets of parts: LMDB, child processes and threads (`state.py`), and memory, inline
-and deterministic, for the simulator, which so crashes the transitions that production takes.
+Production uses LMDB, child processes and threads (`storage/lmdb/state.py`). The simulator uses the same `StateStore`
+with deterministic in-memory parts, so it tests crashes at the real steps.
 
-Caveats: a received checkpoint is newer than the log until the node has reset the log to start after it. After a crash
-in between, `open` returns a state beyond the log's last entry: the node then finishes the reset. A checkpoint that was
-damaged after its verification is found by the scrub, when it is sent, or at the next start.
+Caveats: a received checkpoint is ahead of the log until the node has restarted the log after it. After a crash in
+between, `open` returns a state beyond the log's last entry, and the node finishes the restart. Damage to a checkpoint
+after its verification is found by the scrub, when it is sent, or at the next start.
 """
 
 import threading
@@ -88,24 +88,35 @@ __all__ = [
 ]
 
 FOLLOW_SECONDS = 0.01
-"""Between two looks at an arriving snapshot: a piece takes 30 ms at the default pace."""
+"""How often the read-back of an arriving snapshot checks for more synced data. A piece takes 30 ms at the default
+rate.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class StateConfig:
-    """Settings of a `StateStore`."""
+    """The settings of a `StateStore`: the rate of checkpoint writes and the disk space to leave free."""
 
     copy_bytes_per_second: int = 128 << 20
-    """Pace of checkpoint writes, so that the log's share of the disk is never small; a slower disk sets its own pace,
-    because the copy waits for its syncs. Not lower, because the copy pins old pages while it lasts. 0 = unpaced."""
+    """The rate limit of checkpoint writes, which leaves disk bandwidth for the WAL; 0 means unlimited.
+
+    A slower disk sets its own pace, because the copy waits for its syncs. A low limit is costly, because the copy pins
+    old pages while it runs.
+    """
     free_bytes_min: int = 256 << 20
-    """Left free on the disk by checkpoints, own and received, so that the log can go on."""
+    """The disk space that a received snapshot must leave free, so that the WAL can go on."""
     follow_bytes_min: int = 2 * SYNC_EVERY_BYTES
-    """A snapshot of this size is read back while it arrives. 0: never, for jobs that have no thread of their own."""
+    """The size from which a snapshot is verified while it is still arriving. Use 0 (never) if background tasks run
+    inline.
+    """
 
 
 class StateStore:
-    """The state of one replica; one instance per replica directory. See the module for the rules."""
+    """Manages one replica's state on disk: the live state (its working database) and its checkpoints.
+
+    It opens and rebuilds the live state, takes checkpoints, and sends, receives and installs snapshots. Use one
+    instance per replica directory, and only on the event loop.
+    """
 
     def __init__(
         self,
@@ -120,7 +131,7 @@ class StateStore:
     ) -> None:
         self.directory = directory
         self.resumed = False
-        """Whether `open` found the live state vouched for; False where it rebuilt it."""
+        """Whether `open` reused the live state of a clean shutdown, rather than rebuilding it from a checkpoint."""
         self._disk = disk
         self._live = live
         self._verifier = verifier
@@ -128,36 +139,47 @@ class StateStore:
         self._config = config
         self._checkpoints = CheckpointTable(disk, f"{directory}/checkpoints")
         self._records: Records | None = None
-        """The live records while they are open."""
+        """The records of the live state, or None while it is closed."""
         self._prepared: SnapshotMeta | None = None
-        """The checkpoint that `StateEngine.prepare` has made ready. Jobs set it, holding `_preparing`; the loop reads it while
-        none runs."""
+        """The checkpoint that `StateEngine.prepare` has staged, or None. Tasks set it under `_preparing`; the event
+        loop reads it while none runs.
+        """
         self._preparing = threading.Lock()
-        """There is one place to make a checkpoint ready in, and an own one and a received one may end at once."""
+        """The lock for the engine's single staging area. A local checkpoint and a received snapshot may finish at the
+        same time.
+        """
         self._incoming: IncomingCheckpoint | None = None
-        """The newest one, finished or not."""
+        """The most recent incoming snapshot, whether it is finished or not."""
         self._checkpointing = False
 
     @property
     def format(self) -> str:
-        """The form in which this store takes a checkpoint as it is. Others need `begin_conversion` at the sender."""
+        """The checkpoint file format that this store installs directly. A sender with another format must use
+        `begin_conversion`.
+        """
         return self._live.format
 
     def report_damage_to(self, on_damage: OnDamage) -> None:
-        """It hears of each checkpoint, marker and closed live state that is refused."""
+        """Sets the callback that is told about each checkpoint, clean-shutdown marker or live state that is found
+        damaged.
+        """
         self._checkpoints.on_damage = on_damage
 
     # --- Opening and closing --------------------------------------------------------------------------------------
 
     def open(self, *, keep_marker: bool = False) -> Records | None:
-        """The state to go on from; None for a replica that never had one. The records say which index they are at.
+        """Opens the replica's state and returns its records, or None if the replica never had a state.
 
-        That is the live state if the marker vouches for it, else the newest intact checkpoint: the caller checks that
-        its log reaches it. Blocks for the digest and the copy of a checkpoint.
-        With `keep_marker` a resumed state survives a crash; call `drop_marker` before it changes.
-        Raises: `Corruption` where there are checkpoints but none is intact; the store can still take an incoming
-        checkpoint and `install` it. `StateLost` where the disk or LMDB refuses. `UnsupportedVersion` where a newer
-        release was here.
+        It reuses the live state if that matches the clean-shutdown marker, and otherwise loads the newest intact
+        checkpoint. The caller must check that its log reaches the state's applied index. The call blocks while it
+        digests and copies files.
+
+        With `keep_marker`, a reused state survives another crash; call `drop_marker` before changing it.
+
+        Raises:
+            Corruption: there are checkpoints, but none is intact. The store can still receive and install a snapshot.
+            StateLost: the disk or LMDB failed.
+            UnsupportedVersion: a newer release wrote the files.
         """
         assert self._records is None, f"{self.directory} is open already"
         with self._losing_state():
@@ -194,7 +216,10 @@ class StateStore:
         return self._records
 
     def drop_marker(self) -> None:
-        """After this, a crash costs the live state. Raises: `StateLost`, with the state closed."""
+        """Durably deletes the clean-shutdown marker, so that the live state is rebuilt after a crash.
+
+        Raises: `StateLost`, with the state closed.
+        """
         with self._losing_state():
             try:
                 consume_marker(self._disk, self.directory)
@@ -203,16 +228,19 @@ class StateStore:
                 raise
 
     def begin_open(self, on_ready: Continuation, *, afresh: bool = False) -> None:
-        """After `discard_live`: makes the newest checkpoint ready beside the loop, so that `open` need not copy it, which holds the
-        loop up for 4 ms a MiB. Calls back in any case; `open` finds out what went wrong.
+        """Stages the newest checkpoint in the background after `discard_live`, so that the next `open` is fast.
 
-        With `afresh` the checkpoints go instead: what they hold adds up, and is wrong all the same.
+        Otherwise `open` copies it on the event loop, at 4 ms per MiB. `on_ready` is always called, and `open` reports
+        any error.
+
+        With `afresh` it deletes all checkpoints instead. That is for a replica whose checkpoints pass verification but
+        have diverged.
         """
         if afresh:
             self._checkpoints = CheckpointTable(self._disk, self._checkpoints.directory, self._checkpoints.on_damage)
 
             def remove(task: BackgroundTask) -> Continuation:
-                # What a failing disk keeps is found to be wrong once more.
+                # If the removal fails, the remaining checkpoint is found to have diverged again later.
                 with suppress(OSError):
                     remove_tree(self._disk, self._checkpoints.directory)
                 return on_ready
@@ -231,7 +259,9 @@ class StateStore:
         self._tasks.start("rebuild", work, on_ready)
 
     def _resume(self, proof: dict[str, str]) -> Records | None:
-        """The live state, if all that the marker says about it is true."""
+        """Reopens the live state and returns its records if it matches the clean-shutdown marker `proof`. Otherwise it
+        returns None.
+        """
         try:
             records = self._live.resume(proof)
             position = position_of(records)
@@ -243,7 +273,9 @@ class StateStore:
         return records
 
     def _load(self, header: CheckpointHeader) -> Records:
-        """The checkpoint as live records. Raises: `Corruption`, `StateLost`."""
+        """Replaces the live state by a copy of the checkpoint `header`, and returns its records. Raises: `Corruption`,
+        `StateLost`.
+        """
         with self._losing_state():
             prepared, self._prepared = self._prepared, None
             if prepared != header.meta:
@@ -259,10 +291,12 @@ class StateStore:
         return self._records
 
     def bootstrap(self, meta: SnapshotMeta, write: Callable[[Records], None]) -> Records:
-        """Creates the first state with `write`, and its checkpoint; durable on return. After a crash, call it again.
+        """Creates a new replica's first state by calling `write`, makes a durable checkpoint of it, and returns its
+        records.
 
-        The state is a handful of records just written, so it is verified here and not in a child process.
-        Raises: `StateLost` where the disk or LMDB refuses, `SyncFailed` (fatal).
+        After a crash, call it again. The state has only a few records, so it is verified in this process.
+
+        Raises: `StateLost` if the disk or LMDB fails; `SyncFailed`, which is fatal.
         """
         assert self._records is None, f"{self.directory} has a state already"
         with self._losing_state():
@@ -273,9 +307,11 @@ class StateStore:
         return records
 
     def checkpoint_resumed(self, meta: SnapshotMeta) -> bool:
-        """Makes a checkpoint of the state that `open` has just resumed, and blocks for that. False if it does not add up.
+        """Makes a checkpoint of the live state that `open` has just reused, and blocks until it is durable.
 
-        Raises: `SyncFailed` (fatal), `StateLost`. A marker that was kept still holds, for a later attempt.
+        Returns False if the state fails verification.
+
+        Raises: `SyncFailed`, which is fatal; `StateLost`. A marker that was kept stays valid for a later attempt.
         """
         try:
             self._checkpoint_now(meta, lambda draft: self._verifier.verify(draft.state_path, BackgroundTask()))
@@ -289,6 +325,7 @@ class StateStore:
         return True
 
     def _checkpoint_now(self, meta: SnapshotMeta, verify: Callable[[CheckpointDraft], VerifiedState]) -> None:
+        """Copies the live state into a draft, checks it with `verify`, and publishes it, all in the calling thread."""
         self._live.flush()
         draft = self._checkpoints.draft()
         try:
@@ -306,14 +343,15 @@ class StateStore:
         self._checkpoints.add(header)
 
     def flush(self) -> None:
-        """Hands what was applied to LMDB's files, without a sync. Raises: `StateLost`."""
+        """Commits the live state's writes to its files, without a sync. Raises: `StateLost`."""
         self._live.flush()
 
     def close_clean(self) -> None:
-        """Flushes, syncs and closes the live records and leaves the marker that vouches for them. Blocks for the sync.
+        """Syncs and closes the live state, and writes the marker that lets the next `open` reuse it. It blocks for the
+        sync.
 
-        The state machine must have been flushed. Never raises: where anything fails there is no marker, and the next
-        `open` rebuilds. Cancels what is in progress.
+        The state machine must have been flushed. Running tasks are cancelled. It never raises: after a failure there is
+        no marker, and the next `open` rebuilds the state.
         """
         self._cancel_all()
         if self._records is None:
@@ -329,14 +367,18 @@ class StateStore:
         self._records = None
 
     def discard_live(self) -> None:
-        """Closes the live records; the next `open` rebuilds. Cancels what is in progress. Never raises."""
+        """Cancels all running tasks and closes the live state without a sync, so the next `open` rebuilds it. It never
+        raises.
+        """
         self._cancel_all()
         self._live.close(synced=False)
         self._records = None
 
     def destroy(self) -> None:
-        """Closes everything and removes it beside the loop (unlinking costs 0.2 ms a MiB), after the replica left its group.
-        Never raises; repeat it after a crash."""
+        """Closes the store and deletes the replica's directory in the background, after the replica has left its group.
+
+        It never raises. After a crash, call it again.
+        """
         self.discard_live()
 
         def work(task: BackgroundTask) -> Continuation:
@@ -351,7 +393,7 @@ class StateStore:
 
     @contextmanager
     def _losing_state(self) -> Iterator[None]:
-        """An `OSError` on the way to live records means that there are none."""
+        """Turns an `OSError` inside the `with` block into `StateLost`."""
         try:
             yield
         except OSError as error:
@@ -360,37 +402,46 @@ class StateStore:
     # --- Checkpoints ----------------------------------------------------------------------------------------------
 
     def newest(self) -> SnapshotMeta | None:
-        """The newest verified checkpoint, known after `open`: may be sent, and the log may be compacted up to it."""
+        """Returns the position of the newest verified checkpoint, or None. The log may be compacted up to it. Call
+        `open` first.
+        """
         header = self._checkpoints.newest()
         return header.meta if header else None
 
     def check_newest(self) -> CheckpointCheck | None:
-        """For the scrub; None without a checkpoint."""
+        """Returns a new scrub pass over the newest checkpoint, or None if there is no checkpoint."""
         header = self._checkpoints.newest()
         return None if header is None else self._checkpoints.check(header)
 
     def refuse_damaged(self, check: CheckpointCheck) -> bool:
-        """Gives up the checkpoint if the check has found damage, and it was not just pruned. Returns whether it did."""
+        """Stops using the newest checkpoint if the scrub pass `check` found it damaged, and returns whether it did.
+
+        It ignores a finding about an older checkpoint, which may just have been pruned.
+        """
         if not check.damage or self._checkpoints.newest() is not check.header:
             return False
         self._checkpoints.refuse(check.header, check.damage)
         return True
 
     def begin_checkpoint(self, meta: SnapshotMeta, on_done: OnCheckpoint) -> None:
-        """Flushes, then makes a checkpoint of exactly that state, which `meta` must describe. One at a time per store.
+        """Starts a checkpoint of the live state in the background. `on_done` receives the outcome.
 
-        The state machine must have been flushed. The checkpoint is also the scrub of the live state. Of a state that
-        has an intact checkpoint already only the scrub is done. Raises: `StateLost` from the flush.
+        The state machine must have been flushed at the position `meta`. Only one checkpoint may run at a time.
+        Verifying the copy also checks the live state. If an intact checkpoint of this position exists, only that check
+        is done.
+
+        Raises: `StateLost` if the live state cannot be committed.
         """
         assert self._records is not None, f"{self.directory} has no state to copy"
         assert not self._checkpointing, f"{self.directory}: a checkpoint is in progress"
         self._live.flush()
         grown = self._live.is_fragmented()
         try:
-            # Found out by writing, it would be the log that meets a full disk. The floor does not count: a checkpoint lets go of log.
+            # Check the space first, or the WAL would be the one to hit a full disk. `free_bytes_min` does not apply,
+            # because a checkpoint lets the log shrink.
             taken, _ = self._live.space()
             if grown:
-                taken *= 2  # the live state is made anew of it, beside the old one
+                taken *= 2  # the checkpoint is also staged as a new live state
             free = self._disk.free_bytes(self.directory)
             if free < taken:
                 raise StorageFull(f"a checkpoint needs {taken} bytes, {free} are free; the old one stays")
@@ -421,9 +472,11 @@ class StateStore:
         self._start_publication("checkpoint", draft, meta, make, done, prepare=grown)
 
     def _build_header(self, found: VerifiedState, draft: CheckpointDraft, meta: SnapshotMeta) -> CheckpointHeader:
-        """The header of a sealed draft in which `found` was found.
+        """Checks the verifier's summary `found` of a sealed draft against its digest and `meta`, and returns the
+        checkpoint's header.
 
-        Raises: `StateDamaged`, `Corruption` (the disk's doing).
+        Raises: `Corruption` if the disk returned other bytes than were written; `StateDamaged` if position or
+        configuration differ.
         """
         digest = draft.digest.digest()
         if found.digest != digest:
@@ -456,7 +509,10 @@ class StateStore:
         *,
         prepare: bool = False,
     ) -> None:
-        """A job that makes a verified draft and publishes it; with `prepare` it also makes `install` of it fast."""
+        """Starts a background task that calls `make` to fill and verify `draft`, and then publishes it as a checkpoint.
+
+        `on_done` receives the outcome. With `prepare`, the checkpoint is also staged, so that `install` is fast.
+        """
         known = self._checkpoints.find(meta) is not None
 
         def work(task: BackgroundTask) -> Continuation:
@@ -483,17 +539,22 @@ class StateStore:
         self._tasks.start(name, work, partial(on_done, cancelled_result(meta)))
 
     def _prepare(self, header: CheckpointHeader, task: BackgroundTask) -> None:
-        """Makes the checkpoint ready for `install`, which does this itself where it was not done."""
+        """Stages a checkpoint, so that `install` is fast. It ignores errors, because `install` stages it itself if
+        necessary.
+        """
         with self._preparing, suppress(RaftCacheError, OSError):
             self._prepare_from(self._checkpoints.blocks(header), header.meta, task)
 
     def _prepare_from(self, blocks: Iterator[bytes], meta: SnapshotMeta, task: BackgroundTask) -> None:
-        """The caller holds `_preparing`."""
+        """Stages the `blocks` of the checkpoint `meta` as the next live state. The caller must hold `_preparing`."""
         self._prepared = None
         self._live.prepare(_cancellable(blocks, task))
         self._prepared = meta
 
     def _published(self, header: CheckpointHeader, on_done: OnCheckpoint, *, known: bool) -> None:
+        """Adds a published checkpoint to the table, prunes older ones, and calls `on_done`. It runs on the event
+        loop.
+        """
         if self._checkpoints.find(header.meta) is None:
             if known:
                 # The draft was discarded for an equal checkpoint, which has been refused or pruned since.
@@ -504,7 +565,7 @@ class StateStore:
         on_done(CheckpointVerified(header.meta, header.state_bytes, header.record_count))
 
     def _prune(self) -> None:
-        """Remove what the newest checkpoint supersedes: renamed away here, unlinked beside the loop."""
+        """Renames the checkpoints that the newest one supersedes, and deletes them in the background."""
         try:
             directories = self._checkpoints.retire_superseded()
         except OSError:
@@ -525,16 +586,19 @@ class StateStore:
     # --- Sending --------------------------------------------------------------------------------------------------
 
     def open_checkpoint_for_read(self, meta: SnapshotMeta) -> OutgoingCheckpoint:
-        """The checkpoint as chunks, in `format`. Raises: `Corruption` if it is not there any more or cannot be read."""
+        """Opens the checkpoint `meta` for sending as a snapshot, in this store's own format.
+
+        Raises: `Corruption` if it no longer exists or cannot be read.
+        """
         header = self._checkpoints.find(meta)
         if header is None:
             raise Corruption(f"{self.directory}: no checkpoint at index {meta.index}, term {meta.term}")
         return self._checkpoints.reader(header, on_closed=self._prune_if_open)
 
     def begin_conversion(self, meta: SnapshotMeta, on_done: OnConverted) -> None:
-        """The same as a logical record stream, for a receiver of another `format`; every store takes those.
+        """Converts the checkpoint `meta` to a logical dump in the background, for a receiver with another file format.
 
-        Raises: `Corruption` if it is not there any more.
+        `on_done` receives the snapshot to send, or a failure. Raises: `Corruption` if the checkpoint no longer exists.
         """
         source = self._checkpoints.find(meta)
         if source is None:
@@ -569,7 +633,11 @@ class StateStore:
         self._tasks.start("conversion", work, partial(on_done, cancelled_result(meta)))
 
     def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
-        """Copies the live state, whose machine must have been flushed. `on_done` gets the copy, or why there is none."""
+        """Copies the live state to a temporary file for a backup, in the background. The state machine must have been
+        flushed.
+
+        `on_done` receives the copy, or an error message.
+        """
         try:
             target = BackupCopy(self.directory)
         except OSError as error:
@@ -607,9 +675,10 @@ class StateStore:
     # --- Receiving ------------------------------------------------------------------------------------------------
 
     def begin_incoming(self, meta: SnapshotMeta, *, size: int, digest: bytes) -> IncomingCheckpoint:
-        """Receive a checkpoint of `size` bytes. An earlier incoming one is abandoned.
+        """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks. It abandons any
+        earlier one.
 
-        Raises: `StorageFull`, `Corruption`.
+        Raises: `StorageFull` if the disk lacks space for it; `Corruption` if the disk fails.
         """
         if self._incoming is not None:
             self._incoming.abandon()
@@ -634,7 +703,9 @@ class StateStore:
         return self._incoming
 
     def _verify_while_receiving(self, draft: CheckpointDraft, header: CheckpointHeader) -> None:
-        """Proves a large snapshot while it arrives. Where that fails, `_receive` tries again and reports why."""
+        """Starts to verify and stage a large snapshot while it is still arriving. If that fails, `_receive` retries and
+        reports why.
+        """
 
         def work(task: BackgroundTask) -> Continuation:
             with suppress(RaftCacheError, OSError):
@@ -645,7 +716,11 @@ class StateStore:
             self._tasks.start("incoming copy", work, do_nothing)
 
     def _verify_and_prepare(self, draft: CheckpointDraft, header: CheckpointHeader, task: BackgroundTask) -> None:
-        """One pass proves what the disk holds, and copies it for the live state. Raises: `Corruption`, `OSError`."""
+        """Reads a received draft back from disk, and in the same pass checks its digest and stages it as the next live
+        state.
+
+        Raises: `Corruption`, `OSError`.
+        """
         with self._preparing:
             if not draft.verified:
                 self._prepare_from(draft.read_back(header, partial(task.pause, FOLLOW_SECONDS)), header.meta, task)
@@ -659,7 +734,9 @@ class StateStore:
         await_syncs: Callable[[], None],
         on_done: OnCheckpoint,
     ) -> None:
-        """All bytes are there: verifies and publishes them, and makes them ready for `install`."""
+        """Verifies a completely received snapshot in the background, publishes it as a checkpoint, and stages it for
+        `install`.
+        """
 
         def seal() -> None:
             await_syncs()
@@ -682,7 +759,9 @@ class StateStore:
     def _convert(
         self, draft: CheckpointDraft, header: CheckpointHeader, seal: Callable[[], None], on_done: OnCheckpoint
     ) -> None:
-        """Makes a checkpoint of a received logical stream, and verifies it like an own one."""
+        """Converts a received logical dump to this engine's format in the background, verifies every record, and
+        publishes it.
+        """
         meta = header.meta
         try:
             native = self._checkpoints.draft()
@@ -714,9 +793,12 @@ class StateStore:
         self._start_publication("incoming checkpoint", native, meta, make, on_done, prepare=True)
 
     def install(self, meta: SnapshotMeta) -> Records:
-        """Replaces the live records by the verified checkpoint `meta`; earlier `Records` are dead. Fast after `finish`.
+        """Replaces the live state by the verified checkpoint `meta`, and returns its records. Earlier `Records` become
+        invalid.
 
-        Cancels a checkpoint in progress. Raises: `Corruption` if it is not there or damaged, `StateLost`.
+        It is fast for a snapshot that was just received, and cancels all running tasks.
+
+        Raises: `Corruption` if the checkpoint is missing or damaged; `StateLost`.
         """
         self._cancel_all()
         header = self._checkpoints.find(meta)
@@ -729,22 +811,25 @@ class StateStore:
             raise
 
     def space(self) -> tuple[int, int]:
-        """Bytes that the live records take, and the most that they can take; 0 where there is no such figure. Cheap.
+        """Returns the bytes that the live state takes, and the most that it may take; 0 if unknown. It is cheap.
 
         Raises: `StateLost`.
         """
         return self._live.space() if self._records is not None else (0, 0)
 
     def needs_compaction(self) -> bool:
-        """Whether the live file has grown past twice its records, by enough to matter.
+        """Returns whether the live state's file has grown to more than twice its records, by enough to be worth a
+        rebuild.
 
-        Then: take a checkpoint, `install` it, apply the log from there. A checkpoint that was begun in this state makes
-        its `install` fast. Not urgent: a replica that leads hands leadership off first.
+        To compact it, take a checkpoint, `install` it, and apply the log from there. Such a checkpoint is staged, so
+        its `install` is fast. This is not urgent, so a leader transfers its leadership first.
         """
         return self._records is not None and self._live.is_fragmented()
 
     def _cancel_all(self) -> None:
-        """End what is in progress and wait for that: nothing touches the live records or drafts any more."""
+        """Abandons any incoming snapshot, and cancels all background tasks. When it returns, none of them touches a
+        file any more.
+        """
         if self._incoming is not None:
             self._incoming.abandon()
             self._incoming = None

@@ -1,10 +1,10 @@
-"""How far each log was known to be committed, for a node that starts and finds no leader.
+"""Commit hints: the last known committed entry of each replica, for a node that starts and finds no leader.
 
-Raft does not need it: commit is volatile, and a leader tells the rest. But the last node that is left after a disaster has no
-leader, and would show its newest checkpoint while everything after it lies in its log.
+Raft does not need them, because the commit index is volatile and a leader tells it. But the last surviving node after a
+disaster has no leader. It would serve its newest checkpoint, although later committed entries are in its log.
 
-The file is one line of JSON and a CRC32C, written in place and not synced: an old mark is as true as a new one, since what
-was committed stays so, and a torn one is no mark. A mark counts only where the log has the very entry that it names.
+The file is one line of JSON and a CRC32C. It is written in place and never synced: an old hint is still true, and a
+torn one is ignored. A hint counts only if the log has an entry with its index and term.
 """
 
 import json
@@ -20,11 +20,14 @@ COMMIT_HINTS_FILE = "committed"
 COMMIT_HINTS_VERSION = 1
 
 CommitHints = Mapping[ReplicaId, tuple[Index, Term]]
-"""Index and term of an entry that is committed."""
+"""The index and term of an entry that is known to be committed, for each replica."""
 
 
 def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hints: CommitHints) -> None:
-    """Never raises: without marks a node waits for a leader."""
+    """Writes each replica's last known committed entry to a file, without a sync.
+
+    It ignores I/O errors, because without hints a restarted node just waits for a leader.
+    """
     facts = {
         "version": COMMIT_HINTS_VERSION,
         "cluster": cluster,
@@ -34,7 +37,7 @@ def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hin
     try:
         file = disk.open(f"{directory}/{COMMIT_HINTS_FILE}", create=True)
         try:
-            # What an earlier, longer one leaves behind the second line is not read.
+            # The file is not truncated, because the reader ignores anything after the second line.
             file.pwrite(b"%s\n%08x\n" % (body, crc32c(body)), 0)
         finally:
             file.close()
@@ -43,7 +46,9 @@ def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hin
 
 
 def load_commit_hints(disk: Disk, directory: str, cluster: ClusterId) -> CommitHints:
-    """What was saved for this cluster; empty where there is nothing, or nothing intact."""
+    """Returns the saved last committed entry of each replica. It is empty if the file is missing, damaged or from
+    another cluster.
+    """
     try:
         body, checksum, *_ = read_file(disk, f"{directory}/{COMMIT_HINTS_FILE}").split(b"\n", 2)
         if checksum != b"%08x" % crc32c(body):

@@ -1,21 +1,21 @@
-"""The bytes of the write-ahead log: segment headers, batches, records. Pure: no file is touched here.
+"""The binary format of the write-ahead log: segment headers, batches and records. Nothing here does I/O.
 
     segment file  = header (64 bytes) batch batch ... zeros
     batch         = crc32c | magic | length | previous crc | sequence | synced_upto | blank sectors | header crc | payload
     payload       = record record ... padding (1 to 8 bytes of 0xa5)
 
 Rules of this file:
-- little endian throughout; integers are unsigned; a batch is written by one pwrite and is valid as a whole or not at all;
-- the crc of a batch covers all of it but itself, and also the node, the segment's number and the batch's offset, so that
-  a block that was written to (or copied from) another place fails;
-- `previous crc` and `sequence` chain the batches: one that is missing, stale or out of order cannot go unnoticed;
-- a batch that was torn by a crash can be told from one that was written completely and damaged later (`is_damaged_batch`);
-- the first batch of a segment holds an `OpeningRecord` and nothing else. It repeats where its predecessor ended (the seal),
-  and states every replica's log as it was then, so that recovery may begin at any segment;
-- entries name the term of their predecessor, and `LogEndsRecord` records repeat where all logs end.
-  With both, what lies behind a damaged batch can be used (`salvage`).
+- Integers are unsigned and little-endian. A batch is written by one pwrite, and is valid as a whole or not at all.
+- A batch's CRC covers the rest of the batch, the node id, the segment's number and the batch's offset. So a block that
+  was written to the wrong place, or copied from elsewhere, is invalid.
+- `previous crc` and `sequence` chain the batches, so a missing, stale or misordered batch is always noticed.
+- A batch that a crash tore can be told from one that was written completely and damaged later (`is_damaged_batch`).
+- The first batch of a segment has an `OpeningRecord`. It says where the previous segment ended and describes every
+  replica's log, so recovery can start at any segment.
+- Each record of entries names the term of the entry before it, and a `LogEndsRecord` repeats where all logs end. Both
+  let `salvage.py` use what lies behind a damaged batch.
 
-Any change needs a new `FORMAT_VERSION`. The place of magic, version and crc in the header stays for ever.
+Any change needs a new `FORMAT_VERSION`. The positions of magic, version and CRC in the segment header never change.
 """
 
 import struct
@@ -35,10 +35,12 @@ from raftcache.storage.fs.file_header import check_format, check_owner
 FORMAT_VERSION = 1
 
 WalPosition = NewType("WalPosition", int)
-"""A place in the node's log: segment number in the high bits, offset in its file in the low 32. Grows for ever."""
+"""A position in the WAL: the segment number in the high bits, and the offset in its file in the low 32. It only
+increases.
+"""
 
 NO_POSITION = WalPosition(0)
-"""Before the first segment (which has number 1)."""
+"""The WAL position before the first segment, whose number is 1."""
 
 OFFSET_BITS = 32
 
@@ -49,19 +51,19 @@ def position_of(segment: int, offset: int) -> WalPosition:
 
 
 def split_position(position: WalPosition) -> tuple[int, int]:
-    """The segment's number and the offset."""
+    """Splits a WAL position into its segment number and its offset in that file."""
     return position >> OFFSET_BITS, position & ((1 << OFFSET_BITS) - 1)
 
 
 def describe_position(position: WalPosition) -> str:
-    """For messages to people."""
+    """Formats a WAL position as segment and offset, for error messages."""
     return f"segment {position >> OFFSET_BITS}, offset {position & ((1 << OFFSET_BITS) - 1)}"
 
 
 # --- The segment's header -------------------------------------------------------------------------------------------
 
 SEGMENT_MAGIC = b"RAFTCWAL"
-_SEGMENT_HEADER: Final = struct.Struct("<8sIIQQQ20x")  # magic, version, size at birth, cluster, node, number
+_SEGMENT_HEADER: Final = struct.Struct("<8sIIQQQ20x")  # magic, version, initial size, cluster, node, number
 _CRC: Final = struct.Struct("<I")
 SEGMENT_HEADER_BYTES: Final = _SEGMENT_HEADER.size + _CRC.size
 assert SEGMENT_HEADER_BYTES == 64
@@ -73,7 +75,7 @@ def encode_segment_header(cluster: ClusterId, node: NodeId, number: int, size: i
 
 
 def owner_of_segment(header: bytes) -> tuple[ClusterId, NodeId] | None:
-    """None where the header is damaged."""
+    """Returns the cluster id and node id in a WAL segment's header, or None if the header is damaged."""
     fields = header[: _SEGMENT_HEADER.size]
     if not fields.startswith(SEGMENT_MAGIC) or header[len(fields) :] != _CRC.pack(crc32c(fields)):
         return None
@@ -87,16 +89,16 @@ def size_at_creation(header: bytes) -> int:
 
 
 def claimed_number(header: bytes) -> int:
-    """Of the segment that begins so, if it is one."""
+    """Returns the segment number in a WAL segment's header without verifying it, or 0 if the header is too short."""
     return int(_SEGMENT_HEADER.unpack_from(header)[5]) if len(header) == SEGMENT_HEADER_BYTES else 0
 
 
 def is_segment_header_valid(data: bytes, *, path: str, cluster: ClusterId, node: NodeId, number: int) -> bool:
-    """False where the header is damaged.
+    """Returns whether `data` is the intact header of the WAL segment `number`.
 
     Raises:
         UnsupportedVersion: a newer release wrote it.
-        IdentityMismatch: it belongs to another node or cluster. (0 = the node had no cluster yet.)
+        IdentityMismatch: it belongs to another node or cluster. A cluster id of 0 matches every cluster.
     """
     if len(data) < SEGMENT_HEADER_BYTES:
         return False
@@ -119,10 +121,10 @@ _BATCH_HEADER: Final = struct.Struct("<IIIIQQII")
 BATCH_HEADER_BYTES: Final = _BATCH_HEADER.size
 assert BATCH_HEADER_BYTES == 40
 _HEADER_FIELDS: Final = 8
-"""Where the fields begin that the header crc covers: behind the crc and the magic."""
+"""The offset in a batch of the first field that the header CRC covers, after the batch CRC and the magic."""
 _HEADER_CRC_OFFSET: Final = BATCH_HEADER_BYTES - _CRC.size
 BATCH_ALIGNMENT = 8
-"""Batches begin at multiples of it, which makes the search for batches behind a damaged one cheap and unambiguous."""
+"""Batches start at multiples of this many bytes, which makes the search for batches behind a damaged one cheap."""
 
 SECTOR_BYTES: Final = 512
 """The smallest unit that a disk writes completely or not at all."""
@@ -130,38 +132,43 @@ SECTOR_BYTES: Final = 512
 _BLANK_SECTOR: Final = bytes(SECTOR_BYTES)
 _HEADER_SPACE: Final = bytes(BATCH_HEADER_BYTES)
 _END: Final = 0xA5
-"""The byte that pads a batch. It is no kind of record, and differs by four bits from an unwritten byte (0x00 or 0xff)."""
+"""The padding byte of a batch. It is no record type, and differs in four bits from an unwritten byte (0x00 or 0xff)."""
 _PADDING: Final = tuple(bytes([_END]) * count for count in range(BATCH_ALIGNMENT + 1))
 _SEED: Final = struct.Struct("<QQ")
 _OFFSET: Final = struct.Struct("<Q")
 
 
 def segment_seed(node: NodeId, number: int) -> int:
-    """What every batch of the segment is checksummed on top of."""
+    """Returns the initial CRC value for the batches of a segment, which ties them to this node and segment number."""
     return crc32c(_SEED.pack(node, number))
 
 
 @dataclass(slots=True, frozen=True)
 class WalBatchHeader:
-    """A batch that was read and whose checksum is right."""
+    """The header of a WAL batch that was read with a valid checksum, and its location in the segment."""
 
     offset: int
     end: int
-    """Where the next batch begins."""
+    """The offset at which the batch ends and the next one starts."""
     crc: int
     previous_crc: int
     sequence: int
     synced_upto: WalPosition
-    """Everything before this position was proven to be on the disk when this batch was written."""
+    """The WAL position up to which everything was synced when this batch was written."""
 
 
 def claimed_size(header: bytes) -> int:
-    """The bytes of the batch that begins so, if it is one."""
+    """Returns the total size in bytes that a batch's `header` states, without verifying it. A short header gives the
+    header size.
+    """
     return BATCH_HEADER_BYTES + (int(_BATCH_HEADER.unpack(header)[2]) if len(header) == BATCH_HEADER_BYTES else 0)
 
 
 def read_batch(content: bytes, offset: int, seed: int, base: int = 0) -> WalBatchHeader | None:
-    """The batch at `offset` of a segment's content from `base` on, or None where there is no valid one."""
+    """Returns the header of the valid WAL batch at `offset` of `content`, or None if there is none.
+
+    `content` is the segment's data from the file offset `base` on, and `seed` is the segment's checksum seed.
+    """
     if offset + BATCH_HEADER_BYTES > len(content):
         return None
     crc, magic, length, previous_crc, sequence, synced_upto, _, _ = _BATCH_HEADER.unpack_from(content, offset)
@@ -206,7 +213,7 @@ def _header_crc(batch: bytes | bytearray) -> int:
 
 
 def _blank_sectors(batch: bytes | bytearray, offset: int) -> int:
-    """The number of whole sectors of zeros in the payload of a batch that begins at `offset` of its file."""
+    """Returns the number of whole sectors of zeros in the payload of a batch that starts at `offset` of its file."""
     first = BATCH_HEADER_BYTES + -(offset + BATCH_HEADER_BYTES) % SECTOR_BYTES
     if all(batch[first::SECTOR_BYTES]):
         return 0
@@ -233,16 +240,17 @@ _LOG_STATE: Final = struct.Struct(
 _REPLICA: Final = struct.Struct("<Q")
 
 ENTRY_BYTES: Final = _ENTRY.size
-"""What an entry costs in the log beside its data."""
+"""The bytes that each entry takes in the WAL beyond its data."""
 END_BYTES: Final = _LOG_END.size
-"""What a log costs in an `LogEndsRecord` record."""
+"""The bytes that each replica takes in a `LogEndsRecord`."""
 
 
 @dataclass(slots=True)
 class EntriesRecord:
-    """Entries appended to a replica's log; where they overlap it, the log is first cut at `first_index`.
+    """A WAL record that appends entries to a replica's log. Existing entries from `first_index` on are truncated first.
 
-    With `moved`, the same entries as the log has, written again so that an old segment can go: nothing is cut.
+    If `moved` is set, the record is instead a copy of existing entries, written so that an old segment can be deleted.
+    It truncates nothing.
     """
 
     replica: ReplicaId
@@ -252,18 +260,18 @@ class EntriesRecord:
     kinds: list[int]
     lengths: list[int]
     crcs: list[int]
-    """crc32c of each entry's data."""
+    """The CRC32C of each entry's data."""
     offset: int
-    """Of the first entry's data, in the segment's file; the others follow without gaps."""
+    """The offset of the first entry's data in the segment file. The other entries follow without gaps."""
     previous_term: Term
     """The term of the entry before the first."""
     remnant: bool = False
-    """Moved entries that are not in the log: they lie behind a gap."""
+    """Whether these moved entries are not part of the log, because they lie behind a gap that damage has left."""
 
 
 @dataclass(slots=True)
 class SnapshotRecord:
-    """The replica's log restarts after `meta`; all entries are dropped."""
+    """A WAL record which says that a replica's log drops all entries and restarts after the snapshot `meta`."""
 
     replica: ReplicaId
     meta: SnapshotMeta
@@ -271,7 +279,7 @@ class SnapshotRecord:
 
 @dataclass(slots=True)
 class CompactRecord:
-    """Entries up to and including `index` are dropped."""
+    """A WAL record that drops a replica's entries up to and including `index`."""
 
     replica: ReplicaId
     index: Index
@@ -280,7 +288,7 @@ class CompactRecord:
 
 @dataclass(slots=True)
 class CreateRecord:
-    """A new replica, with an empty log."""
+    """A WAL record that creates the empty log of a new replica."""
 
     replica: ReplicaId
     shard: ShardId
@@ -288,14 +296,16 @@ class CreateRecord:
 
 @dataclass(slots=True)
 class RemoveRecord:
-    """The tombstone of a replica: its log is gone, its id will never be used again."""
+    """A WAL record that removes a replica's log. It is also a tombstone: the replica's id is never used again."""
 
     replica: ReplicaId
 
 
 @dataclass(slots=True, frozen=True)
 class LogState:
-    """A replica's log as an `OpeningRecord` states it: entries `(start_index, last_index]`, wherever they lie."""
+    """The description of one replica's log in a segment's opening record. The log has the entries `(start_index,
+    last_index]`.
+    """
 
     replica: ReplicaId
     shard: ShardId
@@ -303,34 +313,44 @@ class LogState:
     start_term: Term
     last_index: Index
     snapshot: SnapshotMeta | None
-    """The last `SnapshotRecord` record's; where the log began, not the newest checkpoint."""
+    """The last installed snapshot, after which the log restarted, or None. It is not necessarily the newest
+    checkpoint.
+    """
 
 
 @dataclass(slots=True)
 class OpeningRecord:
-    """The first record of a segment."""
+    """The first record of each WAL segment. It links to the previous segment and describes all logs, so recovery can
+    start here.
+    """
 
     previous_end: WalPosition
-    """Where the log went on from: what its predecessor holds beyond was cut, and is dead. 0: the first segment ever."""
+    """The WAL position that this segment continues from, or 0 in the first segment ever. Later bytes of the previous
+    segment are invalid.
+    """
     first_segment: int
-    """No record in an older segment is needed any more."""
+    """The number of the oldest segment that is still needed."""
     logs: list[LogState]
     removed: list[ReplicaId]
 
 
 @dataclass(slots=True)
 class ReleaseRecord:
-    """Older segments than `first_segment` may be deleted from here on, once this record is proven to be on the disk."""
+    """A WAL record which says that segments below `first_segment` may be deleted, once this record is known to be
+    synced.
+    """
 
     first_segment: int
 
 
 @dataclass(slots=True)
 class LogEndsRecord:
-    """All replicas of the node, and where each log ended *before* this batch."""
+    """A WAL record with the last term and index of every replica's log, as they were *before* this record's batch."""
 
     encoded: bytes
-    """A start holds all records in memory, and only salvage reads these."""
+    """The replicas and their log ends, still encoded. Recovery holds all records in memory, and only salvage needs
+    these.
+    """
 
     def decoded(self) -> dict[ReplicaId, LogEnd]:
         return {each[0]: (each[1], each[2]) for each in _LOG_END.iter_unpack(self.encoded)}
@@ -349,19 +369,19 @@ WalRecord = (
 
 
 def encode_end(replica: ReplicaId, end: LogEnd) -> bytes:
-    """One log's part of an `LogEndsRecord` record."""
+    """Encodes one replica's last term and index for a `LogEndsRecord`."""
     return _LOG_END.pack(replica, end[0], end[1])
 
 
 class WalBatchBuilder:
-    """Collects the records of one batch as pieces of bytes; entries' data is not copied until `frame`."""
+    """Builds one WAL batch from records. The entries' data is not copied until `frame` joins the pieces."""
 
     __slots__ = ("_pieces", "size")
 
     def __init__(self) -> None:
         self._pieces: list[bytes] = [_HEADER_SPACE]
         self.size = BATCH_HEADER_BYTES
-        """Bytes of the whole batch so far, without padding."""
+        """The bytes of the batch so far, including its header but no padding."""
 
     def entries(
         self,
@@ -372,7 +392,11 @@ class WalBatchBuilder:
         moved: bool = False,
         remnant: bool = False,
     ) -> int:
-        """Returns where the first entry's data will lie, relative to the batch."""
+        """Adds a record with a replica's `entries`, and returns the offset of the first entry's data within the batch.
+
+        `previous_term` is the term of the entry before them. `moved` marks a copy of existing entries, and `remnant` a
+        copy of entries behind a gap.
+        """
         data_bytes = data_bytes_of(entries)
         kind = _REMNANT if remnant else _MOVED if moved else _ENTRIES
         self._add(_ENTRIES_HEADER.pack(kind, replica, entries[0].index, len(entries), data_bytes, previous_term))
@@ -400,7 +424,7 @@ class WalBatchBuilder:
         self._add(_RELEASE_RECORD.pack(_RELEASE, first_segment))
 
     def ends(self, encoded: Collection[bytes]) -> None:
-        """`encoded`: by `encode_end`."""
+        """Adds a record with the last term and index of every log. Each item of `encoded` comes from `encode_end`."""
         self._add(_ENDS_HEADER.pack(_ENDS, len(encoded)) + b"".join(encoded))
 
     def opening(self, opening: OpeningRecord) -> None:
@@ -427,7 +451,10 @@ class WalBatchBuilder:
     def frame(
         self, *, seed: int, offset: int, previous_crc: int, sequence: int, synced_upto: WalPosition
     ) -> tuple[bytearray, int]:
-        """The batch's bytes for this place in the log, joined once, and its crc."""
+        """Returns the finished batch as bytes, with header and padding, and its CRC.
+
+        The checksum covers the segment's `seed` and `offset`, so the bytes are valid only at that position.
+        """
         length = self.padded_size()
         self._pieces.append(_PADDING[length - self.size])
         framed = bytearray().join(self._pieces)
@@ -443,7 +470,11 @@ class WalBatchBuilder:
 
 
 def decode_records(content: bytes, batch: WalBatchHeader, path: str) -> list[WalRecord]:
-    """The records of a batch whose checksum is right. Raises `Corruption` where they make no sense all the same."""
+    """Decodes the records of a `batch` whose checksum is valid. `content` is its segment's data, and `path` is used in
+    errors.
+
+    Raises: `Corruption` if a record is malformed nevertheless.
+    """
     records: list[WalRecord] = []
     at = batch.offset + BATCH_HEADER_BYTES
     try:

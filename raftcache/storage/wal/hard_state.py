@@ -1,22 +1,23 @@
-"""Term and vote of every replica of the node: one pair of checksummed files, both durable before a vote leaves.
+"""The hard state (term and vote) of every replica of a node, in two checksummed files that are both synced before a
+vote is sent.
 
-Why a pair, and why both are synced each time: a replica that forgets a vote may vote twice in one term and elect two
-leaders (Raft §5.2). Alternating between two files would not do: damage to the newest would fall back to the older
-vote. So the first copy is written and synced, then the second, and only then does `save` return:
+A replica that forgets a vote may vote twice in one term and elect two leaders (Raft §5.2). Alternating between two
+files would be unsafe, because damage to the newer one would fall back to an older vote. So `save` writes and syncs the
+first copy, then the second, and only then returns:
 
     damage or a torn write hits ...        what is left
-    copy A while it is being written       copy B, whole: the state before; the new one has not been promised to anybody
-    copy B while it is being written       copy A, whole: the new state
-    either copy later                      the other one, equal
+    copy A while it is being written       copy B with the old state; no peer has heard of the new one
+    copy B while it is being written       copy A with the new state
+    either copy later                      the other, equal copy
 
-Either copy bad: the other is used and the bad one rewritten. Both bad: the node must not start, because it may have
-voted for what it no longer knows; it comes back as a new member.
+If one copy is bad, it is rewritten from the other. If both are bad, the node may have forgotten a vote, and can only
+come back as a new member.
 
-The files also carry the log's watermark (see `wal.py`) at the time they were written: a second place, in another file,
-that says how far the log is proven to be on the disk. They carry the `LogSummary`, too.
+The files also hold the WAL's watermark, which is how far the WAL is known to be synced, and a `LogSummary`. Both
+survive damage to the WAL's own files.
 
-Caveat: a copy of the directory from an earlier day (a restored disk image) is whole, consistent and wrong. Nothing in
-it can tell; other nodes can (`boot_ids.py`).
+Caveat: an old copy of the whole directory, such as a restored disk image, is consistent but wrong. Only other nodes can
+detect it (`boot_ids.py`).
 """
 
 import errno
@@ -46,7 +47,9 @@ _CRC = struct.Struct("<I")
 COPIES = ("hard_state.a", "hard_state.b")
 
 RESERVE_BYTES = 64 << 10
-"""Room for some 890 replicas, allocated at birth: term and vote can be written on a full disk."""
+"""The size that a hard-state file is allocated with, enough for about 890 replicas. Terms and votes can thus be saved
+on a full disk.
+"""
 
 
 def hard_state_paths(directory: str) -> tuple[str, str]:
@@ -55,34 +58,44 @@ def hard_state_paths(directory: str) -> tuple[str, str]:
 
 @dataclass(slots=True)
 class LogSummary:
-    """The logs as of the watermark. It lies apart from them, so that damage cannot take entries together with their names."""
+    """The shard and last entry of each replica's log, as of the WAL's last known synced position.
+
+    It is stored in the hard-state files. So if damage to the WAL takes entries, recovery still knows that they existed.
+    """
 
     shards: dict[ReplicaId, ShardId] = field(default_factory=dict)
     ends: dict[ReplicaId, LogEnd] = field(default_factory=dict)
     floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
-    """Of the logs that have lost entries."""
+    """For each log that has lost entries to damage, the last entry that it may have had."""
     closed: bool = False
-    """Nothing beyond the watermark was promised to anybody."""
+    """Whether the WAL was not being written when this was saved, so that nothing beyond the synced position was
+    acknowledged.
+    """
 
 
 @dataclass(slots=True)
 class HardStateTable:
-    """What both files hold."""
+    """The content of a hard-state file: every replica's term and vote, the WAL's synced position, and a summary of the
+    logs.
+    """
 
     sequence: int
-    """+1 at each save; the copy with the higher one is newer."""
+    """The number of saves so far. Of two copies, the one with the higher number is newer."""
     watermark: WalPosition
     states: dict[ReplicaId, HardState]
     summary: LogSummary | None = None
-    """None only where nothing was read from the files: in a new table, or if both copies are damaged."""
+    """The summary of the logs. It is None only if nothing was read from the files: in a new table, or if both copies
+    are damaged.
+    """
 
 
 class HardStateFiles:
-    """The pair, open. Not for use by two threads at once.
+    """The two open files that hold identical copies of the term and vote of all replicas of a node. It is not
+    thread-safe.
 
     Attributes:
-        watermark: the log's, as of the last save.
-        repaired: paths of copies that were bad at `open` and have been rewritten; for the log and the metrics.
+        watermark: the WAL position that was known to be synced at the last save.
+        repaired: the paths of the copies that `open` found damaged and rewrote.
     """
 
     def __init__(
@@ -104,9 +117,9 @@ class HardStateFiles:
         self._incarnation = incarnation
         self._fatal = fatal
         self.sequence = table.sequence
-        """Of the newest save that is durable. It only grows."""
+        """The number of the newest durable save. It only rises."""
         self.saved = table
-        """What both files hold."""
+        """The content of both files, as of the last save."""
         self._disk = disk
         self._states = dict(table.states)
         self._changed = False
@@ -123,16 +136,16 @@ class HardStateFiles:
         incarnation: int,
         fatal: Callable[[str], NoReturn],
     ) -> "HardStateFiles":
-        """Read the pair, repair a bad copy, and be ready to save. The pair must exist (see `create`).
+        """Opens the existing hard-state files in `directory`, and rewrites a damaged copy from the intact one.
 
         Raises:
-            Corruption: both copies are unusable; says how to go on.
-            IdentityMismatch, UnsupportedVersion: the files are another node's, or a newer release's.
+            Corruption: both copies are unusable. The message says what to do.
+            IdentityMismatch, UnsupportedVersion: the files are from another node, or from a newer release.
         """
         newest, damaged = read_pair(disk, directory, cluster=cluster, node=node)
         paths = hard_state_paths(directory)
         for path in damaged:
-            # Whole before it gets its name: `_write` in place needs a file that exists and has its space.
+            # Replace the file atomically. `save` writes in place, and needs a file that exists and has its space.
             copy = paths.index(path)
             try:
                 _create_copy(disk, path, _encode(newest, copy, cluster=cluster, node=node, incarnation=incarnation))
@@ -152,7 +165,7 @@ class HardStateFiles:
 
     @staticmethod
     def create(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId, incarnation: int) -> None:
-        """The first pair of a new log, durable. Raises OSError."""
+        """Durably creates the two empty hard-state files of a new WAL. Raises: `OSError`."""
         empty = HardStateTable(sequence=1, watermark=NO_POSITION, states={})
         for copy, path in enumerate(hard_state_paths(directory)):
             _create_copy(disk, path, _encode(empty, copy, cluster=cluster, node=node, incarnation=incarnation))
@@ -164,7 +177,10 @@ class HardStateFiles:
         return sorted(self._states)
 
     def set(self, replica: ReplicaId, state: HardState) -> None:
-        """To be saved with the next `save`. Raft §5.1: terms never go back; §5.2: one vote a term."""
+        """Sets a replica's term and vote in memory. The next `save` makes them durable.
+
+        It asserts that terms never decrease (Raft §5.1), and that there is one vote per term (§5.2).
+        """
         old = self.get(replica)
         assert state.term >= old.term, f"replica {replica}: term {state.term} after {old.term}"
         assert state.term > old.term or old.vote in (0, state.vote), (
@@ -175,12 +191,12 @@ class HardStateFiles:
             self._changed = True
 
     def drop(self, replica: ReplicaId) -> None:
-        """The replica is removed for good."""
+        """Forgets the term and vote of a replica that was removed for good. The next `save` makes that durable."""
         if self._states.pop(replica, None) is not None:
             self._changed = True
 
     def touch(self) -> None:
-        """The ledger has changed, and the next sync must save it."""
+        """Marks the files as changed, so that the WAL's next sync saves them with a new summary of the logs."""
         self._changed = True
 
     @property
@@ -188,7 +204,7 @@ class HardStateFiles:
         return self._changed
 
     def reserve(self, replicas: int) -> None:
-        """Make sure that this many replicas fit into the files, whatever the disk holds later.
+        """Allocates enough space in both files for this many replicas, so that later saves succeed on a full disk.
 
         Raises: `StorageFull`, with nothing changed.
         """
@@ -204,7 +220,9 @@ class HardStateFiles:
                 raise StorageFull(f"{path}: no space for the hard state of {replicas} replicas") from error
 
     def save(self, watermark: WalPosition, summary: LogSummary | None = None) -> None:
-        """Write and sync both copies, one after the other. Any error is fatal."""
+        """Writes and syncs both copies in turn, with the WAL's synced position `watermark`. Any I/O error ends the
+        process.
+        """
         table = HardStateTable(self.sequence + 1, watermark, dict(self._states), summary)
         for copy, (path, file) in enumerate(zip(self._paths, self._files, strict=True)):
             data = _encode(table, copy, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
@@ -219,7 +237,9 @@ class HardStateFiles:
         self._changed = False
 
     def repair(self) -> list[str]:
-        """Read both copies by their names, and replace those that are not as last saved. Returns their paths."""
+        """Rereads both copies from disk, rewrites any that differs from the last save, and returns the rewritten
+        paths.
+        """
         repaired = []
         for copy, path in enumerate(self._paths):
             data = _encode(self.saved, copy, cluster=self.cluster, node=self._node, incarnation=self._incarnation)
@@ -242,7 +262,10 @@ class HardStateFiles:
 
 
 def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -> tuple[HardStateTable, list[str]]:
-    """The newer copy, and the paths of bad ones. Only reads. Raises: see `HardStateFiles.open`."""
+    """Reads both hard-state files without changing them, and returns the newer content and the paths of bad copies.
+
+    Raises: `Corruption` if both copies are unusable; `IdentityMismatch`; `UnsupportedVersion`.
+    """
     tables: list[HardStateTable] = []
     damaged: list[str] = []
     paths = hard_state_paths(directory)
@@ -322,7 +345,7 @@ def _encode(table: HardStateTable, copy: int, *, cluster: ClusterId, node: NodeI
 
 
 def _load(disk: Disk, path: str, copy: int, *, cluster: ClusterId, node: NodeId) -> HardStateTable | None:
-    """None: missing or damaged."""
+    """Reads and decodes one hard-state file, or returns None if it is missing or damaged. `copy` is 0 or 1."""
     try:
         data = read_file(disk, path)
     except (FileNotFoundError, Corruption):

@@ -1,4 +1,4 @@
-"""What a log directory holds, damaged or not, for tools that must not change it."""
+"""Reads a write-ahead log, damaged or not, for offline tools that must not change it."""
 
 from collections.abc import Iterator
 
@@ -16,11 +16,13 @@ from raftcache.storage.wal.salvage import recover_or_salvage
 from raftcache.storage.wal.segment import WalDamage, open_segment, segment_numbers
 
 PAGE_BYTES = 4 << 20
-"""Entries in memory at once."""
+"""The most bytes of entries that are read into memory at once."""
 
 
 class WalInspection:
-    """The logs as a node would find them at its start; see `RecoveredWal`. Files stay open until `close`."""
+    """A read-only view of a WAL, with the logs and the damage that a node would find at startup. Its files stay open
+    until `close`.
+    """
 
     def __init__(
         self, scanned: dict[int, ScannedSegment], recovered: RecoveredWal, table: HardStateTable | None
@@ -31,15 +33,17 @@ class WalInspection:
         self.removed = recovered.removed
         self.damage = recovered.damage
         self.hard_states = None if table is None else table.states
-        """None: both copies are unusable."""
+        """The term and vote of each replica, or None if both hard-state files are unusable."""
         self._scanned = scanned
 
     def entries_after(self, replica: ReplicaId, index: Index, term: Term) -> Iterator[LogEntry]:
-        """See the function of this name."""
+        """Yields the replica's intact entries that follow the entry with this `index` and `term`, including those
+        salvaged behind a gap.
+        """
         return entries_after([self.logs[replica], *self.remnants.get(replica, [])], index, term)
 
     def batches(self) -> Iterator[tuple[str, WalBatchHeader, list[WalRecord]]]:
-        """Every batch whose checksum is right, in order, with the path of its file."""
+        """Yields the file path, header and records of every batch with a valid checksum, in order."""
         for found in self._scanned.values():
             for batch, records in found.batches.values():
                 yield found.segment.path, batch, records
@@ -50,7 +54,10 @@ class WalInspection:
 
 
 def entries_after(pieces: list[ReplicaLog], index: Index, term: Term) -> Iterator[LogEntry]:
-    """The most up-to-date path of sound entries that continues the given one. The pieces may be of any replicas of one group."""
+    """Yields the most up-to-date chain of intact entries that follows the entry with this `index` and `term`.
+
+    `pieces` are logs and log remnants, and may come from different replicas of one Raft group.
+    """
     offers: dict[ReplicaId, list[TermSpan]] = {NO_REPLICA: spans_in(pieces)}
     while (fetch := next_fetch((term, index), [], offers, None)) is not None:
         entries = read_span(pieces, fetch.span, PAGE_BYTES)
@@ -61,9 +68,10 @@ def entries_after(pieces: list[ReplicaLog], index: Index, term: Term) -> Iterato
 
 
 def inspect_wal(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -> WalInspection:
-    """Reads the log in `directory`; writes and syncs nothing.
+    """Reads the WAL in `directory` without writing or syncing anything, and returns its logs and its damage.
 
-    Raises: `IdentityMismatch`, `UnsupportedVersion`, OSError; `Corruption` only where sound batches make no sense.
+    Raises: `IdentityMismatch`, `UnsupportedVersion`, `OSError`; `Corruption` only if valid batches contradict each
+    other.
     """
     table: HardStateTable | None = None
     try:

@@ -1,30 +1,27 @@
-"""From segment files to logs: what of the write-ahead log is true after a crash, and what must not be touched.
+"""Recovery of the write-ahead log: it replays the segment files into the replicas' logs at startup.
 
-The log is one sequence of batches over all segments. Recovery reads it forward to the first place where no valid next
-batch stands (the *break*) and then decides what the break is. The **watermark** is the highest position of which any
-valid batch (before or behind the break) or the hard-state files say "synced up to here".
+The WAL is one sequence of batches across all segments. Recovery reads forward to the *break*, the first position
+without a valid next batch, and then classifies it. The *watermark* is the highest position that any valid batch, before
+or behind the break, or the hard-state files report as synced.
 
-    break before the watermark          damage to what was synced: `Corruption`, and `salvage` takes over
-    at a completely written batch       damage to what may have been synced (`is_damaged_batch`): the same
-    any other break                     a torn tail: nobody was ever promised those bytes; the log ends at the break
+    break before the watermark          damage to synced data: `Corruption`, and `salvage.py` takes over
+    at a completely written batch       damage to data that may have been synced (`is_damaged_batch`): the same
+    any other break                     a torn tail, which was never acknowledged: the WAL ends at the break
 
-"A bad batch with a valid one behind it is damage" would be wrong: pages of un-synced batches reach the disk in any
-order. And a valid batch that was never synced may stay: it may become durable late, like a delayed write.
+A bad batch with a valid one behind it need not be damage, because the pages of unsynced batches reach the disk in any
+order. A valid batch that was never synced may stay, like a delayed write.
 
-**The cut is recorded.** After recovery the log goes on in a *fresh* segment, whose `OpeningRecord` says where the log went on
-from; what the old segment holds beyond is dead for every later recovery, however valid it looks.
+**The cut is recorded.** After recovery the WAL continues in a fresh segment, whose `OpeningRecord` names the position
+that it continues from. The rest of the old segment is invalid for every later recovery, however valid it looks.
 
-How the segments hang together: each `OpeningRecord` names the position it continues from. The forward scan therefore hops to
-the segment that claims the place where it stands. Where to begin: at the `first_segment` that the newest `OpeningRecord` or
-`ReleaseRecord` states that is proven synced, since segments are deleted only after the record that renounces them is.
+The replay follows these links from segment to segment. It starts at the `first_segment` of the newest `OpeningRecord`
+or `ReleaseRecord` that is known to be synced, because segments are deleted only after such a record.
 
-Before anything is read: `fdatasync` (so that what is read is on the disk: a crash of the process alone leaves dirty
-pages; `Wal.open` has done the same for the names, by fsync of the directory), then `drop_cache` (so that pages which a
-failed fsync left clean are not believed).
+Each segment is synced before it is read, because a process crash leaves dirty pages. `Wal.open` has synced the
+directory likewise. The page cache is then dropped, so that pages which a failed fsync marked clean are not believed.
 
-Caveat: the batches of the last sync have no successor to vouch for them. If the disk turns a sector of them back into
-zeros and no hard state was written since, they look exactly like a torn tail. `Wal.mark_synced` vouches for them once a
-second.
+Caveat: no later batch confirms the batches of the last sync. If the disk zeroes one of their sectors before the hard
+state is saved, they look like a torn tail. `Wal.mark_synced` confirms them once a second.
 """
 
 import errno
@@ -75,10 +72,10 @@ from raftcache.storage.wal.segment import (
 )
 
 _MAGIC_OFFSET = 4
-"""Of the magic within a batch."""
+"""The offset of the magic number within a batch."""
 
 PAGE_BYTES = 4096
-"""What the kernel reads, or fails to read, at once."""
+"""The unit in which the kernel reads a file, or fails to read it."""
 
 ADVICE = (
     "This node refuses to start rather than forget what it acknowledged. If the disk is sound and an intact copy of the "
@@ -89,18 +86,20 @@ ADVICE = (
 
 @dataclass(slots=True)
 class ScannedSegment:
-    """One segment file, read once."""
+    """Everything that one read of a WAL segment file has found: its valid batches, and any signs of damage."""
 
     segment: Segment
     header_valid: bool
     batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]]
-    """By offset; every batch whose checksum is right, also those behind a bad one."""
+    """The header and records of every batch with a valid checksum, by offset. It includes batches behind an invalid
+    one.
+    """
     damaged: set[int]
     """The offsets at which a valid batch is followed by one that was written completely and is invalid now."""
     blank: bool
-    """Nothing but zeros after the header: allocated ahead, never used."""
+    """Whether the file has only zeros after its header, so it was preallocated and never used."""
     whole: bool
-    """The file is as long as at its birth, and all of it can be read."""
+    """Whether the file still has at least its initial size, and all of it is readable."""
     strays: list[EntriesRecord]
     """The entries of another segment, if this file is that segment under a wrong name."""
 
@@ -114,37 +113,39 @@ class ScannedSegment:
 
 @dataclass(slots=True)
 class RecoveredWal:
-    """The log as it is, and what `Wal` needs to go on with it."""
+    """The result of WAL recovery: the replicas' logs, the segments, and the position at which writing continues."""
 
     logs: dict[ReplicaId, ReplicaLog] = field(default_factory=dict)
     removed: set[ReplicaId] = field(default_factory=set)
     segments: dict[int, Segment] = field(default_factory=dict)
-    """Those that the log runs through, oldest first."""
+    """The segments that the WAL consists of, by number and oldest first."""
     dead: list[Segment] = field(default_factory=list)
-    """Behind the cut, or older than any record that is needed."""
+    """The segments to delete: those behind the recovered end, and those older than any needed record."""
     spare: Segment | None = None
-    """Allocated ahead by an earlier life, and blank."""
+    """An unused segment that the previous run preallocated, or None."""
     end: WalPosition = NO_POSITION
-    """Where the log ends. 0: there is no log yet."""
+    """The position at which the WAL ends, or 0 if it is new."""
     last_crc: int = 0
     sequence: int = 0
     number_max: int = 0
-    """The highest segment number in use, dead ones included."""
+    """The highest number of any segment, including dead ones."""
     salvaged: bool = False
-    """The segments could not simply be replayed. Only then is there any of the following."""
+    """Whether a plain replay was impossible because of damage. Only then are `damage`, `floors` and `remnants`
+    filled.
+    """
     damage: list[WalDamage] = field(default_factory=list)
     suspects: set[int] = field(default_factory=set)
-    """The segments that may hold more than could be read."""
+    """The numbers of the segments that may hold entries which could not be read."""
     floors: dict[ReplicaId, LogEnd] = field(default_factory=dict)
-    """How far the logs that have lost entries may have reached."""
+    """For each log that has lost entries, the term and index up to which it may have reached."""
     remnants: dict[ReplicaId, list[ReplicaLog]] = field(default_factory=dict)
-    """Their sound entries behind the gaps."""
+    """For each log that has lost entries, the runs of intact entries behind its gaps."""
     tail_lost: bool = False
-    """The log may have gone on beyond `end`."""
+    """Whether damage may have destroyed batches beyond `end`."""
 
 
 def durable_segments(disk: Disk, directory: str, *, node: NodeId, fatal: Callable[[str], NoReturn]) -> list[Segment]:
-    """All segments, open and synced. Deletes leftovers of creation."""
+    """Opens and syncs all WAL segments in `directory`, and returns them. It also deletes half-created segment files."""
     for path in unfinished_segments(disk, directory):
         disk.unlink(path)
     segments = [open_segment(disk, directory, number, node=node) for number in segment_numbers(disk, directory)]
@@ -159,10 +160,11 @@ def durable_segments(disk: Disk, directory: str, *, node: NodeId, fatal: Callabl
 def recover(
     scanned: dict[int, ScannedSegment], directory: str, *, watermark: WalPosition, cache: EntryCache
 ) -> RecoveredWal:
-    """Replay all segments. `watermark` is what the hard-state files know.
+    """Replays the `scanned` segments into the replicas' logs. `watermark` is the synced position in the hard-state
+    files.
 
-    Raises:
-        Corruption: what was proven synced is damaged or missing; names file and offset, what is lost, what to do.
+    Raises: `Corruption` if synced data is damaged or missing. The message names the file and offset, and says what to
+    do.
     """
     watermark = proven_watermark(scanned, watermark)
     recovered = RecoveredWal(number_max=max(scanned, default=0))
@@ -183,10 +185,9 @@ def recover(
 
 
 def scan(segment: Segment, *, cluster: ClusterId, node: NodeId) -> ScannedSegment:
-    """Read one segment from the disk. Pages that the disk cannot read count as damaged.
+    """Reads one WAL segment from disk, and returns its valid batches. Unreadable pages count as damaged.
 
-    Raises:
-        IdentityMismatch, UnsupportedVersion: it is another node's, or a newer release's.
+    Raises: `IdentityMismatch` if it is from another node, `UnsupportedVersion` if it is from a newer release.
     """
     path, number, readable = segment.path, segment.number, True
     try:
@@ -210,6 +211,7 @@ def scan(segment: Segment, *, cluster: ClusterId, node: NodeId) -> ScannedSegmen
 
 
 def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[WalBatchHeader, list[WalRecord]]]:
+    """Returns every valid batch in a segment's `content` by offset, including those behind an invalid one."""
     batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]] = {}
     offset = SEGMENT_HEADER_BYTES
     while offset < len(content):
@@ -236,12 +238,17 @@ def _read_page(segment: Segment, offset: int) -> bytes:
 
 
 def proven_watermark(scanned: dict[int, ScannedSegment], watermark: WalPosition) -> WalPosition:
-    """The highest of this watermark and those in the batches."""
+    """Returns the highest WAL position that is known to be synced, according to `watermark` and to every scanned
+    batch.
+    """
     return max([watermark, *[batch.synced_upto for found in scanned.values() for batch, _ in found.batches.values()]])
 
 
 def first_segment(scanned: dict[int, ScannedSegment], watermark: WalPosition) -> int:
-    """Where the log begins: what the newest proven statement says, or else at the oldest file."""
+    """Returns the number of the segment at which replay starts.
+
+    That is the oldest segment which the newest synced record still needs, or else the oldest file.
+    """
     proven = [
         record.first_segment
         for number, found in scanned.items()
@@ -256,7 +263,9 @@ def first_segment(scanned: dict[int, ScannedSegment], watermark: WalPosition) ->
 
 
 def ends_at_damaged_batch(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
-    """Whether the valid batches stop at `end` because the next batch was damaged after it had been written completely."""
+    """Returns whether the batch at the WAL position `end` was written completely and damaged later, rather than torn by
+    a crash.
+    """
     number, offset = split_position(end)
     return number in scanned and offset in scanned[number].damaged
 
@@ -268,7 +277,10 @@ def _require_torn_tail(
     directory: str,
     recovered: RecoveredWal,
 ) -> None:
-    """The decision of this file: is the break a torn tail, or damage?"""
+    """Raises `Corruption` unless the replay stopped at the true end of the WAL or at an unfinished write.
+
+    `stop` is where the valid batches end, and `watermark` is the position that is known to be synced.
+    """
     if stop < watermark:
         if not scanned:
             raise Corruption(
@@ -311,7 +323,9 @@ def _require_torn_tail(
 
 
 class _Replay:
-    """Applies the records in order. Any contradiction between valid records is `Corruption`, too."""
+    """Rebuilds the replicas' logs by applying the WAL's records in order. Records that contradict each other raise
+    `Corruption`.
+    """
 
     def __init__(self, recovered: RecoveredWal, directory: str, cache: EntryCache) -> None:
         self._recovered = recovered
@@ -320,7 +334,9 @@ class _Replay:
         self._path = ""
 
     def run(self, scanned: dict[int, ScannedSegment], first: int) -> WalPosition:
-        """Follow the log from the `OpeningRecord` of segment `first` to the break, and return where that is."""
+        """Applies all batches from the start of the segment `first` on, and returns the position at which no valid
+        batch follows.
+        """
         recovered = self._recovered
         claims: dict[WalPosition, int] = {}
         for number, found in scanned.items():
@@ -423,7 +439,9 @@ class _Replay:
         )
 
     def check_complete(self) -> None:
-        """Every entry that an opening announced was seen, moved, or dropped since."""
+        """Raises `Corruption` if a log still has entries that an opening record announced, but that no segment
+        contained.
+        """
         for log in self._recovered.logs.values():
             if log.oldest_segment() == UNKNOWN_SEGMENT:
                 raise Corruption(

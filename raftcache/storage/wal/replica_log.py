@@ -1,13 +1,15 @@
-"""One replica's entries in the node's shared log: where each lies, and the recent ones in memory.
+"""One replica's Raft log within the node's shared WAL: an in-memory index of its entries, and a cache of recent ones.
 
 Rules of this file:
-- this is an *index* of the write-ahead log, rebuilt by recovery; it writes nothing itself. Every change of it follows
-  the record that is already in the log (`Wal` and `recovery` are the only callers of the mutating methods);
-- what `entries` returns was either kept in memory since it was appended, or read back and held against its checksum;
-- indexes are consecutive: entry `i` stands at `i - start_index - 1` of each array. 21 bytes of index per entry.
+- The index writes nothing itself, and recovery rebuilds it. Each change follows a record that is already in the WAL.
+  Only `Wal` and recovery call the mutating methods.
+- An entry that `entries` returns was either cached since it was appended, or read back and checked against its
+  checksum.
+- Indexes are consecutive: entry `i` is at position `i - start_index - 1` of each array. The index takes 21 bytes per
+  entry.
 
-Invariants: `first_index() == start_index + 1`; the runs are ascending and cover exactly the entries; the cached entries
-are the last ones of the log, without gaps.
+Invariants: `first_index() == start_index + 1`; the runs ascend and cover exactly the entries; the cached entries are
+the last ones of the log, without gaps.
 """
 
 import contextlib
@@ -28,19 +30,24 @@ from raftcache.storage.wal.format import LogState
 from raftcache.storage.wal.segment import Segment, WalDamage
 
 UNKNOWN_SEGMENT = 0
-"""The segment of an entry that an `OpeningRecord` mentions and no record has shown yet. Only during recovery."""
+"""The segment number of an entry that recovery knows to exist, but has not found in any segment yet."""
 
 ENTRY_OVERHEAD_BYTES = 128
-"""An `LogEntry` object, its integers and the header of its bytes object, as counted against the cache's limit."""
+"""The memory of a cached `Entry` beyond its data, which counts towards the cache's limit."""
 
 READ_GAP_BYTES_MAX = 16 << 10
-"""Two entries no further apart than this are read by one call: 16 KiB are copied in the time of two system calls."""
+"""The largest gap between two entries that are still read with one call. Copying 16 KiB takes as long as two system
+calls.
+"""
 
 _KINDS = tuple(EntryKind)
 
 
 class ReplicaLog:
-    """Implements the Raft core's `LogReader`. Reading is safe while the log is being synced in a thread."""
+    """One replica's Raft log: an in-memory index of where its entries lie in the node's shared WAL.
+
+    It implements the Raft core's `LogReader`. Reading is safe while a thread syncs the WAL.
+    """
 
     __slots__ = (
         "_cache",
@@ -69,25 +76,29 @@ class ReplicaLog:
         self.replica = replica
         self.shard = shard
         self.start_index = Index(0)
-        """The entry before the first: compacted, covered by a snapshot, or 0. Its term is known."""
+        """The index just before the log's first entry: the last compacted entry, a snapshot's index, or 0. Its term is
+        `start_term`.
+        """
         self.start_term = Term(0)
         self.recorded_snapshot: SnapshotMeta | None = None
-        """The last snapshot that the log restarted after."""
+        """The last installed snapshot, after which the log restarted, or None."""
         self.committed = Index(0)
-        """An entry that is known to be committed, and all before it: the last one that was applied. Kept over a restart, roughly."""
+        """The index of the last applied entry, which is therefore committed. A slightly older value survives a
+        restart.
+        """
         self.data_bytes = 0
-        """Sum of the lengths of all entries' data."""
+        """The total payload bytes of the log's entries."""
         self.unreadable = Index(0)
-        """The first entry that a read has found damaged, while the log holds it; else 0."""
+        """The index of the first entry in the log that a read has found damaged, or 0."""
         self._newest_checkpoint: SnapshotMeta | None = None
         self._terms = array("Q")
         self._kinds = bytearray()
         self._lengths = array("I")
         self._offsets = array("I")
-        """Of the data, in the file of its segment."""
+        """The offset of each entry's data in its segment file."""
         self._crcs = array("I")
         self._runs: list[tuple[Index, int]] = []
-        """(index, segment): from this index on, up to the next run, entries lie in this segment."""
+        """The `(first index, segment number)` of each run of consecutive entries that lie in one segment, ascending."""
         self._cached: list[LogEntry] = []
         self._cache = cache
         self._find_segment = find_segment
@@ -95,43 +106,49 @@ class ReplicaLog:
     # --- What the Raft core reads -----------------------------------------------------------------------------------
 
     def first_index(self) -> Index:
-        """Of the first entry held; one past the start for an empty log."""
+        """Returns the index of the first entry in the log. For an empty log it is the index that the next entry will
+        get.
+        """
         return Index(self.start_index + 1)
 
     def last_index(self) -> Index:
-        """Of the last entry appended, durable or not."""
+        """Returns the index of the last appended entry, whether or not it is durable yet."""
         return Index(self.start_index + len(self._terms))
 
     def last_term(self) -> Term:
         return Term(self._terms[-1]) if self._terms else self.start_term
 
     def term(self, index: Index) -> Term | None:
-        """None: compacted away, or not there yet."""
+        """Returns the term of the entry at `index`, or None if it is compacted or beyond the end. The term at
+        `start_index` is known.
+        """
         place = index - self.start_index - 1
         if 0 <= place < len(self._terms):
             return Term(self._terms[place])
         return self.start_term if place == -1 else None
 
     def snapshot(self) -> SnapshotMeta | None:
-        """The newest checkpoint that can be sent to a follower, as `set_snapshot` was told."""
+        """Returns the newest checkpoint that can be sent to a follower, as set by `set_snapshot`, or None."""
         return self._newest_checkpoint
 
     def set_snapshot(self, meta: SnapshotMeta) -> None:
-        """A checkpoint has been verified and is durable. Writes nothing; compaction is asked for separately.
+        """Records the verified, durable checkpoint that can be sent to followers. It writes nothing, and does not
+        compact the log.
 
-        It may be older than the one before, where that was found damaged and the leader sent what it had.
+        The checkpoint may be older than the previous one, if that was damaged and the leader sent an older snapshot.
         """
         self._newest_checkpoint = meta
 
     def forget_snapshot(self) -> None:
-        """The replica's state is opened anew: whether the checkpoint is still good is about to be found out."""
+        """Forgets the checkpoint that can be sent to followers. It is called when the replica's state is reopened and
+        checked again.
+        """
         self._newest_checkpoint = None
 
     def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
-        """Entries `[lo, hi)`: the first in any case, then as many as keep the sum of their data within `bytes_max`.
+        """Returns the entries `[lo, hi)`, or as many of them as fit into `bytes_max` of data, but at least one.
 
-        Raises:
-            Corruption: what was read back is not what was written; with the file and the offset. See `unreadable`.
+        Raises: `Corruption`, with file and offset, if an entry on disk is damaged. `unreadable` then has its index.
         """
         if lo >= hi:
             return []
@@ -154,10 +171,12 @@ class ReplicaLog:
             found += self._cached[: end - cached_from]
         return found
 
-    # --- What the node asks beside -------------------------------------------------------------------------------------
+    # --- What the node reads ------------------------------------------------------------------------------------------
 
     def configurations(self, *, after: Index) -> list[tuple[Index, Configuration]]:
-        """The configurations in entries above `after`, in order: a restarted core needs them (thesis §4.1)."""
+        """Returns the index and content of each Raft configuration entry above `after`, in order. A restart needs them
+        (Thesis §4.1).
+        """
         found = []
         place = self._kinds.find(EntryKind.CONFIGURATION, max(0, after - self.start_index))
         while place >= 0:
@@ -168,7 +187,9 @@ class ReplicaLog:
         return found
 
     def index_keeping(self, bytes_max: int, *, upto: Index) -> Index:
-        """How far to compact so that the entries above, up to and including `upto`, have at most `bytes_max` of data."""
+        """Returns the index to compact to, so that the remaining entries up to and including `upto` have at most
+        `bytes_max` of data.
+        """
         index = min(upto, self.last_index())
         kept = 0
         while index > self.start_index:
@@ -179,15 +200,17 @@ class ReplicaLog:
         return Index(max(index, self.start_index))
 
     def bytes_between(self, after: Index, upto: Index) -> int:
-        """Data of the entries `(after, upto]` that the log holds."""
+        """Returns the payload bytes of those entries in `(after, upto]` that the log still holds."""
         return sum(self._lengths[max(0, after - self.start_index) : max(0, upto - self.start_index)])
 
     def oldest_segment(self) -> int | None:
-        """The oldest segment in which an entry of this log lies; None for an empty log."""
+        """Returns the number of the oldest WAL segment that holds an entry of this log, or None if the log is empty."""
         return min([segment for _, segment in self._runs]) if self._runs else None
 
     def run_in(self, segment: int) -> tuple[Index, Index]:
-        """The first stretch `[lo, hi)` of consecutive entries that lie in `segment`."""
+        """Returns the first index range `[lo, hi)` of consecutive entries that lie in the WAL segment with this
+        number.
+        """
         for place, (lo, found) in enumerate(self._runs):
             if found == segment:
                 last_run = place + 1 == len(self._runs)
@@ -195,13 +218,14 @@ class ReplicaLog:
         raise AssertionError(f"replica {self.replica} has no entry in segment {segment}")
 
     def end(self) -> LogEnd:
+        """Returns the term and index of the log's last entry."""
         return self.last_term(), self.last_index()
 
     def segment_of(self, index: Index) -> int:
         return self._runs[bisect_right(self._runs, index, key=_run_index) - 1][1]
 
     def damage(self) -> WalDamage:
-        """Where the `unreadable` entry lies."""
+        """Returns the file, offset and description of the first entry that a read has found damaged."""
         index = self.unreadable
         return WalDamage(
             self._find_segment(self.segment_of(index)).path,
@@ -210,7 +234,7 @@ class ReplicaLog:
         )
 
     def state(self) -> LogState:
-        """For a segment's `OpeningRecord`."""
+        """Returns the log's start, end and last snapshot, for the opening record of a new WAL segment."""
         return LogState(
             self.replica, self.shard, self.start_index, self.start_term, self.last_index(), self.recorded_snapshot
         )
@@ -218,10 +242,12 @@ class ReplicaLog:
     # --- Changes, each after its record in the log ----------------------------------------------------------------------
 
     def append(self, entries: Sequence[LogEntry], *, segment: int, offset: int) -> None:
-        """Entries just written; `offset` is that of the first one's data in the segment's file."""
+        """Indexes and caches `entries` that were just written to the WAL. `offset` is that of the first entry's data in
+        `segment`.
+        """
         first = entries[0]
         if len(entries) == 1 and first.index == self.start_index + len(self._terms) + 1:
-            # The usual turn: one entry with many commands.
+            # Fast path: an event-loop iteration usually appends one entry with many commands.
             size = len(first.data)
             if not self._runs or self._runs[-1][1] != segment:
                 self._runs.append((first.index, segment))
@@ -259,7 +285,10 @@ class ReplicaLog:
         segment: int,
         offset: int,
     ) -> None:
-        """Raft §5.3: where they overlap the log, its entries from `first_index` on give way."""
+        """Indexes entries that lie consecutively at `offset` of the WAL `segment`, without caching them.
+
+        Existing entries from `first_index` on are truncated first (Raft §5.3).
+        """
         if first_index <= self.last_index():
             self._truncate_from(first_index)
         assert first_index == self.last_index() + 1, (
@@ -278,12 +307,12 @@ class ReplicaLog:
             self.data_bytes += length
 
     def restart_after(self, meta: SnapshotMeta) -> None:
-        """A snapshot was installed (or the group began with one): every entry is dropped."""
+        """Drops all entries, and restarts the log after the snapshot `meta`."""
         self._reset(meta.index, meta.term, entries=0)
         self.recorded_snapshot = meta
 
     def compact(self, index: Index, term: Term) -> None:
-        """Drop the entries up to and including `index`, whose term is `term`."""
+        """Drops the entries up to and including `index`, whose term is `term`."""
         if index <= self.start_index:
             return
         assert index <= self.last_index(), f"replica {self.replica}: compaction to {index} of {self.last_index()}"
@@ -304,7 +333,9 @@ class ReplicaLog:
             self._runs.clear()
 
     def move(self, first_index: Index, *, lengths: Sequence[int], segment: int, offset: int) -> None:
-        """The same entries now also lie in a newer segment; from here on they are read there."""
+        """Points the index at a new copy of the entries from `first_index` on, which was written at `offset` of a newer
+        `segment`.
+        """
         count = len(lengths)
         place = first_index - self.start_index - 1
         assert place >= 0, f"replica {self.replica}: moved entry {first_index} is compacted"
@@ -316,13 +347,16 @@ class ReplicaLog:
         self._set_run(first_index, Index(first_index + count), segment)
 
     def forget_through(self, index: Index) -> None:
-        """Give the memory of the cached entries up to `index` back; they are read from the log from now on."""
+        """Drops the entries up to `index` from the cache. They are read from disk from now on."""
         cached_from = self.last_index() - len(self._cached)
         if self._cached and index > cached_from:
             self._forget(min(index - cached_from, len(self._cached)))
 
     def cut_at_damage(self) -> "ReplicaLog":
-        """End before the `unreadable` entry. Returns the rest, from the next sound entry on; it may be empty."""
+        """Truncates the log before its first unreadable entry.
+
+        Returns the remnant: a separate, possibly empty log with the entries from the next readable one on.
+        """
         lost = self.unreadable
         while lost < self.last_index() and not self._is_readable(Index(lost + 1)):
             lost = Index(lost + 1)
@@ -339,13 +373,16 @@ class ReplicaLog:
         return rest
 
     def release(self) -> None:
-        """The replica is removed: nothing of it stays in memory."""
+        """Frees the index and the cached entries of a replica that was removed."""
         self._reset(self.start_index, self.start_term, entries=0)
 
     # --- Recovery ------------------------------------------------------------------------------------------------------
 
     def expect(self, state: LogState) -> None:
-        """Begin as an `OpeningRecord` states: its entries are somewhere, and must be seen, moved or dropped by later records."""
+        """Initializes the log during recovery from the `state` in a segment's opening record.
+
+        Its entries get placeholders, which later records must relocate or drop.
+        """
         self._reset(state.start_index, state.start_term, entries=state.last_index - state.start_index)
         self.recorded_snapshot = state.snapshot
 
@@ -358,9 +395,9 @@ class ReplicaLog:
         lengths: Sequence[int],
         crcs: Sequence[int],
     ) -> None:
-        """What is known of moved entries beside their place; entries that were only expected become known.
+        """Fills in the terms, kinds, lengths and checksums of entries that recovery found rewritten in a newer segment.
 
-        Raises ValueError where the log holds other entries at these indexes.
+        Raises: `ValueError` if the log has other entries at these indexes.
         """
         place = first_index - self.start_index - 1
         if place < 0 or place + len(terms) > len(self._terms):
@@ -410,6 +447,7 @@ class ReplicaLog:
         del self._cached[:count]
 
     def _set_run(self, lo: Index, hi: Index, segment: int) -> None:
+        """Records that the entries `[lo, hi)` now lie in `segment`."""
         after = self.segment_of(hi) if hi <= self.last_index() else None
         runs = [run for run in self._runs if run[0] < lo]
         runs.append((lo, segment))
@@ -420,7 +458,9 @@ class ReplicaLog:
         self._runs = [run for place, run in enumerate(runs) if place == 0 or runs[place - 1][1] != run[1]]
 
     def _read(self, lo: Index, hi: Index) -> list[LogEntry]:
-        """Entries `[lo, hi)` from the files, one call per stretch of neighbours."""
+        """Reads and verifies the entries `[lo, hi)` from the segment files, with one read call for each group of nearby
+        entries.
+        """
         base = self.start_index + 1
         found: list[LogEntry] = []
         while lo < hi:
@@ -465,6 +505,7 @@ class ReplicaLog:
         return True
 
     def _damaged(self, segment: Segment, offset: int, index: Index, what: str) -> Corruption:
+        """Marks the entry at `index` as unreadable, and returns the error to raise."""
         self._cache.read_failed = True
         self.unreadable = min(self.unreadable or index, index)
         return Corruption(
@@ -474,7 +515,9 @@ class ReplicaLog:
 
 
 class EntryCache:
-    """What all logs of a node keep in memory together: the newest entries, within a byte limit, oldest first out."""
+    """The node-wide byte limit on the log entries that are cached in memory. It evicts the oldest entries of any
+    replica first.
+    """
 
     __slots__ = ("_queue", "bytes_held", "bytes_max", "read_failed")
 
@@ -482,11 +525,16 @@ class EntryCache:
         self.bytes_max = bytes_max
         self.bytes_held = 0
         self.read_failed = False
-        """Some log may be `unreadable`. Spares a look at each of them."""
+        """Whether some log may have an unreadable entry. While it is false, nobody needs to check each log."""
         self._queue: deque[tuple[ReplicaLog, Index]] = deque()
-        """(log, last index) of each append, in order. What a log dropped by itself stays queued, harmlessly."""
+        """The log and last index of each append, oldest first. Items of entries that a log has already dropped are
+        harmless.
+        """
 
     def add(self, log: ReplicaLog, last_index: Index, size: int) -> None:
+        """Counts `size` bytes that `log` has cached up to `last_index`, and evicts the oldest entries beyond the
+        limit.
+        """
         self.bytes_held += size
         self._queue.append((log, last_index))
         # Every append holds an entry, so a longer queue names appends of which nothing is held any more.
@@ -497,17 +545,21 @@ class EntryCache:
             oldest.forget_through(upto)
 
     def release(self, entries: Sequence[LogEntry]) -> None:
+        """Subtracts `entries`, which a log has dropped from its cache, from the bytes held."""
         self.bytes_held -= data_bytes_of(entries) + len(entries) * ENTRY_OVERHEAD_BYTES
         assert self.bytes_held >= 0, f"{self.bytes_held} bytes of recent entries"
 
 
 def spans_in(pieces: list[ReplicaLog]) -> list[TermSpan]:
-    """What these logs or remnants hold."""
+    """Returns the entries that the given logs or log remnants hold, as one index range for each term of each piece."""
     return [span for log in pieces for span in spans_of(log.term, after=log.start_index, last=log.last_index())]
 
 
 def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[LogEntry]:
-    """The first entries of `span`, as `ReplicaLog.entries` limits them; none if no piece can read them."""
+    """Reads the first entries of `span` from any of the given logs or log remnants, up to `bytes_max` but at least one.
+
+    Returns an empty list if none of them can read the first entry.
+    """
     for log in pieces:
         if span.first > log.start_index and log.term(span.first) == span.term:
             with contextlib.suppress(Corruption):

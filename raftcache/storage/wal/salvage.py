@@ -1,19 +1,21 @@
-"""Recovery that reads past damage: what each replica still has, and how far its log may have reached.
+"""Recovery of a damaged write-ahead log: which entries each replica still has, and how far its log may have reached.
 
-A gap in the batches may hide any record of any replica, a truncation too. So nothing is replayed here. All sound entries are
-collected, each with the term of its predecessor, and joined by that alone (see `raft.mending`). A replica gets
+A gap in the batches may hide any record of any replica, even a truncation. So nothing is replayed here. Instead all
+intact entries are collected, each with the term of its predecessor, and linked by that alone (Raft §5.3, Log Matching).
+Each replica gets:
 
-    its log         the path from its start to its end; where that is broken, as far as a path leads
-    remnants        all its other sound entries
-    a floor         its end, where the log does not reach it
+    its log         the chain of entries from its start to its end, or up to the first gap
+    remnants        all its other intact entries
+    a floor         the term and index where the log really ended, if the chain does not reach it
 
-After a gap the end of every log is in doubt, until a record of that replica, an `LogEndsRecord` record or the `LogSummary` states it again.
-If nothing does, the floor is open: the replica may have acknowledged anything up to its current term.
+After a gap the end of every log is unknown, until a record of that replica, a `LogEndsRecord` or the `LogSummary`
+states it again. If none does, the floor is *open*: the replica may have acknowledged anything up to its current term.
 
 Rules of this file:
-- it only reads;
-- a floor is never too low. One that is too high costs availability, and never data;
-- a stale copy does no harm: its entries are true entries of a dead branch, and later statements overrule its ends.
+- It only reads.
+- A floor is never too low. One that is too high costs availability, but never data.
+- A stale copy of a segment does no harm. Its entries are real entries of a dead branch, and later records overrule its
+  log ends.
 """
 
 from dataclasses import dataclass, field
@@ -62,7 +64,11 @@ _EMPTY: LogEnd = (Term(0), Index(0))
 def recover_or_salvage(
     scanned: dict[int, ScannedSegment], directory: str, table: HardStateTable, cache: EntryCache
 ) -> RecoveredWal:
-    """The log in these segments, whole or not. Raises: `Corruption` where they mix two histories of the node."""
+    """Recovers the WAL from the `scanned` segments: by a plain replay if it is intact, and otherwise by salvaging what
+    is left.
+
+    Raises: `Corruption` if the segments come from two different copies of the node.
+    """
     # A replica with a floor has remnants, which a replay passes over.
     if table.summary is None or not table.summary.floors:
         try:
@@ -77,7 +83,7 @@ def recover_or_salvage(
 
 @dataclass(slots=True)
 class _SalvagedEntry:
-    """A sound entry."""
+    """An intact log entry that salvage has found: its predecessor's term and index, and its location in the WAL."""
 
     previous: LogEnd
     record: EntriesRecord
@@ -87,14 +93,16 @@ class _SalvagedEntry:
 
 @dataclass(slots=True)
 class _EntryTree:
-    """All that the sound batches say of one replica's entries."""
+    """All intact entries of one replica that salvage has found, each linked to its predecessor. Truncated entries form
+    branches.
+    """
 
     start: LogEnd = _EMPTY
     snapshot: SnapshotMeta | None = None
     entries: dict[LogEnd, _SalvagedEntry] = field(default_factory=dict)
 
     def add(self, record: EntriesRecord, segment: int) -> LogEnd:
-        """Returns the last entry of the record."""
+        """Adds the entries of `record`, which lies in `segment`, and returns the term and index of the last one."""
         previous, offset = (record.previous_term, Index(record.first_index - 1)), record.offset
         for place, length in enumerate(record.lengths):
             entry = (Term(record.terms[place]), Index(record.first_index + place))
@@ -103,7 +111,9 @@ class _EntryTree:
         return previous
 
     def path_to(self, end: LogEnd) -> list[LogEnd] | None:
-        """The entries from the start to `end`; None if one is missing."""
+        """Returns the chain of entries from the log's start to `end`, as `(term, index)` pairs, or None if one is
+        missing.
+        """
         path = []
         while end != self.start:
             if end not in self.entries:
@@ -113,7 +123,9 @@ class _EntryTree:
         return path[::-1]
 
     def path_from_start(self) -> list[LogEnd]:
-        """As far as entries follow each other; at a fork, along the branch that was written last."""
+        """Returns the unbroken chain of entries from the log's start. At a fork it follows the branch that was written
+        last.
+        """
         following = {found.previous: entry for entry, found in self.entries.items()}
         path = [self.start]
         while path[-1] in following:
@@ -121,7 +133,7 @@ class _EntryTree:
         return path[1:]
 
     def paths_beside(self, taken: list[LogEnd]) -> list[list[LogEnd]]:
-        """All other entries after the start."""
+        """Returns all entries after the log's start that are not in `taken`, grouped into unbroken chains."""
         by_end: dict[LogEnd, list[LogEnd]] = {}
         for entry in sorted(self.entries.keys() - set(taken)):
             if entry[1] > self.start[1]:
@@ -131,7 +143,9 @@ class _EntryTree:
 
 
 class _Salvage:
-    """See the module."""
+    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log, remnants and floor
+    from them.
+    """
 
     def __init__(
         self, scanned: dict[int, ScannedSegment], directory: str, table: HardStateTable, cache: EntryCache
@@ -147,9 +161,9 @@ class _Salvage:
         self._shards = dict(self._summary.shards)
         self._trees: dict[ReplicaId, _EntryTree] = {}
         self._ends: dict[ReplicaId, LogEnd] = {}
-        """The replicas that exist, and where each log was last said to end."""
+        """The last stated end (term and index) of the log of each existing replica."""
         self._certain: set[ReplicaId] = set()
-        """Those of which that was said after the last gap."""
+        """The replicas whose log end was stated after the last gap, and is therefore reliable."""
         self._recovered = RecoveredWal(salvaged=True)
 
     def run(self) -> RecoveredWal:
@@ -180,7 +194,8 @@ class _Salvage:
                 recovered.dead.append(found.segment)
             elif not found.header_valid:
                 recovered.damage.append(WalDamage(found.segment.path, 0, "the header is damaged"))
-        # A replica that neither the ledger nor a record gives a shard was being created, and has promised nothing.
+        # A replica whose shard neither the summary nor a record names was still being created, and has acknowledged
+        # nothing.
         for replica in sorted(self._ends.keys() & self._shards.keys()):
             self._build(replica)
         return recovered
@@ -188,7 +203,7 @@ class _Salvage:
     # --- Reading ------------------------------------------------------------------------------------------------------
 
     def _read_batches(self) -> None:
-        """All sound batches, up to a torn tail."""
+        """Reads the records of all valid batches in order, and stops at a torn tail."""
         recovered = self._recovered
         for number, found in self._scanned.items():
             for batch, records in found.batches.values():
@@ -202,7 +217,9 @@ class _Salvage:
                 recovered.last_crc, recovered.sequence = batch.crc, batch.sequence
 
     def _arrive(self, found: ScannedSegment, batch: WalBatchHeader) -> bool:
-        """Goes from the last batch to this one. False: it lies behind a torn tail."""
+        """Advances to the next valid `batch`, and records any gap before it. Returns False if the batch lies behind a
+        torn tail.
+        """
         recovered, path = self._recovered, found.segment.path
         position = position_of(found.segment.number, batch.offset)
         opening = found.opening if batch.offset == SEGMENT_HEADER_BYTES else None
@@ -227,12 +244,14 @@ class _Salvage:
         return True
 
     def _suspect(self, upto: WalPosition) -> None:
-        """Notes the segments of the gap between the last batch and `upto`, renounced ones too."""
+        """Marks the segments between the last valid batch and `upto` as possibly holding lost entries, even released
+        ones.
+        """
         first, last = sorted((split_position(self._recovered.end)[0], split_position(upto)[0]))
         self._recovered.suspects.update(number for number in self._scanned if first <= number <= last)
 
     def _report(self, upto: WalPosition) -> None:
-        """Names the files of the gap between the last batch and `upto`."""
+        """Adds a damage report for each segment file between the last valid batch and `upto`."""
         number, offset = split_position(self._recovered.end)
         last = split_position(upto)[0]
         if number < self._first or not number:
@@ -249,7 +268,9 @@ class _Salvage:
             offset = SEGMENT_HEADER_BYTES
 
     def _read_summary(self) -> None:
-        """Once, at the position of which it speaks."""
+        """Takes the log ends from the hard-state files. Only the first call does so; make it at the WAL position that
+        they describe.
+        """
         if self._summary_due:
             self._summary_due = False
             self._read_ends(self._summary.ends)
@@ -305,6 +326,7 @@ class _Salvage:
     # --- Building -----------------------------------------------------------------------------------------------------
 
     def _build(self, replica: ReplicaId) -> None:
+        """Builds a replica's log from its intact entries, and its floor and remnants if entries are missing."""
         recovered, tree, end = self._recovered, self._tree(replica), self._ends[replica]
         floors = [self._summary.floors[replica]] if replica in self._summary.floors else []
         if replica not in self._certain:
@@ -342,7 +364,9 @@ class _Salvage:
 
 
 def _is_cut_short(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
-    """Whether the log ends because the rest of its file is gone or unreadable. No crash does that."""
+    """Returns whether the WAL stops at `end` because the rest of that file is missing or unreadable, which no crash can
+    cause.
+    """
     number, offset = split_position(end)
     found = scanned.get(number)
     if found is None or found.whole:
@@ -351,7 +375,9 @@ def _is_cut_short(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
 
 
 def _ends_visibly(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
-    """Whether the damage lies within the last batches: their last sector is there, with data up to `end` and none after it."""
+    """Returns whether the WAL provably had no batch after `end`: its last sector has data up to there, and only zeros
+    follow.
+    """
     number, offset = split_position(end)
     found = scanned.get(number)
     if found is None or not found.whole or not found.header_valid:

@@ -1,8 +1,8 @@
-"""One file of the write-ahead log: its name, its birth, and the open file.
+"""Creates and opens segments, the files of the write-ahead log.
 
-A segment is born complete: `N.wal.tmp` is filled with zeros, gets its header, is synced, and only then renamed, and the
-rename is synced. Hence a `N.wal` without a valid header is always damage, never a crash, and a batch written to it can
-be lost only by its own missing fdatasync. No file is ever used twice.
+A segment appears complete or not at all: `N.wal.tmp` is filled with zeros, gets its header, is synced, and is then
+renamed durably. So a `N.wal` without a valid header always means damage and never a crash, and a batch in it needs only
+its own fdatasync. No file is ever reused.
 """
 
 import re
@@ -18,7 +18,7 @@ _TEMPORARY_SUFFIX = ".wal.tmp"
 
 @dataclass(frozen=True, slots=True)
 class WalDamage:
-    """A place in a file of the log that is not as it was written."""
+    """The location and description of damage in a file of the write-ahead log."""
 
     path: str
     offset: int
@@ -29,7 +29,7 @@ class WalDamage:
 
 
 class Segment:
-    """An open segment file."""
+    """One open file of the write-ahead log, with its number, size and checksum seed."""
 
     __slots__ = ("file", "number", "path", "seed", "size", "used")
 
@@ -38,9 +38,9 @@ class Segment:
         self.number = number
         self.file = file
         self.size = size
-        """Bytes that are allocated and zero-filled; batches must fit below it."""
+        """The allocated size of the file in bytes. Batches must fit below it."""
         self.used = 0
-        """Where its last batch ends."""
+        """The offset at which the segment's last batch ends."""
         self.seed = segment_seed(node, number)
 
 
@@ -49,19 +49,20 @@ def segment_path(directory: str, number: int) -> str:
 
 
 def segment_numbers(disk: Disk, directory: str) -> list[int]:
-    """The numbers of the segment files in `directory`, ascending."""
+    """Returns the numbers of the WAL segment files in `directory`, ascending."""
     return sorted(int(match[1], 16) for name in disk.listdir(directory) if (match := _NAME.fullmatch(name)))
 
 
 def unfinished_segments(disk: Disk, directory: str) -> list[str]:
-    """Paths of segments whose creation was interrupted. They hold nothing."""
+    """Returns the paths of the temporary WAL segment files whose creation was interrupted. They hold no data."""
     return [f"{directory}/{name}" for name in disk.listdir(directory) if name.endswith(_TEMPORARY_SUFFIX)]
 
 
 def create_segment(disk: Disk, directory: str, number: int, *, size: int, cluster: ClusterId, node: NodeId) -> Segment:
-    """A new segment, durable and ready for its first batch. Takes as long as writing and syncing `size` bytes.
+    """Durably creates a zero-filled WAL segment of `size` bytes, and returns it open. It blocks while it writes and
+    syncs them.
 
-    Raises OSError; with ENOSPC nothing is left behind.
+    Raises: `OSError`. On a full disk it leaves no file behind.
     """
     path = segment_path(directory, number)
     temporary = path + ".tmp"

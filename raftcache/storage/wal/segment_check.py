@@ -1,6 +1,7 @@
-"""Whether a segment of a running log is still on the disk as it was written.
+"""The scrub of a WAL segment: it checks that the file on disk is still what was written.
 
-The file is read by its name and past the page cache: the log's own descriptor would show a file that is deleted or replaced.
+The file is opened by name and read past the page cache. The WAL's own descriptor would still show a file that was
+deleted or replaced.
 """
 
 from raftcache.errors import RaftCacheError
@@ -18,13 +19,17 @@ from raftcache.storage.wal.segment import Segment, WalDamage
 
 
 class SegmentCheck:
-    """One pass over the batches that a segment has now, in steps. It shares nothing with the log, so a thread may take them."""
+    """One incremental pass that verifies the checksums of the batches that a WAL segment has now.
+
+    Call `step` until `done` is true; `damage` then has any finding. It shares no state with the WAL, so it may run in a
+    thread.
+    """
 
     def __init__(self, disk: Disk, segment: Segment, *, cluster: ClusterId, node: NodeId) -> None:
         self.number = segment.number
         self.damage: WalDamage | None = None
         self.batches = 0
-        """Verified so far."""
+        """The number of batches verified so far."""
         self._disk = disk
         self._path, self._seed, self._end = segment.path, segment.seed, segment.used
         self._size = segment.size
@@ -37,13 +42,13 @@ class SegmentCheck:
         return self.damage is not None or self._offset >= self._end
 
     def step(self, bytes_max: int) -> int:
-        """Verifies batches of up to `bytes_max`, at least one; returns their bytes."""
+        """Verifies the next batches, up to `bytes_max` but at least one, and returns how many bytes it verified."""
         before = self._offset
         try:
             file = self._disk.open(self._path)
             try:
                 if not before:
-                    # Not the rest: appends would have to read each page back.
+                    # Keep the rest of the file cached, or appends would have to read each page back.
                     file.drop_cache(self._end)
                     self._check_header(file)
                 if not self.done:

@@ -1,16 +1,18 @@
-"""Batches, one after the other, into zero-filled segment files: the write-ahead log without what its records mean.
+"""The lower half of the write-ahead log: it appends batches to zero-filled segment files, without knowing their
+records.
 
     append(batch) append(batch) ... sync()
 
 Rules of this file:
-- a batch goes into one segment. A full segment is followed by the spare, which was created ahead of time, and whose
-  first batch is an `OpeningRecord` (the owner states it); the switch costs one more write and one more fdatasync;
-- room is made for all batches of a write *before* the first is written, so that a full disk refuses the write as a
-  whole (`StorageFull`, `full`) and in-flight batches still fit; the last `RESERVED_TAIL_BYTES` of a segment are kept for
-  batches that free space;
-- any other error ends the process (`fatal`): after a failed fsync the page cache shows what the disk lacks.
+- A batch lies in one segment. After a full segment the log continues in the *spare*, a segment that was created ahead
+  of time. Its first batch is an `OpeningRecord`, which the owner supplies. The switch costs one more write and one more
+  fdatasync.
+- Space is reserved for all batches of a write before the first is written. So a full disk refuses the whole write
+  (`StorageFull`), and accepted batches still fit. The last `RESERVED_TAIL_BYTES` of a segment are kept for batches that
+  free space.
+- Any other I/O error ends the process, because after a failed fsync the page cache shows data that the disk lacks.
 
-Invariants: `synced <= end`; `vouched <= synced`; `unsynced` are the segments written to since the last sync.
+Invariants: `durable_watermark <= synced <= end`.
 """
 
 import contextlib
@@ -36,24 +38,30 @@ from raftcache.storage.wal.recovery import RecoveredWal
 from raftcache.storage.wal.segment import Segment, create_segment
 
 RESERVED_TAIL_BYTES = 4096
-"""Kept free at the end of each segment for removals and for renouncing other segments: a full disk can be freed."""
+"""The bytes kept free at the end of each segment for records that remove replicas or release segments, so a full disk
+can be freed.
+"""
 
 SMALL_SEGMENTS = 8
-"""So many times smaller is the segment that a log goes on in where the disk has no room for a usual one: 4 MiB."""
+"""A node that restarts without space for a normal segment creates one that is this many times smaller."""
 
 
 @dataclass(slots=True, frozen=True)
 class WalConfig:
-    """Limits of the log. Sizes in bytes."""
+    """The size limits of the write-ahead log, in bytes."""
 
     segment_bytes: int = 16 << 20
-    """Zero-filling one takes 10 to 20 ms of a disk; at 100 MB/s of log a segment lasts six times that. (etcd: 64 MB.)"""
+    """The size of a segment file; etcd uses 64 MB. Zero-filling one takes 10 to 20 ms, and at 100 MB/s it lasts 160
+    ms.
+    """
     batch_bytes_max: int = 4 << 20
-    """More than this in one `write` becomes several batches (one entry is never divided)."""
+    """The largest batch. A larger write is split into several batches, but a single entry is never split."""
     cache_bytes_max: int = 16 << 20
-    """Recent entries kept in memory, of all replicas together: what a follower a little behind is served from."""
+    """The most bytes of recent entries that all replicas together cache in memory, to serve followers that lag a
+    little.
+    """
     pinned_bytes_max: int = 256 << 20
-    """Past it, entries that hold the oldest segment are written again further on, where the rest is small."""
+    """The WAL size beyond which the few live entries of the oldest segment are rewritten, so that it can be deleted."""
 
     def __post_init__(self) -> None:
         assert self.segment_bytes >= 2 * RESERVED_TAIL_BYTES, f"segment_bytes {self.segment_bytes}"
@@ -63,10 +71,14 @@ class WalConfig:
 
 @dataclass(slots=True)
 class WalStats:
-    """Counters since the start, for metrics. `entries` are log entries; how many commands they carry the log knows not."""
+    """The counters of the write-ahead log since the node started, for metrics. `entries` counts Raft entries, not
+    commands.
+    """
 
     fdatasyncs: int = 0
-    """Of segments, on the way of `sync`; hard state and allocation ahead are not in it."""
+    """The number of segment syncs that made batches durable. Syncs of the hard state and of new segments are not
+    counted.
+    """
     batches: int = 0
     entries: int = 0
     bytes: int = 0
@@ -77,7 +89,11 @@ class WalStats:
 
 
 class SegmentedLog:
-    """See the module. The owner is `Wal`; nobody else appends."""
+    """Appends checksummed batches to a sequence of preallocated segment files, syncs them, and manages their disk
+    space.
+
+    It does not interpret the records in a batch. Only its owner, the `Wal`, may append.
+    """
 
     def __init__(
         self,
@@ -91,25 +107,34 @@ class SegmentedLog:
         fatal: Callable[[str], NoReturn],
         opening: Callable[[WalPosition, int], WalBatchBuilder],
     ) -> None:
-        """`opening(previous_end, number)` is the first batch of segment `number`."""
+        """Takes over the `recovered` segments. Call `begin` before appending.
+
+        `opening(previous_end, number)` must return the first batch of the new segment `number`.
+        """
         self.cluster = cluster
         self.stats = WalStats()
         self.full = False
-        """The last attempt to allocate a segment met a full disk. Cleared by a success."""
+        """Whether the last attempt to allocate a segment found the disk full. The next successful allocation clears
+        it.
+        """
         self.segments = recovered.segments
-        """Oldest first; the same dict that the logs look their segments up in."""
+        """The open segments by number, oldest first. The replicas' logs look their segments up in this same dict."""
         self.spares: list[Segment] = [] if recovered.spare is None else [recovered.spare]
         self.suspects = recovered.suspects
-        """Segments that may hold lost entries. They are never cut, and only `delete_suspects` deletes them."""
+        """The numbers of the segments that may hold entries lost to damage. They are never truncated, and only
+        `delete_suspects` deletes them.
+        """
         self._kept: list[Segment] = []
-        """The suspects that the log has left; closed."""
+        """The closed suspect segments that are no longer part of the log, but are still on disk."""
         self.current: Segment | None = None
         self.offset = 0
-        """In the current segment, where the next batch goes."""
+        """The offset in the current segment at which the next batch is written."""
         self.synced = recovered.end
-        """Proven to be on the disk. Recovery synced all that it read."""
+        """The position up to which the log is on disk. Recovery syncs everything that it reads."""
         self.durable_watermark = NO_POSITION
-        """The highest watermark that is itself on the disk: in a synced batch, or (the owner says so) in another file."""
+        """The highest synced position that is itself recorded on disk: in a synced batch, or by the owner in the
+        hard-state files.
+        """
         self._disk = disk
         self._directory = directory
         self._config = config
@@ -117,19 +142,19 @@ class SegmentedLog:
         self._fatal = fatal
         self._opening = opening
         self._creating = threading.Lock()
-        """Held while a segment is created: by the thread that allocates ahead, or by a write that cannot wait for it."""
+        """The lock for creating a segment. The preallocating thread holds it, or a write that needs a segment now."""
         self._number_max = recovered.number_max
         self._previous_end = recovered.end
         self._last_crc = recovered.last_crc
         self._sequence = recovered.sequence
         self._unsynced: list[Segment] = []
         self._last_watermark = NO_POSITION
-        """The watermark in the last batch written."""
+        """The synced position that the last written batch records."""
 
     def begin(self, dead: Sequence[Segment]) -> None:
-        """Go on after recovery, in a fresh segment. A crash at any step leaves the same log to the next recovery.
+        """Continues the log in a fresh segment after recovery, and deletes the `dead` segments.
 
-        Raises: OSError, `StorageFull`.
+        A crash at any step leaves the same log to the next recovery. Raises: `OSError`, `StorageFull`.
         """
         # Dead segments go first: once the new opening is durable, numbers alone say what was proven.
         self._drop_segments(dead)
@@ -138,7 +163,8 @@ class SegmentedLog:
             try:
                 self._add_spare()
             except StorageFull:
-                # A node that restarts on a full disk votes. What the last segment has left is given back below.
+                # A node must be able to restart and vote on a full disk. The last segment's unused space is freed
+                # below.
                 self._add_spare(self._config.segment_bytes // SMALL_SEGMENTS)
         self._switch_segment()
         self.sync()
@@ -154,7 +180,7 @@ class SegmentedLog:
 
     @property
     def end(self) -> WalPosition:
-        """Where the next batch goes."""
+        """The WAL position at which the next batch is written."""
         return self._previous_end if self.current is None else position_of(self.current.number, self.offset)
 
     @property
@@ -163,14 +189,17 @@ class SegmentedLog:
 
     @property
     def free_bytes(self) -> int:
-        """What can be written without allocating."""
+        """The bytes that can be written without allocating another segment."""
         room = sum(spare.size for spare in self.spares)
         return room if self.current is None else room + self.current.size - self.offset - RESERVED_TAIL_BYTES
 
     def reserve_space(self, sizes: Sequence[int], *, use_reserve: bool = True) -> None:
-        """See that batches of these (padded) sizes fit, in this order, allocating where they do not.
+        """Makes sure that batches of these padded `sizes` can be appended in this order, and allocates segments if
+        necessary.
 
-        Without `use_reserve`, half a segment is left where there will be no other. Raises: `StorageFull`; nothing was written then.
+        On a full disk, the last half segment is available only with `use_reserve`.
+
+        Raises: `StorageFull`; nothing was written then.
         """
         assert self.current is not None, "the log has not begun"
         if self.full and not use_reserve and self.free_bytes - sum(sizes) < self._config.segment_bytes // 2:
@@ -198,9 +227,10 @@ class SegmentedLog:
             room -= size
 
     def append(self, builder: WalBatchBuilder, *, reserve: int = RESERVED_TAIL_BYTES) -> tuple[int, int]:
-        """Write one batch, for which there is room. Returns the segment's number and the batch's offset in it.
+        """Writes one batch without syncing it, and returns the number of its segment and its offset there.
 
-        With `reserve` 0 it may fill the segment to the end without `reserve_space`. Raises `StorageFull` then, at worst.
+        The caller must have reserved space, unless `reserve` is 0. The batch may then use the segment's reserved tail,
+        and the call may raise `StorageFull`.
         """
         size = builder.padded_size()
         assert self.current is not None, "the log has not begun"
@@ -213,13 +243,18 @@ class SegmentedLog:
         return self.current.number, offset
 
     def leave(self, number: int) -> bool:
-        """Go on in a later segment than `number`. False while there is no spare."""
+        """Switches to the spare segment if the log still writes to segment `number` or an older one.
+
+        Returns whether the log is now past that segment, which it is not while there is no spare.
+        """
         if self.end >> OFFSET_BITS <= number and self.spares:
             self._switch_segment()
         return self.end >> OFFSET_BITS > number
 
     def sync(self) -> None:
-        """Make all batches durable; the oldest segment first, so that a hole can only be at the end."""
+        """Makes all appended batches durable. It syncs the oldest segment first, so that a crash can lose only the end
+        of the log.
+        """
         end, watermark = self.end, self._last_watermark
         for segment in self._unsynced:
             try:
@@ -232,21 +267,26 @@ class SegmentedLog:
         self.durable_watermark = max(self.durable_watermark, watermark)
 
     def preallocate(self) -> None:
-        """Have a spare. May run in a thread. Raises: `StorageFull` (and sets `full`)."""
+        """Creates a spare segment unless there is one. It may run in a thread. Raises: `StorageFull`, and sets
+        `full`.
+        """
         with self._creating:
             if not self.spares:
                 self._add_spare()
 
     def delete_before(self, number: int) -> None:
-        """Unlink older segments, which a proven record has renounced."""
+        """Deletes the segments below `number`, except suspect ones. A synced record must already have released them."""
         self._drop_segments([self.segments.pop(older) for older in tuple(self.segments) if older < number])
 
     def delete_suspects(self) -> None:
-        """Unlink the suspects that the log has left."""
+        """Deletes the files of damaged segments that are no longer part of the log, and were kept in case they held
+        lost entries.
+        """
         kept, self._kept = self._kept, []
         self._unlink(kept)
 
     def _drop_segments(self, segments: Sequence[Segment]) -> None:
+        """Closes `segments` and deletes their files, but keeps the files of those that may hold lost entries."""
         for segment in segments:
             segment.file.close()
         self._kept += [segment for segment in segments if segment.number in self.suspects]
@@ -291,7 +331,9 @@ class SegmentedLog:
         self.stats.bytes += len(framed)
 
     def _switch_segment(self) -> None:
-        """Go on in the spare: its opening seals the segment before."""
+        """Continues the log in the spare segment, and writes its opening record, which says where the previous segment
+        ended.
+        """
         segment = self.spares.pop(0)
         assert segment.number > self.end >> OFFSET_BITS, f"spare {segment.number} is older than the end {self.end}"
         builder = self._opening(self.end, segment.number)
@@ -301,7 +343,10 @@ class SegmentedLog:
         self._write(builder, segment, SEGMENT_HEADER_BYTES)
 
     def _enlarge(self, segment: Segment, size: int, *, may_refuse: bool = False) -> None:
-        """For what was not foreseen: an opening that outgrew its estimate, housekeeping that filled the reserve."""
+        """Grows `segment` to at least `size` bytes, for a batch that did not fit the space reserved for it.
+
+        A full disk raises `StorageFull` if `may_refuse` is set, and ends the process otherwise.
+        """
         if size > segment.size:
             try:
                 segment.file.allocate(size)
@@ -312,7 +357,10 @@ class SegmentedLog:
             segment.size = size
 
     def _add_spare(self, size: int = 0) -> None:
-        """Raises `StorageFull`. The caller holds `_creating`, or is alone. `size`: other than usual."""
+        """Creates a spare segment of `size` bytes, or of the configured size if that is 0. Raises: `StorageFull`.
+
+        The caller must hold `_creating`, unless no other thread uses the log.
+        """
         self._number_max += 1
         try:
             segment = create_segment(
@@ -330,6 +378,7 @@ class SegmentedLog:
         self.stats.segments_created += 1
 
     def _refuse(self, error: OSError) -> NoReturn:
+        """Raises `StorageFull` if `error` means a full disk, and ends the process otherwise."""
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             self._fatal(f"{self._directory}: allocating a segment: {error}")
         self.full = True

@@ -1,32 +1,33 @@
-"""The node's write-ahead log: one for all its replicas, so that one fdatasync makes a whole turn of the loop durable.
+"""The node's write-ahead log. All replicas share it, so one fdatasync makes a whole event-loop iteration durable.
 
-    write(batch) write(batch) ... sync()        what was written is durable when `sync` returns, hard state included
+    write(batch) write(batch) ... sync()        everything written, including the hard state, is durable when `sync` returns
 
 Rules of this file:
-- a record is in the log before the index in memory (`ReplicaLog`) speaks of it, and neither is durable before `sync`;
-- **order within `sync`: log first, then hard state.** Nothing may be said to anybody before both are durable, so each
-  order is safe; this one lets the hard-state files vouch for the log just synced. A crash in between leaves entries of
-  a new term beside an old hard state: harmless, because a vote or promise of that term has not left, and because
-  `hard_state` then answers with the log's term and no vote (Raft §5.1: the current term is never below the log's);
-- what a batch of records changes in memory is applied when it is written, not when it is synced: the Raft core counts
-  what is durable, the logs here say what was appended;
-- a segment is deleted when no replica has an entry in it *and* a later record, proven to be on the disk, renounces it.
-  Every segment's `OpeningRecord` repeats starts, snapshots and tombstones of all logs: a COMPACT or REMOVE cannot be lost while
-  older records that it supersedes are still there;
-- any error of write, fdatasync or rename ends the process (`fatal`): after a failed fsync the page cache shows what the
-  disk lacks, and a retry would succeed. Except ENOSPC while allocating ahead: then `full` is set, `StorageFull` raised,
-  and nothing written;
-- a log that has lost entries to damage has a *floor* (`salvage`). It is durable before any record speaks of the shorter log.
-  Until it goes, the log's *remnants* hold segments, and are moved, like its entries;
-- segments are deleted oldest first, so a damaged one is vacated together with all before it;
-- a damaged file stays on the disk while any log has a floor. It may be the last copy, and readable at the next start.
+- A record is written to the WAL before the in-memory `ReplicaLog` reflects it, and neither is durable before `sync`. So
+  the logs here say what was appended, and the Raft core tracks what is durable.
+- **`sync` syncs the log first, and the hard state second.** No message is sent before both are durable, so either order
+  is safe. This one lets the hard-state files record how far the log is synced. A crash in between leaves entries of a
+  new term with an old hard state. That is harmless: no vote or acknowledgement of that term was sent, and `hard_state`
+  then returns the log's term without a vote (Raft §5.1).
+- A segment is deleted when no replica has an entry in it, and a later record that is known to be synced releases it.
+  Each segment's `OpeningRecord` repeats the starts, snapshots and tombstones of all logs. So a compaction or removal
+  cannot be lost while the older records that it supersedes still exist.
+- Any error of write, fdatasync or rename ends the process, because a retry would succeed without the data. The
+  exception is a full disk during allocation: that sets `full`, raises `StorageFull`, and writes nothing.
+- A log that has lost entries to damage has a *floor* (`salvage.py`), which is durable before any record describes the
+  shorter log. Until the floor is cleared, the log's *remnants* keep their segments and are moved like its entries.
+- Segments are deleted oldest first, so a damaged segment is evacuated together with all older ones.
+- A damaged file stays on disk while any log has a floor. It may hold the last copy of an entry, and be readable at the
+  next start.
 
-Threads: `preallocate` may run in a thread at any time, and one of `sync`, `mark_synced` and `delete_unneeded_segments`. Meanwhile nothing
-else may be called but what reads.
+Threads: `preallocate` may run in a thread at any time. So may one of `sync`, `mark_synced` and
+`delete_unneeded_segments`, during which only reading methods may be called.
 
-Caveats: (1) a sector of the last sync that turns into zeros, before anything vouches for it, is taken for a torn tail; call
-`mark_synced` when idle. (2) A sector is assumed to be written whole, and rewriting it with the same leading bytes to
-leave those intact (SQLite's "powersafe overwrite"): batches are not padded to sectors.
+Caveats:
+- If a sector of the last sync turns into zeros before that sync is recorded anywhere, it looks like a torn tail. Call
+  `mark_synced` when idle.
+- Batches are not padded to sectors. A sector is assumed to be written whole, and rewriting it is assumed to keep its
+  unchanged bytes intact (SQLite's "powersafe overwrite").
 """
 
 import contextlib
@@ -62,50 +63,70 @@ from raftcache.storage.wal.segmented_log import SegmentedLog, WalConfig, WalStat
 __all__ = ["ReplicaLog", "ReplicaWrite", "Wal", "WalConfig", "WalStats"]
 
 MOVE_BYTES_MAX = 1 << 20
-"""Entries written again per `delete_unneeded_segments`: a few milliseconds of the loop."""
+"""The most bytes of entries that one call rewrites out of an old segment. It takes the event loop a few
+milliseconds.
+"""
 
 MOVED_BATCH_BYTES_MAX = 16 << 10
-"""One flipped bit costs a whole batch. In large ones, damage at different places of two nodes would take the same entries."""
+"""The largest batch of rewritten entries. One flipped bit loses a whole batch, so with large batches two damaged nodes
+would more often lose the same entries.
+"""
 
 ENDS_SPACING = 2
-"""An `LogEndsRecord` record is due after this many times its own size of other records: in every second batch of one small entry with
-five replicas, in every batch under load. Only damage behind the last one leaves the ends of the logs in doubt."""
+"""A `LogEndsRecord` is written after this many times its own size of other records.
+
+That is every second small batch with five replicas, and every batch under load. Only damage after the last such record
+leaves the ends of the logs in doubt.
+"""
 
 UNKNOWN_END = 1 << 62
-"""Where a log may have ended whose tail is lost."""
+"""A WAL position above all real ones. It is reported as the end of a WAL whose tail was lost to damage."""
 
 UNDIVIDED = 1 << 60
-"""No limit: the usual write fits into one batch, and is only taken apart after it turned out not to."""
+"""A batch size limit that is never reached. A write is first encoded with it, and split only if it turns out too
+large.
+"""
 
 
 @dataclass(slots=True)
 class ReplicaWrite:
-    """What one replica adds to the log; applied in the order snapshot, entries, compaction."""
+    """What one replica writes to the WAL in one step. The parts take effect in the order snapshot, entries,
+    compaction.
+    """
 
     replica: ReplicaId
     entries: Sequence[LogEntry] = ()
-    """Consecutive. Where the first one's index is in the log already, the log is cut there first (Raft §5.3)."""
+    """Consecutive entries to append. If the log already has the first one's index, it is truncated there first (Raft
+    §5.3).
+    """
     hard_state: HardState | None = None
     snapshot: SnapshotMeta | None = None
-    """Drop all entries; the log restarts after this index, which never lies before where it starts."""
+    """An installed snapshot: all entries are dropped, and the log restarts after it. It must not lie before the log's
+    start.
+    """
     compact_to: Index | None = None
-    """Drop the entries up to and including this index."""
+    """The index up to which entries are dropped, inclusive."""
 
 
 _Change = SnapshotMeta | tuple[Index, Term] | tuple[Sequence[LogEntry], int, bool]
-"""What a record does to its log: restart, compact to (index, term), or entries at an offset in the batch (moved?)."""
+"""The effect of one WAL record on a log: a snapshot, a compaction to `(index, term)`, or `(entries, offset in the
+batch, moved)`.
+"""
 
 
 @dataclass(slots=True)
 class _PendingBatch:
-    """One batch to be, and what follows from it in memory."""
+    """A WAL batch that is being built, with the changes to make to the in-memory logs once it is written."""
 
     builder: WalBatchBuilder = field(default_factory=WalBatchBuilder)
     changes: list[tuple[ReplicaLog, _Change]] = field(default_factory=list)
 
 
 class Wal:
-    """See the module."""
+    """The write-ahead log of a node. It stores the Raft logs, terms and votes of all the node's replicas.
+
+    Writes of many replicas are appended together, and one `sync` makes them durable. Create it with `Wal.open`.
+    """
 
     def __init__(
         self,
@@ -120,25 +141,25 @@ class Wal:
         cache: EntryCache,
         fatal: Callable[[str], NoReturn],
     ) -> None:
-        """Use `Wal.open`."""
+        """Stores the recovered parts of a WAL. Callers use `Wal.open` instead."""
         self.cache = cache
         self._disk = disk
         self._directory = directory
         self._commit_hints: CommitHints = {}
-        """As last saved."""
+        """The commit hints as they were last saved."""
         self._config = config
         self._hard_state = hard_state
         self._logs = recovered.logs
         self._removed = recovered.removed
         self._node = node
         self.damage = recovered.damage
-        """What was found at `open` or condemned since. Whoever reports it empties the list."""
+        """The damage found by `open` or since. The caller that reports it empties the list."""
         self._floors = recovered.floors
         self._remnants = recovered.remnants
         self._damaged_through = recovered.number_max if recovered.salvaged else 0
-        """Segments up to this number are to be vacated."""
+        """The number of the newest damaged segment, or 0. All segments up to it must be evacuated and deleted."""
         self._ends = {replica: encode_end(replica, log.end()) for replica, log in self._logs.items()}
-        """Kept encoded, so that an `LogEndsRecord` record costs one join."""
+        """The encoded last term and index of each log, so that a `LogEndsRecord` costs only one join."""
         self._bytes_since_ends = 0
         self._tail = SegmentedLog(
             disk, directory, config, recovered, cluster=cluster, node=node, fatal=fatal, opening=self._opening
@@ -157,15 +178,16 @@ class Wal:
         on_recovered: Callable[[int, int], None] = lambda log, votes: None,
         fatal: Callable[[str], NoReturn] = exit_process,
     ) -> "Wal":
-        """Recover the log in `directory` (whose parent exists) and continue it in a fresh segment, durably.
+        """Recovers the WAL in `directory`, whose parent must exist, and durably continues it in a fresh segment.
 
-        With `create`, an empty directory becomes a new log; without, it is a log that was lost, and refused. `on_recovered`
-        gets what `durable` was at the end of the last life, before anything is written.
+        An empty directory becomes a new WAL if `create` is set, and is refused as a lost one otherwise. Before new
+        records are written, `on_recovered` receives the WAL position and the number of hard-state saves at which the
+        previous run ended.
 
         Raises:
-            Corruption: synced data is damaged or missing beyond repair; names the file and offset, and says what to do.
-            IdentityMismatch, UnsupportedVersion: files of another node, or of a newer release.
-            StorageFull: no space for the fresh segment.
+            Corruption: synced data is damaged or missing beyond repair. The message names the file and says what to do.
+            IdentityMismatch, UnsupportedVersion: the files are from another node, or from a newer release.
+            StorageFull: there is no space for the fresh segment.
         """
         cluster, node = identity
         try:
@@ -223,11 +245,13 @@ class Wal:
     # --- Reading ------------------------------------------------------------------------------------------------------
 
     def replicas(self) -> list[ReplicaId]:
-        """Those with a log, ascending."""
+        """Returns the ids of the replicas that have a log, ascending."""
         return sorted(self._logs)
 
     def removed(self) -> set[ReplicaId]:
-        """Tombstones: replicas that were here and must never come back. Do not change it."""
+        """Returns the ids of the replicas that were removed from this node, and must never be created again. Do not
+        change the set.
+        """
         return self._removed
 
     def log(self, replica: ReplicaId) -> ReplicaLog:
@@ -237,28 +261,35 @@ class Wal:
         return self._logs[replica].shard
 
     def hard_state(self, replica: ReplicaId) -> HardState:
-        """As durable (or as about to be, after a `write`). Raft §5.1: the term is never below that of the log."""
+        """Returns a replica's term and vote as last written, which may not be synced yet.
+
+        If the replica's log has a higher term, it returns that term without a vote (Raft §5.1).
+        """
         state = self._hard_state.get(replica)
         end = self._logs[replica].end()
         last_term = max(end, self._floors.get(replica, end))[0]
         return HardState(last_term) if last_term > state.term else state
 
     def durable(self) -> tuple[int, int]:
-        """How far the log is on the disk, and how many saves of terms and votes are. Neither goes back, not over a restart."""
+        """Returns the synced WAL position and the number of hard-state saves. Neither ever decreases, even across a
+        restart.
+        """
         return self._tail.synced, self._hard_state.sequence
 
     @property
     def repaired(self) -> list[str]:
-        """Copies of the hard state that were bad at `open` and were rewritten from the other; for the log and metrics."""
+        """The paths of the hard-state files that `open` found damaged and rewrote from the other copy."""
         return self._hard_state.repaired
 
     @property
     def log_bytes(self) -> int:
-        """What all segments take on the disk, the spare included."""
+        """The disk space of all segment files in bytes, including the spare."""
         return self._tail.bytes_allocated
 
     def bytes_needed(self) -> int:
-        """`log_bytes` as the next `delete_unneeded_segments` will leave it."""
+        """Returns the disk space in bytes that the segment files will take after the next
+        `delete_unneeded_segments`.
+        """
         needed = self._oldest_needed()
         # A tuple first, here and below: a thread may be deleting segments.
         unneeded = sum(segment.size for number, segment in tuple(self._tail.segments.items()) if number < needed)
@@ -266,16 +297,22 @@ class Wal:
 
     @property
     def free_bytes(self) -> int:
-        """What can be written without allocating."""
+        """The bytes that can be written without allocating another segment."""
         return self._tail.free_bytes
 
     @property
     def full(self) -> bool:
-        """The last attempt to allocate a segment met a full disk: refuse proposals. Cleared by a success."""
+        """Whether the last attempt to allocate a segment found the disk full. Proposals should be refused until an
+        allocation succeeds.
+        """
         return self._tail.full
 
     def pinned_by(self) -> ReplicaId | None:
-        """The replica whose entries hold the oldest segment, and by most: checkpointing and compacting it frees disk."""
+        """Returns the replica that keeps the oldest segment from being deleted, or None. Compacting its log frees disk
+        space.
+
+        Of several such replicas it returns the one with the largest log.
+        """
         held = [
             (oldest, -log.data_bytes, log.replica) for log in self._logs.values() if (oldest := log.oldest_segment())
         ]
@@ -284,7 +321,8 @@ class Wal:
     # --- Writing ------------------------------------------------------------------------------------------------------
 
     def create(self, replica: ReplicaId, shard: ShardId, snapshot: SnapshotMeta | None) -> None:
-        """A new, empty log, which begins after `snapshot` where given. Durable with the next `sync`.
+        """Creates an empty log for a new replica, which starts after `snapshot` if one is given. The next `sync` makes
+        it durable.
 
         Raises: `StorageFull`, with nothing written.
         """
@@ -305,9 +343,9 @@ class Wal:
         self._note_end(log, in_summary=True)
 
     def remove(self, replica: ReplicaId) -> None:
-        """The replica's log and hard state are gone for good, its tombstone stays. Durable with the next `sync`.
+        """Removes a replica's log and hard state for good, and leaves a tombstone. The next `sync` makes that durable.
 
-        Raises: `StorageFull`, with nothing written, where even the reserve for housekeeping is used up.
+        Raises: `StorageFull`, with nothing written, if even the segment's reserved tail is used up.
         """
         builder = WalBatchBuilder()
         builder.remove(replica)
@@ -320,13 +358,12 @@ class Wal:
         self._hard_state.drop(replica)
 
     def write(self, batch: Sequence[ReplicaWrite], *, use_reserve: bool = False) -> None:
-        """Append what the replicas of one turn have to say: one pwrite, not durable before `sync`.
+        """Appends the writes of many replicas, usually with one system call. They are not durable before `sync`.
 
-        What is too much for one batch (`batch_bytes_max`) becomes several; a crash may then keep only the first ones. On a
-        full disk, half a segment is left for what comes with `use_reserve`.
+        A write beyond `batch_bytes_max` is split into several batches, of which a crash may keep only the first ones.
+        On a full disk, the last half segment is available only with `use_reserve`.
 
-        Raises:
-            StorageFull: no room left and none to be had; nothing of `batch` was written.
+        Raises: `StorageFull` if there is no space. Nothing was written then.
         """
         parts = self._encode(batch)
         if parts and parts[0].builder.size > self._config.batch_bytes_max:
@@ -341,8 +378,11 @@ class Wal:
                 self._hard_state.set(write.replica, write.hard_state)
 
     def sync(self) -> None:
-        """Make everything written durable: one fdatasync (one more where a segment was filled), then the hard state
-        if any changed. When it returns, votes and acknowledgements may leave. An error does not return (`fatal`)."""
+        """Makes everything written so far durable: first the log, and then the hard state if it has changed.
+
+        The log takes one fdatasync, or two after a segment switch. Votes and acknowledgements may be sent once it
+        returns. An I/O error ends the process.
+        """
         self._tail.sync()
         # The hard-state files name the newest segment, or its loss would look like the end of the log.
         rolled = self._tail.synced >> OFFSET_BITS > self._hard_state.watermark >> OFFSET_BITS
@@ -350,8 +390,12 @@ class Wal:
             self._save_hard_state()
 
     def mark_synced(self, *, anyway: bool = False) -> None:
-        """For a moment of idleness: sync, let the hard-state files vouch for the last batch, and note what is committed. Does
-        nothing twice, unless asked to `anyway`: by somebody who wants to know how fast the disk is."""
+        """Syncs, records the synced position in the hard-state files, and saves the commit hints. Call it when the node
+        is idle.
+
+        Recovery can then tell damage to the last batch from an unfinished write. It skips what is already recorded,
+        unless `anyway` is set to measure the disk's latency.
+        """
         self.sync()
         if anyway or self._tail.durable_watermark < self._tail.synced:
             self._save_hard_state()
@@ -365,12 +409,14 @@ class Wal:
             self._commit_hints = marks
 
     def set_cluster(self, cluster: ClusterId) -> None:
-        """The node has joined a cluster; later segments and hard states carry its id."""
+        """Sets the cluster id that later segments and hard-state files carry, after the node has joined a cluster."""
         assert self._tail.cluster in (0, cluster), f"the log belongs to cluster {self._tail.cluster}, not {cluster}"
         self._tail.cluster = self._hard_state.cluster = cluster
 
     def close(self) -> None:
-        """Sync, vouch for it, and close the files. Nothing may be called afterwards."""
+        """Syncs the WAL, records that it was closed cleanly, and closes its files. No method may be called
+        afterwards.
+        """
         self.mark_synced()
         self._save_hard_state(closed=True)
         self._tail.close()
@@ -379,11 +425,16 @@ class Wal:
     # --- Damage -------------------------------------------------------------------------------------------------------
 
     def floor(self, replica: ReplicaId) -> LogEnd | None:
-        """How far the replica's log may have reached before it was damaged."""
+        """Returns the term and index up to which the replica's log may have reached before damage shortened it, or None
+        if it is intact.
+        """
         return self._floors.get(replica)
 
     def set_floor(self, replica: ReplicaId, floor: LogEnd | None) -> None:
-        """Durable with the next `sync`. With the floor, the remnants go."""
+        """Sets the term and index that a replica's damaged log may have reached. The next `sync` makes it durable.
+
+        None marks the log as repaired, and drops its remnants.
+        """
         if floor is None:
             self._floors.pop(replica, None)
             self._remnants.pop(replica, None)
@@ -392,22 +443,30 @@ class Wal:
         self._hard_state.touch()
 
     def remnants(self, replica: ReplicaId) -> list[ReplicaLog]:
-        """The sound entries that damage has parted from the replica's log."""
+        """Returns the intact runs of entries that a damaged gap separates from the replica's log."""
         return self._remnants.get(replica, [])
 
     def cut_at_damage(self, replica: ReplicaId) -> None:
-        """End the log before its `unreadable` entry, with a durable floor. No core may be running on it."""
+        """Truncates a replica's log before its first unreadable entry, after durably recording where it ended (its
+        floor).
+
+        The intact entries behind the damage are kept as a remnant. No Raft core may be running on the log.
+        """
         log = self._logs[replica]
         self.mark_unreadable_damaged()
         self.set_floor(replica, max(log.end(), self._floors.get(replica, log.end())))
         self.sync()
         self._remnants.setdefault(replica, []).append(self._cut(log))
         self._note_end(log)
-        # No record says so, hence no replay may begin before this place.
+        # No record describes the cut, so all segments up to here must go before a replay can be trusted.
         self._damaged_through = self._tail.end >> OFFSET_BITS
 
     def reattach_remnants(self, replica: ReplicaId) -> None:
-        """Append the remnants that continue the log, durably, as far as there is room. No core may be running on it."""
+        """Durably appends to a damaged log those of its salvaged entries that now continue it, as far as disk space
+        allows.
+
+        No Raft core may be running on the log.
+        """
         log, remnants = self._logs[replica], self.remnants(replica)
         if not remnants or log.end() >= self._floors[replica]:
             return
@@ -422,7 +481,7 @@ class Wal:
         self.sync()
 
     def segment_checks(self) -> list[SegmentCheck]:
-        """One for each segment that is not known to be damaged."""
+        """Returns a new scrub pass for each segment that is not already known to be damaged."""
         return [
             SegmentCheck(self._disk, segment, cluster=self._tail.cluster, node=self._node)
             for segment in tuple(self._tail.segments.values())
@@ -430,13 +489,16 @@ class Wal:
         ]
 
     def mark_damaged(self, segment: int, damage: WalDamage) -> None:
-        """The segment is damaged, and is to be vacated. May be called beside a thread."""
+        """Records `damage` in a segment, so that its live entries are moved out and the file is deleted.
+
+        It may be called while a thread syncs the WAL.
+        """
         if segment > self._damaged_through and segment in self._tail.segments:
             self._damaged_through = segment
             self.damage.append(damage)
 
     def mark_unreadable_damaged(self) -> None:
-        """`mark_damaged` the segments in which reads have failed."""
+        """Marks each segment in which the read of an entry has failed as damaged, so that it is evacuated."""
         if self.cache.read_failed:
             unreadable = [log for log in self._logs_and_remnants() if log.unreadable]
             self.cache.read_failed = bool(unreadable)
@@ -445,11 +507,15 @@ class Wal:
 
     @property
     def evacuating(self) -> bool:
-        """Whether a condemned segment is still part of the log."""
+        """Whether a damaged segment is still part of the WAL, so that `evacuate` has more to do."""
         return min(tuple(self._tail.segments)) <= self._damaged_through
 
     def evacuate(self) -> None:
-        """Move `MOVE_BYTES_MAX` out of the condemned segments; `delete_unneeded_segments` deletes them. A log that is `unreadable` has to wait."""
+        """Rewrites up to `MOVE_BYTES_MAX` of live entries from damaged and older segments to the end of the WAL.
+
+        `delete_unneeded_segments` then deletes the emptied files. Logs with an unreadable entry are skipped until they
+        are repaired.
+        """
         for remnants in self._remnants.values():
             remnants.extend([self._cut(remnant) for remnant in remnants if remnant.unreadable])
         if (
@@ -461,45 +527,56 @@ class Wal:
                 self._move_out_of(self._oldest_needed())
 
     def repair_hard_state(self) -> list[str]:
-        """See `HardStateFiles.repair`."""
+        """Rereads both hard-state files, rewrites any that is damaged, and returns the rewritten paths."""
         return self._hard_state.repair()
 
-    # --- Keeping house ------------------------------------------------------------------------------------------------
+    # --- Disk space ---------------------------------------------------------------------------------------------------
 
     @property
     def wants_spare(self) -> bool:
-        """No segment is allocated ahead: call `preallocate`, best in a thread."""
+        """Whether there is no preallocated spare segment. The caller should then run `preallocate`, preferably in a
+        thread.
+        """
         return not self._tail.spares
 
     @property
     def is_low_on_space(self) -> bool:
-        """Less than a large write, or a quarter of a segment, can be written without allocating."""
+        """Whether the allocated space left is less than both one full batch and a quarter of a segment."""
         return self._tail.free_bytes < min(self._config.batch_bytes_max, self._config.segment_bytes // 4)
 
     @property
     def needs_spare(self) -> bool:
-        """The next large write would have to allocate a segment, which takes as long as a dozen syncs."""
+        """Whether a spare segment is urgent: the next large write would have to allocate one, which takes as long as a
+        dozen syncs.
+        """
         return not self._tail.spares and not self._tail.full and self.is_low_on_space
 
     def preallocate(self) -> None:
-        """Have a zero-filled spare ready for when the current segment is full. Takes tens of milliseconds.
+        """Creates a zero-filled spare segment unless there is one. It takes tens of milliseconds, and may run in a
+        thread.
 
-        Raises: `StorageFull` (and sets `full`); the log goes on in the room that it has.
+        Raises: `StorageFull`, and sets `full`. The WAL can still use the space that it has.
         """
         self._tail.preallocate()
 
     def delete_unneeded_segments(self) -> None:
-        """Delete segments that nobody needs. Call after compactions, every second or so: three syncs, and the unlinks."""
+        """Deletes the segments that hold no live entry. Call it about once a second after compactions; it costs three
+        syncs.
+        """
         needed = self._oldest_needed()
         if needed > min(self._tail.segments):
-            # Without room it is tried again with the next call; `full` says so to those who ask.
+            # On a full disk the next call tries again, and `full` tells the callers.
             with contextlib.suppress(StorageFull):
                 self._release_segments_before(needed)
         if not self._floors:
             self._tail.delete_suspects()
 
     def relocate_oldest(self) -> None:
-        """Write again what little holds the oldest segment, so that the next `delete_unneeded_segments` deletes it: `MOVE_BYTES_MAX` at once."""
+        """Rewrites up to `MOVE_BYTES_MAX` of live entries from the oldest segment to the end of the WAL, so that it can
+        be deleted.
+
+        It does so only if the WAL is large and little of it is live.
+        """
         held = sum(segment.size for segment in self._tail.segments.values())
         live = sum(log.data_bytes for log in self._logs.values())
         # It pays only where little is live in much log; else only checkpoints and compaction help (`pinned_by`).
@@ -508,7 +585,9 @@ class Wal:
                 self._move_out_of(self._oldest_needed())
 
     def _release_segments_before(self, needed: int) -> None:
-        """Say durably that older segments than `needed` are not needed, then delete them. Raises: `StorageFull`."""
+        """Durably records that the segments below `needed` are obsolete, and then deletes them. Raises:
+        `StorageFull`.
+        """
         builder = WalBatchBuilder()
         builder.release(needed)
         self._tail.append(builder, reserve=0)
@@ -518,7 +597,9 @@ class Wal:
         self._tail.delete_before(needed)
 
     def _move_out_of(self, segment: int) -> None:
-        """Write entries that lie in `segment` again, so that it can go with a later `delete_unneeded_segments`."""
+        """Rewrites up to `MOVE_BYTES_MAX` of the live entries in `segment` to the end of the WAL. Raises:
+        `StorageFull`.
+        """
         parts = [_PendingBatch()]
         budget = MOVE_BYTES_MAX
         for log in self._logs_and_remnants():
@@ -547,7 +628,9 @@ class Wal:
                 self.stats.moved_bytes += part.builder.size
 
     def _oldest_needed(self) -> int:
-        """The oldest segment in which an entry lies; without entries, the current one."""
+        """Returns the number of the oldest segment that holds a live entry, or of the current segment if there are no
+        entries.
+        """
         oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
         current = self._tail.current
         assert current is not None, "the log has not begun"
@@ -556,28 +639,40 @@ class Wal:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _logs_and_remnants(self) -> list[ReplicaLog]:
-        """All logs and remnants."""
+        """Returns the log of every replica, each followed by the remnants that damage has separated from it."""
         return [log for replica in self.replicas() for log in [self._logs[replica], *self.remnants(replica)]]
 
     def _cut(self, log: ReplicaLog) -> ReplicaLog:
-        """See `ReplicaLog.cut_at_damage`. The entries that it gives up may lie in several segments."""
+        """Truncates `log` before its first unreadable entry, and returns the remnant behind the damage.
+
+        All current segments become suspects, because the lost entries may lie in several of them.
+        """
         self._tail.suspects.update(self._tail.segments)
         return log.cut_at_damage()
 
     def _note_end(self, log: ReplicaLog, *, in_summary: bool = False) -> None:
-        """`in_summary`: the log is new, or may have a term that no hard state brought. A lost tail must hide neither."""
+        """Updates the cached last term and index of `log`.
+
+        With `in_summary` the next sync also saves them in the hard-state files. A new log or an installed snapshot
+        needs that, so that a lost tail cannot hide it or its term.
+        """
         self._ends[log.replica] = encode_end(log.replica, log.end())
         if in_summary:
             self._hard_state.touch()
 
     def _maybe_add_log_ends(self, builder: WalBatchBuilder) -> None:
+        """Adds a record with the last term and index of every log to the batch, if enough bytes were written since the
+        last one.
+        """
         self._bytes_since_ends += builder.size
         if self._bytes_since_ends >= ENDS_SPACING * END_BYTES * len(self._ends):
             builder.ends(self._ends.values())
             self._bytes_since_ends = 0
 
     def _opening(self, previous_end: WalPosition, number: int) -> WalBatchBuilder:
-        """The first batch of segment `number`: the state of all logs, on which recovery may begin."""
+        """Builds the first batch of the segment `number`. It describes all logs, so that recovery can start at this
+        segment.
+        """
         logs = [self._logs[replica] for replica in self.replicas()]
         oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
         builder = WalBatchBuilder()
@@ -590,7 +685,9 @@ class Wal:
         return builder
 
     def _encode(self, batch: Sequence[ReplicaWrite], bytes_max: int = UNDIVIDED) -> list[_PendingBatch]:
-        """The batches for these writes, none larger than `bytes_max` (but for a single large entry)."""
+        """Encodes the replicas' writes as WAL batches of at most `bytes_max` each. Only a single large entry may exceed
+        that.
+        """
         part = _PendingBatch()
         parts = [part]
         divided = bytes_max != UNDIVIDED
@@ -627,7 +724,7 @@ class Wal:
         return parts if part.changes else parts[:-1]
 
     def _append(self, part: _PendingBatch) -> None:
-        """One batch to the disk's cache, then into the logs in memory."""
+        """Writes one batch to the page cache, and then applies its changes to the in-memory logs."""
         segment, offset = self._tail.append(part.builder)
         for log, change in part.changes:
             match change:
@@ -645,7 +742,10 @@ class Wal:
                     self._note_end(log, in_summary=True)
 
     def _save_hard_state(self, *, closed: bool = False) -> None:
-        """Only right after a sync: the ledger must speak of the logs as they are at the watermark."""
+        """Saves the hard state with the synced WAL position and a summary of all logs.
+
+        Call it only right after a sync, because the summary must describe the logs at that position.
+        """
         shards = {replica: log.shard for replica, log in self._logs.items()}
         ends = {replica: log.end() for replica, log in self._logs.items()}
         summary = LogSummary(shards, ends, dict(self._floors), closed)
@@ -659,7 +759,9 @@ def _size_of(entries: Sequence[LogEntry]) -> int:
 
 
 def _chunks(entries: Sequence[LogEntry], bytes_max: int) -> list[Sequence[LogEntry]]:
-    """`entries` in stretches that leave a batch of at most `bytes_max`, or of one entry."""
+    """Splits `entries` into consecutive groups that each fit into a batch of `bytes_max`. A larger entry is a group of
+    its own.
+    """
     if len(entries) == 1 or bytes_max == UNDIVIDED:
         return [entries]
     chunks: list[Sequence[LogEntry]] = []
@@ -675,7 +777,7 @@ def _chunks(entries: Sequence[LogEntry], bytes_max: int) -> list[Sequence[LogEnt
 
 
 def _term_after(parts: list[_PendingBatch], log: ReplicaLog, index: Index) -> Term | None:
-    """The term at `index` once these parts are written."""
+    """Returns the term that `log` will have at `index` once the pending batches `parts` are written, or None."""
     for part in reversed(parts):
         for changed, change in reversed(part.changes):
             if changed is log:
@@ -690,7 +792,9 @@ def _term_after(parts: list[_PendingBatch], log: ReplicaLog, index: Index) -> Te
 
 
 def _term_of(log: ReplicaLog, write: ReplicaWrite, batch: Sequence[ReplicaWrite]) -> Term:
-    """The term at `write.compact_to`: in the log, or among the entries that are just being written."""
+    """Returns the term of the entry at `write.compact_to`, which is in `log` or among the entries that `batch`
+    appends.
+    """
     index = write.compact_to
     assert index is not None
     for other in batch:

@@ -1,1 +1,9 @@
-"""Commands that the cluster proposes itself: expiry, eviction, quotas, restore."""
+"""The commands that nodes propose to manage a shard, as opposed to the reads and writes of clients.
+
+- `maintenance`: the base class of commands in which the leader names keys to clean up.
+- `expiry`: removes expired keys, and renews sliding TTLs.
+- `eviction`: evicts keys from a namespace that exceeds its quota.
+- `namespaces`: sets the shard's namespaces and quotas, and removes the keys of dropped namespaces.
+- `restore`: loads keys from a backup.
+- `system`: opens and closes client sessions, and sets the slots that the shard owns.
+"""

@@ -1,4 +1,9 @@
-"""`Evict`: remove the keys that the leader has chosen, as far as their namespace is beyond its share."""
+"""`Evict`: removes the keys that the leader has chosen, while their namespace exceeds its quota share.
+
+A write to a namespace with an eviction policy is applied even beyond the share. The leader then names victims in an
+`Evict`. Every replica checks each victim again, and stops when the namespace fits. `indexes/eviction_policy.py` has the
+order of victims.
+"""
 
 from dataclasses import dataclass
 from struct import Struct
@@ -14,17 +19,18 @@ _REVISION = Struct(">Q")
 
 @dataclass(slots=True)
 class Evict(MaintenanceOperation):
-    """Remove keys in their order, at one revision, until the namespace fits; see `KeyTable.evict` for those that stay.
+    """A command of the leader that evicts `keys` in order, at one revision, until the namespace fits into the shard's
+    quota share.
 
-    Without keys it says that the leader finds nothing to evict. Until the next one the namespace does not grow while it is beyond
-    its share.
+    `KeyTable.evict` says which keys are skipped. An empty list means that the leader found nothing to evict. Until the
+    next `Evict`, the namespace then cannot grow while it exceeds its share.
     """
 
     term: Term
     keys: list[bytes]
     namespace: int = DEFAULT_NAMESPACE
     chosen_at: Revision = Revision(0)
-    """The shard's revision when the leader chose."""
+    """The shard's revision when the leader chose the keys. A key that was written later is not evicted."""
 
     def execute(self, table: KeyTable) -> None:
         namespaces = table.namespaces

@@ -1,6 +1,7 @@
-"""What a shard's leader proposes by itself for keys that it names: `Expire` removes them, `Renew` restores their sliding TTL.
+"""Expiry: `Expire` removes expired keys, and `Renew` restarts sliding TTLs. A shard's leader proposes both.
 
-The leader chooses by what it has applied, and the keys may change before its entry is. So every replica looks at each key again.
+An expired key is already absent for all readers and writers, so `Expire` only frees its space. The leader finds such
+keys in `indexes/expiry.py`.
 """
 
 from collections.abc import Sequence
@@ -22,24 +23,34 @@ from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 
 KEY_OVERHEAD_BYTES: Final = 48
-"""Memory of each key, beside its bytes."""
+"""The approximate memory of each key in a list of keys, beyond its bytes."""
 
 _HEAD = Struct(">QH")
-"""Term, count of keys. Their lengths follow, u16 each, then the keys."""
+"""The head of an encoded maintenance command: the leader's term and the number of keys. The key lengths and the keys
+follow.
+"""
 
 
 class MaintenanceOperation(Operation):
-    """See the module. Without keys it only carries the shard's time into the log. Result: `WriteResult`."""
+    """The base class of commands in which a shard's leader names keys to expire, renew, evict or purge.
+
+    The keys may change before the command is applied, so every replica checks each key again. A command without keys
+    only advances the shard time.
+
+    Result: a `WriteResult`.
+    """
 
     __slots__ = ()
 
     term: Term
-    """Of the leader that chose the keys. In an entry of another term the command does nothing (etcd #15247)."""
+    """The term of the leader that chose the keys. In an entry of another term the command does nothing (etcd
+    #15247).
+    """
     keys: list[bytes]
     namespace: int
 
     def execute(self, table: KeyTable) -> None:
-        """Do it. Nothing can refuse it."""
+        """Applies the command to those of its keys in `table` that still qualify. It cannot be refused."""
         raise NotImplementedError
 
     @staticmethod
@@ -65,7 +76,7 @@ class MaintenanceOperation(Operation):
 
 
 def read_maintenance(reader: FieldReader) -> tuple[Term, list[bytes], int]:
-    """The inverse of `MaintenanceOperation.encode`: term, keys and namespace. Raises: `MalformedBytes`, `struct.error`."""
+    """Decodes the term, keys and namespace of a maintenance command. Raises: `MalformedBytes`, `struct.error`."""
     reader.allow(STAMPED | EXTENDED)
     term, count = reader.unpack(_HEAD)
     keys, reader.at = read_column(reader.data, reader.at, count)
@@ -74,7 +85,9 @@ def read_maintenance(reader: FieldReader) -> tuple[Term, list[bytes], int]:
 
 @dataclass(slots=True)
 class Expire(MaintenanceOperation):
-    """Remove those of the keys that are expired, at one revision."""
+    """A command of the leader that removes those of `keys` that are expired, at one revision. Each expired lease takes
+    its own.
+    """
 
     term: Term
     keys: list[bytes]
@@ -95,7 +108,7 @@ class Expire(MaintenanceOperation):
 
 @dataclass(slots=True)
 class Renew(MaintenanceOperation):
-    """Begin the sliding TTL anew, of those keys that have one and are not expired."""
+    """A command of the leader that restarts the sliding TTL of those of `keys` that have one and are not expired."""
 
     term: Term
     keys: list[bytes]

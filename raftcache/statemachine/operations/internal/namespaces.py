@@ -1,4 +1,4 @@
-"""`SetNamespaces` tells a shard its namespaces; `Purge` removes keys of a dropped one. Clients can send neither."""
+"""`SetNamespaces` sets a shard's namespaces, and `Purge` removes keys of a dropped one. Clients can send neither."""
 
 from dataclasses import dataclass
 
@@ -18,12 +18,18 @@ from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAlloca
 
 @dataclass(slots=True)
 class SetNamespaces(SystemOperation):
-    """From here on the shard has exactly these namespaces and shares. Result: `WriteResult`, which fails if it came too late."""
+    """A command of the controller that replaces the shard's namespaces and quota shares.
+
+    Result: a `WriteResult`, which fails if the allocation is out of date.
+    """
 
     allotment: QuotaAllocation
 
     def execute(self, namespaces: NamespaceTable) -> bool:
-        """Whether it follows directly on what the shard has. An older list would bring dropped namespaces back."""
+        """Adopts the new allocation if it directly succeeds the shard's current one, and returns whether it did.
+
+        An older allocation would bring dropped namespaces back.
+        """
         new, old = self.allotment, namespaces.allocation
         if new.stamp[0] < old.stamp[0] or new.stamp[1] != old.stamp[1] + 1 or new.epoch < old.epoch:
             return False
@@ -53,7 +59,7 @@ class SetNamespaces(SystemOperation):
 
 @dataclass(slots=True)
 class Purge(MaintenanceOperation):
-    """Remove the keys, at one revision, if their namespace is dropped."""
+    """A command of the leader that removes `keys` at one revision, provided that their namespace was dropped."""
 
     term: Term
     keys: list[bytes]

@@ -17,29 +17,33 @@ from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.leases import FENCES
 
 _HEAD = Struct(">QI")
-"""Revision, count of keys."""
+"""The head of an encoded `Restore`: its revision and the number of keys."""
 _KEY = Struct(">HIQQQ")
-"""Bytes of key and value, and the numbers of a `SavedKey`. Key and value follow."""
+"""The head of an encoded `SavedKey`: key length, value length, version, expiry and sliding TTL. Key and value
+follow.
+"""
 
 
 @dataclass(slots=True)
 class SavedKey:
-    """What a key keeps through backup and restore."""
+    """A key from a backup, with the properties that survive a restore: value, version and TTL."""
 
     key: bytes
     value: bytes
     version: int = 1
     expire_at_ms: int = 0
-    """A time of day; 0: never."""
+    """The wall-clock time at which the key expires, in milliseconds since 1970, or 0 if it has no TTL."""
     sliding_ms: int = 0
 
 
 @dataclass(slots=True)
 class Restore(Operation):
-    """Raise the shard's revision to `revision`, then write the unexpired keys at one revision, whatever the quota.
+    """A command that loads keys from a backup, ignoring quotas.
 
-    Result: `WriteResult`. It fails once the shard is `LOADING_REVISIONS` further. The end of a restore takes it there, so a delayed
-    duplicate cannot undo what clients write afterwards.
+    It first raises the shard's revision to `revision`, and then writes the unexpired keys at one revision.
+
+    Result: a `WriteResult`. It fails once the shard's revision is `LOADING_REVISIONS` beyond `revision`. The end of a
+    restore jumps there, so a delayed duplicate cannot undo later writes of clients.
     """
 
     revision: int
@@ -47,7 +51,9 @@ class Restore(Operation):
     namespace: int = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> WriteResult:
-        """Do it."""
+        """Writes the backup's keys to `table`. The result fails if the restore is over, or if the shard does not own a
+        key's slot.
+        """
         owned = all(table.owned[slot_of(saved.key)] for saved in self.keys)
         if not owned or table.revision >= self.revision + LOADING_REVISIONS:
             return WriteResult(table.revision, succeeded=False)

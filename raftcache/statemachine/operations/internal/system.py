@@ -1,4 +1,6 @@
-"""Operations on a shard's own state, which the state machine itself carries out: its sessions, and the slots that it owns."""
+"""The operations on a shard's own bookkeeping: its client sessions, and the slots that it owns. `StateMachine` executes
+them.
+"""
 
 from dataclasses import dataclass
 from struct import Struct
@@ -16,11 +18,11 @@ _OWNERSHIP = Struct(">QH")
 _RANGE = Struct(">HH")
 
 RANGE_BYTES: Final = 8
-"""Of one slot range."""
+"""The bytes that one slot range counts for in the size of a request."""
 
 
 class SystemOperation(Operation):
-    """An operation on no keys. It adds no data."""
+    """The base class of shard-wide operations that touch no keys. They are accepted even when the disk is full."""
 
     __slots__ = ()
 
@@ -34,7 +36,9 @@ class SystemOperation(Operation):
 
 @dataclass(slots=True)
 class OpenSession(SystemOperation):
-    """Open a client session in this shard. Result: `SessionResult` with its id (never 0)."""
+    """An operation that opens a client session in this shard. Result: a `SessionResult` with its id, which is never
+    0.
+    """
 
     @staticmethod
     def decode(reader: FieldReader) -> "OpenSession":
@@ -44,7 +48,7 @@ class OpenSession(SystemOperation):
 
 @dataclass(slots=True)
 class CloseSession(SystemOperation):
-    """Forget a session and its cached replies."""
+    """An operation that closes a client session and drops its cached replies."""
 
     session: int
 
@@ -63,7 +67,9 @@ class CloseSession(SystemOperation):
 
 @dataclass(slots=True)
 class SetOwnership(SystemOperation):
-    """From here on the shard owns exactly these slot ranges `[lo, hi)`, as of catalog `epoch`. Clients cannot send it."""
+    """A command that sets the shard's slots to exactly these `[lo, hi)` ranges, as of the metadata `epoch`. Clients
+    cannot send it.
+    """
 
     ranges: tuple[tuple[Slot, Slot], ...]
     epoch: int

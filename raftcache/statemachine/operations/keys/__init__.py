@@ -1,1 +1,11 @@
-"""Operations on one key."""
+"""The operations on one key. Each of them can also be part of a transaction.
+
+- `get`: reads a key.
+- `put`: writes a key, or a batch of independent keys.
+- `compare_and_swap`: writes a key if it has the expected value.
+- `delete`: deletes a key.
+- `increment`: adds to a counter.
+- `append`: appends to a value.
+- `ttl`: changes or reads a key's TTL.
+- `timed_write`: the base class of writes that carry a TTL.
+"""

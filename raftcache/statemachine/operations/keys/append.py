@@ -19,7 +19,10 @@ _LIMIT = Struct(">I")
 
 @dataclass(slots=True)
 class Append(TimedWrite):
-    """Add `value` to the key's value. An absent key is created, with the TTL. Result: `IncrementResult`, the new length."""
+    """An operation that appends `value` to a key's value. An absent key is created with the given TTL.
+
+    Result: an `IncrementResult` with the new length.
+    """
 
     key: bytes
     value: bytes
@@ -27,7 +30,9 @@ class Append(TimedWrite):
     ttl_kind: TtlKind = TtlKind.FIXED
     namespace: int = DEFAULT_NAMESPACE
     value_bytes_max: int = VALUE_BYTES_CEILING
-    """Of the whole value. `check` lowers it to the gateway's setting, which so reaches all replicas through the log."""
+    """The largest allowed value after the append. `check` lowers it to the gateway's setting, which thus reaches all
+    replicas through the log.
+    """
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         check_value(self.value, limits)

@@ -16,12 +16,15 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 _LENGTH = Struct(">I")
 _EXPECTED = 0x01
-"""Flag: an expected value follows; without it the key must be absent."""
+"""The flag which says that an expected value follows. Without it the key must be absent."""
 
 
 @dataclass(slots=True)
 class CompareAndSwap(TimedWrite):
-    """Write `value` if the key's value is `expected` (`None` = the key is absent). Result: `WriteResult`."""
+    """An operation that writes `value` only if the key's current value equals `expected`, where None means absent.
+
+    Result: a `WriteResult`.
+    """
 
     key: bytes
     expected: bytes | None

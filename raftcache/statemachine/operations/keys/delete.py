@@ -22,7 +22,11 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 @dataclass(slots=True)
 class Delete(ConditionalWrite):
-    """Remove one key if all `conditions` hold. Deleting an absent key succeeds, and bumps no revision. Result: `WriteResult`."""
+    """An operation that deletes one key if all `conditions` hold. Deleting an absent key succeeds, and takes no
+    revision.
+
+    Result: a `WriteResult`.
+    """
 
     key: bytes
     conditions: Conditions = ()

@@ -12,12 +12,14 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 @dataclass(slots=True)
 class Get(KeyOperation):
-    """Read one key. Result: `GetResult`."""
+    """An operation that reads one key. Result: a `GetResult`."""
 
     key: bytes
     namespace: int = DEFAULT_NAMESPACE
     max_age_ms: int = 0
-    """Of a stale read: a replica whose state may be older leaves the read to the leader; 0: any age."""
+    """The staleness that a stale read accepts, in milliseconds; 0 accepts any. A replica that may be staler passes the
+    read to the leader.
+    """
 
     @staticmethod
     def writes() -> bool:
@@ -35,7 +37,7 @@ class Get(KeyOperation):
         return GetResult(state.revision, entry)
 
     def encode(self, writer: FieldWriter) -> None:
-        # The age takes the place of a write's TTL.
+        # The maximum age is encoded in the field that writes use for their TTL.
         writer.write(self.key, namespace=self.namespace, ttl_ms=self.max_age_ms)
 
     @staticmethod

@@ -16,17 +16,19 @@ from raftcache.statemachine.tables.write_set import WriteSet
 INTEGER_DIGITS_MAX = len(str(INTEGER_MIN))
 
 _NUMBERS = Struct(">qq")
-"""Delta and initial; minimum and maximum."""
+"""A pair of numbers in an encoded increment: first delta and initial value, then optionally minimum and maximum."""
 _BOUNDED = 0x01
-"""Flag: the second pair follows."""
+"""The flag which says that an encoded increment has a minimum and a maximum."""
 
 
 @dataclass(slots=True)
 class Increment(TimedWrite):
-    """Add `delta` to the signed 64-bit decimal ASCII number at the key (`initial` where absent). Overflow is refused.
+    """An operation that adds `delta` to the signed 64-bit decimal number at `key`. Overflow is refused.
 
-    The TTL is that of a key which this creates. Result: `IncrementResult`; a failed `WriteResult` where the sum would pass the bound
-    that it moves towards.
+    An absent key starts from `initial`, and only then does the TTL apply.
+
+    Result: an `IncrementResult`, or a failed `WriteResult` if the sum would pass `minimum` or `maximum` in the
+    direction of `delta`.
     """
 
     key: bytes
@@ -39,7 +41,7 @@ class Increment(TimedWrite):
     maximum: int = INTEGER_MAX
 
     def has_conditions(self) -> bool:
-        """Whether it has a minimum or a maximum."""
+        """Returns whether the increment has a minimum or a maximum."""
         return self.minimum != INTEGER_MIN or self.maximum != INTEGER_MAX
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
@@ -89,9 +91,9 @@ class Increment(TimedWrite):
 
 
 def number_of(entry: KeyEntry) -> int:
-    """The signed 64-bit number that an entry holds, in plain decimal ASCII. Raises: `InvalidRequest`.
+    """Parses the entry's value as a signed 64-bit decimal number.
 
-    Only the form that `Increment` itself writes: no plus, no leading zero, no space.
+    Only the form that `Increment` writes is accepted: no plus sign, leading zero or space. Raises: `InvalidRequest`.
     """
     value = entry.value
     if len(value) <= INTEGER_DIGITS_MAX:

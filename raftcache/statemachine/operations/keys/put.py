@@ -46,19 +46,19 @@ from raftcache.statemachine.tables.leases import check_lease
 from raftcache.statemachine.tables.write_set import WriteSet
 
 PUT_OVERHEAD_BYTES: Final = 128
-"""Of each put of a `PutMany`, beside its key and value."""
+"""The approximate memory of each put in a `PutMany`, beyond its key and value."""
 
 NUMBERED: Final = 0x01
-"""Flag of a `PutMany` with a stamp: its puts are separate commands under consecutive numbers, of which the stamp has the first."""
+"""The flag of an encoded `PutMany` whose puts are separate commands, numbered consecutively from its session stamp."""
 
 _COUNT = Struct(">I")
 
 
 @dataclass(slots=True)
 class Put(ConditionalWrite):
-    """Write one key if all `conditions` (all on this key) hold. `return_previous` adds the entry that was there.
+    """An operation that writes one key if all `conditions` on that key hold.
 
-    Result: `WriteResult`.
+    Result: a `WriteResult`, which includes the replaced entry if `return_previous` is set.
     """
 
     key: bytes
@@ -71,7 +71,11 @@ class Put(ConditionalWrite):
     ttl_kind: TtlKind = TtlKind.FIXED
 
     def is_plain(self) -> bool:
-        """Whether it is nothing but a key, a value and a fixed TTL within the ceilings, as `PutMany` has them: only its namespace can refuse it."""
+        """Returns whether this put can take the fast path: it has only a valid key, value and fixed TTL, and no other
+        options.
+
+        Only a missing or full namespace can refuse such a put.
+        """
         if self.conditions or self.return_previous or self.lease or 0 < self.namespace < FIRST_NAMED_NAMESPACE:
             return False
         if self.ttl_kind is not TtlKind.FIXED or not 0 <= self.ttl_ms <= TTL_MS_MAX:
@@ -123,18 +127,20 @@ class Put(ConditionalWrite):
 
 @dataclass(slots=True)
 class PutMany(Operation):
-    """Plain puts of many keys of one shard, in their order: each with a revision of its own, and as if sent alone.
+    """Unconditional puts of many keys of one shard. They are applied in order, each at its own revision, as if sent
+    alone.
 
-    A batch of puts travels like this: one request, one command and one result, whatever its length. In bytes they are
-    columns, so that they are packed and unpacked by the column: count u32, the lengths of keys u16 and of values u32, then
-    the keys, then the values. Result: `PutManyResult`.
+    A batch thus needs only one request, one command and one result. It is encoded by column, which is faster: the count
+    (u32), all key lengths (u16), all value lengths (u32), all keys, and all values.
+
+    Result: a `PutManyResult`.
     """
 
     keys: list[bytes]
     values: list[bytes]
-    """As many as keys."""
+    """The value of each key in `keys`, in the same order."""
     ttl_ms: int = 0
-    """Of each key, fixed."""
+    """The fixed TTL of every key, or 0 for the namespace's default."""
     namespace: int = DEFAULT_NAMESPACE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
@@ -167,7 +173,7 @@ class PutMany(Operation):
         self.encode_with(writer, 0)
 
     def encode_with(self, writer: FieldWriter, flags: int) -> None:
-        """The same with `NUMBERED`."""
+        """Encodes the puts like `encode`, with additional `flags` such as `NUMBERED`."""
         keys, values = self.keys, self.values
         count = len(keys)
         if not count or count != len(values):

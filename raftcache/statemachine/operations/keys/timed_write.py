@@ -1,4 +1,4 @@
-"""What all writes have in common that can give their key a TTL."""
+"""The base class of the writes that can give their key a TTL."""
 
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import KvLimits
@@ -9,7 +9,7 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 
 class TimedWrite(KeyOperation):
-    """See the module."""
+    """The base class of single-key writes that carry a TTL. It validates the TTL along with the key."""
 
     __slots__ = ()
 
@@ -21,5 +21,8 @@ class TimedWrite(KeyOperation):
         return KeyOperation.check_key(self, limits, internal=internal)
 
     def lifetime_if_new(self, state: WriteSet, entry: KeyEntry | None) -> Lifetime:
-        """For a write that changes a value in place: its TTL counts only where it creates the key."""
+        """Returns the key's lifetime after an in-place update such as an increment.
+
+        A new key (`entry` is None) gets this write's TTL, and an existing key keeps its own.
+        """
         return state.lifetime(self.ttl_ms, self.ttl_kind if entry is None else TtlKind.KEEP, entry)

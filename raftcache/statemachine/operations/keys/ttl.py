@@ -1,4 +1,4 @@
-"""`Touch`: give a key another TTL, or none. `TimeToLive`: ask what is left of it."""
+"""`Touch` sets or removes a key's TTL, and `TimeToLive` reads how much of it is left."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -19,9 +19,10 @@ _RETURN_ENTRY: Final = 0x01
 
 @dataclass(slots=True)
 class Touch(TimedWrite):
-    """Replace the TTL of a key. Value, version and revisions stay, so it spoils nobody's condition.
+    """An operation that replaces a key's TTL. Value, version and revisions stay, so conditions on them still hold.
 
-    Result: `WriteResult`, which `succeeded` if the key is there; with `return_entry`, `previous` is the key as it was found.
+    Result: a `WriteResult`, which `succeeded` if the key exists. With `return_entry`, `previous` is the key before the
+    change.
     """
 
     key: bytes
@@ -32,7 +33,7 @@ class Touch(TimedWrite):
 
     @staticmethod
     def grows() -> bool:
-        # By 24 bytes at most, and it is a way out of a full shard.
+        # A TTL adds at most 24 bytes, and setting one is a way to free space in a full shard.
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
@@ -59,7 +60,11 @@ class Touch(TimedWrite):
 
 @dataclass(slots=True)
 class TimeToLive(KeyOperation):
-    """Read one key without its value. Unlike `Get` it renews no sliding TTL. Result: `GetResult`."""
+    """An operation that reads a key's TTL and metadata without its value. Unlike `Get`, it does not renew a sliding
+    TTL.
+
+    Result: a `GetResult`.
+    """
 
     key: bytes
     namespace: int = DEFAULT_NAMESPACE

@@ -1,4 +1,6 @@
-"""A shard's part in calls that span all shards (`gateway/grpc/kv/ranges.py`): `DeleteMany` of a range delete, `PickKey` of a random key."""
+"""`DeleteMany`: one shard's part of a range delete. A gateway scans the range, and then deletes the keys that it
+found.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,15 +19,17 @@ from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 
 _HEAD = Struct(">QH")
-"""Revision, count of keys. Their lengths follow, u16 each, then the keys."""
+"""The head of an encoded `DeleteMany`: its revision and the number of keys. The key lengths and the keys follow."""
 _DRAW = Struct(">Q")
 
 
 @dataclass(slots=True)
 class DeleteMany(Operation):
-    """Remove, at one revision, those of the keys that existed at the revision `as_of`. A second time it removes nothing.
+    """An operation that deletes, at one revision, those of `keys` that already existed at the revision `as_of`.
 
-    Result: `IncrementResult`, their number.
+    Keys created later stay, so a retry deletes nothing new.
+
+    Result: an `IncrementResult` with the number of deleted keys.
     """
 
     keys: list[bytes]
@@ -33,7 +37,9 @@ class DeleteMany(Operation):
     namespace: int = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> IncrementResult:
-        """Do it. Nothing can refuse it."""
+        """Deletes the keys from `table`, and returns their number. It skips keys in slots that the shard does not
+        own.
+        """
         found = [table.get(key, self.namespace) for key in dict.fromkeys(self.keys) if table.owned[slot_of(key)]]
         keys = [entry.key for entry in found if entry is not None and entry.create_revision <= self.as_of]
         table.remove(keys, self.namespace, ChangeKind.DELETED)
@@ -72,16 +78,18 @@ class DeleteMany(Operation):
 
 @dataclass(slots=True)
 class PickKey(Operation):
-    """Choose a stored key by `draw`, 64 random bits. It may be expired, so it is only a place to scan from.
+    """A read that picks a random stored key of a namespace, using the 64 random bits in `draw`.
 
-    Result: `ScanResult` without entries: `next_key` is the key, `count` the number of stored keys.
+    The key may be expired, so the caller should only start a scan from it.
+
+    Result: a `ScanResult` without entries, whose `next_key` is the key and whose `count` is the number of stored keys.
     """
 
     draw: int
     namespace: int = DEFAULT_NAMESPACE
 
     def read(self, table: KeyTable) -> ScanResult:
-        """Do it. Raises: `Corruption`."""
+        """Picks the random key from `table`. Raises: `Corruption`."""
         used = table.usage.get(self.namespace)
         if used is None:
             return ScanResult(table.revision)

@@ -1,4 +1,4 @@
-"""Reads of a whole namespace in one shard: `CountKeys`, and `ListKeys` in the order of slots."""
+"""Reads of a whole namespace in one shard: `CountKeys`, `ListKeys` in slot order, and `PickKey` for a random key."""
 
 from dataclasses import dataclass
 from struct import Struct
@@ -16,20 +16,22 @@ from raftcache.statemachine.tables.namespaces import NamespaceStats
 
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 4 << 20
-"""Either takes a few milliseconds. Values count, because each record is verified."""
+"""The most bytes of values that one page of `ListKeys` reads and verifies. This limit, like `PAGE_KEYS_MAX`, takes a
+few milliseconds.
+"""
 
 _PAGE = Struct(">QQQ")
 
 
 class KeyspaceRead(Operation):
-    """What both have in common."""
+    """The base class of reads that concern all keys of one namespace in one shard."""
 
     __slots__ = ()
 
     namespace: int
 
     def read(self, table: KeyTable) -> Result:
-        """Do it. Raises: `Corruption`."""
+        """Executes the read on the shard's keys, and returns its result. Raises: `Corruption`."""
         raise NotImplementedError
 
     @staticmethod
@@ -73,9 +75,13 @@ class CountKeys(KeyspaceRead):
 
 @dataclass(slots=True)
 class ListKeys(KeyspaceRead):
-    """Read about `limit` keys whose places (`slot_order`) are in `[lo, hi)`. A page never ends between keys of one place.
+    """A read that lists about `limit` keys whose scan cursors (slot and key hash) are in `[lo, hi)`. It serves Redis'
+    SCAN.
 
-    Result: `ScanResult` without values. `next_key` is the place to go on at, big-endian: `lo` while the order is being collected.
+    A page never ends between keys with the same cursor.
+
+    Result: a `ScanResult` without values. Its `next_key` is the next cursor, big-endian; it is `lo` while the slot
+    index is still being built.
     """
 
     lo: int
@@ -94,6 +100,9 @@ class ListKeys(KeyspaceRead):
         return page
 
     def _fill(self, page: ScanResult, order: SlotIndex, table: KeyTable) -> int:
+        """Adds the live keys from the cursor `lo` on to `page` until a limit is reached, and returns the cursor of the
+        next page.
+        """
         met = size = last = 0
         for place, key in order.keys.since(self.lo):
             if place >= self.hi:

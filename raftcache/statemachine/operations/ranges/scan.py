@@ -16,14 +16,15 @@ _BOUNDED = 0x01
 _KEYS_ONLY = 0x02
 _COUNT_ONLY = 0x04
 _LIMITS = Struct(">QQ")
-"""Entries, bytes."""
+"""The page limits of an encoded scan: the most entries, and the most bytes."""
 
 
 @dataclass(slots=True)
 class Scan(Operation):
-    """Read keys in `[lo, hi)`, ascending, at most `limit` entries and `bytes_max` bytes; `more` and `next_key` page on.
+    """An operation that reads one page of the keys in `[lo, hi)`, ascending: at most `limit` entries and `bytes_max`
+    bytes.
 
-    Result: `ScanResult`.
+    Result: a `ScanResult`, whose `more` and `next_key` lead to the next page.
     """
 
     lo: bytes
