@@ -32,7 +32,8 @@ from raftcache.statemachine.model.results import (
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.conditions import Comparison, Condition, ConditionKind
 from raftcache.statemachine.operations.internal.eviction import Evict
-from raftcache.statemachine.operations.internal.expiry import Expire, MaintenanceOperation, Renew
+from raftcache.statemachine.operations.internal.expiry import Expire, Renew
+from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.operations.internal.namespaces import Purge, SetNamespaces
 from raftcache.statemachine.operations.internal.restore import Restore
 from raftcache.statemachine.operations.internal.system import CloseSession, OpenSession, SetOwnership
@@ -54,8 +55,8 @@ from raftcache.statemachine.operations.lease import (
 )
 from raftcache.statemachine.operations.operation import Command, KeyAccess, KeyOperation, Operation, register_operations
 from raftcache.statemachine.operations.optimistic_commit import DeleteOnlyCommit, OptimisticCommit
-from raftcache.statemachine.operations.ranges.delete_many import DeleteMany, PickKey
-from raftcache.statemachine.operations.ranges.keyspace import CountKeys, KeyspaceRead, ListKeys
+from raftcache.statemachine.operations.ranges.delete_many import DeleteMany
+from raftcache.statemachine.operations.ranges.keyspace import CountKeys, KeyspaceRead, ListKeys, PickKey
 from raftcache.statemachine.operations.ranges.scan import Scan
 from raftcache.statemachine.operations.transaction import Transaction
 from raftcache.statemachine.tables.sessions import SessionStamp

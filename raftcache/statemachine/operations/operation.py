@@ -22,6 +22,8 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 REQUEST_OVERHEAD_BYTES: Final = 256
 """The approximate memory of a request beyond its keys and values."""
+KEY_OVERHEAD_BYTES: Final = 48
+"""The approximate memory of each key in a list of keys, beyond its bytes."""
 
 KeyResult = GetResult | WriteResult | IncrementResult
 """The result of an operation on one key."""

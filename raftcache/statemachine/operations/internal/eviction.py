@@ -11,7 +11,7 @@ from struct import Struct
 from raftcache.ids import Revision, Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.operations.fields import FieldReader, FieldWriter
-from raftcache.statemachine.operations.internal.expiry import MaintenanceOperation, read_maintenance
+from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
 from raftcache.statemachine.tables.keys import KeyTable
 
 _REVISION = Struct(">Q")

@@ -4,83 +4,16 @@ An expired key is already absent for all readers and writers, so `Expire` only f
 keys in `indexes/expiry.py`.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass
-from struct import Struct
-from typing import Final
 
-from raftcache.errors import InvalidRequest
-from raftcache.ids import Slot, Term
-from raftcache.statemachine.model.key_column import encode_column, read_column
+from raftcache.ids import Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits, check_key
-from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.model.ttl import lifetime_after_use
-from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.operations.fields import FieldReader
+from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
-
-KEY_OVERHEAD_BYTES: Final = 48
-"""The approximate memory of each key in a list of keys, beyond its bytes."""
-
-_HEAD = Struct(">QH")
-"""The head of an encoded maintenance command: the leader's term and the number of keys. The key lengths and the keys
-follow.
-"""
-
-
-class MaintenanceOperation(Operation):
-    """The base class of commands in which a shard's leader names keys to expire, renew, evict or purge.
-
-    The keys may change before the command is applied, so every replica checks each key again. A command without keys
-    only advances the shard time.
-
-    Result: a `WriteResult`.
-    """
-
-    __slots__ = ()
-
-    term: Term
-    """The term of the leader that chose the keys. In an entry of another term the command does nothing (etcd
-    #15247).
-    """
-    keys: list[bytes]
-    namespace: int
-
-    def execute(self, table: KeyTable) -> None:
-        """Applies the command to those of its keys in `table` that still qualify. It cannot be refused."""
-        raise NotImplementedError
-
-    @staticmethod
-    def grows() -> bool:
-        return False
-
-    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
-        if not internal:
-            raise InvalidRequest(f"{type(self).__name__} is a command of the cluster itself; clients cannot send it")
-        for key in self.keys:
-            check_key(key, limits)
-        return SHARD_WIDE
-
-    def accesses(self) -> Sequence[KeyAccess]:
-        return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
-
-    def request_bytes(self) -> int:
-        return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
-
-    def encode(self, writer: FieldWriter) -> None:
-        keys = self.keys
-        writer.write(body=(_HEAD.pack(self.term, len(keys)), encode_column(keys)), namespace=self.namespace)
-
-
-def read_maintenance(reader: FieldReader) -> tuple[Term, list[bytes], int]:
-    """Decodes the term, keys and namespace of a maintenance command. Raises: `MalformedBytes`, `struct.error`."""
-    reader.allow(STAMPED | EXTENDED)
-    term, count = reader.unpack(_HEAD)
-    keys, reader.at = read_column(reader.data, reader.at, count)
-    return term, keys, reader.namespace
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
-from raftcache.statemachine.operations.internal.expiry import MaintenanceOperation, read_maintenance
+from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.tables.changes import ChangeKind

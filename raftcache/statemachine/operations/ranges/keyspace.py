@@ -1,16 +1,18 @@
 """Reads of a whole namespace in one shard: `CountKeys`, `ListKeys` in slot order, and `PickKey` for a random key."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from struct import Struct
 from typing import Final
 
 from raftcache.ids import Slot
 from raftcache.statemachine.indexes.slot_index import SlotIndex
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.limits import KvLimits, check_namespace
 from raftcache.statemachine.model.results import IncrementResult, Result, ScanResult, TransactionResult
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, FieldReader, FieldWriter
-from raftcache.statemachine.operations.operation import Operation
+from raftcache.statemachine.operations.operation import KeyAccess, Operation
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import NamespaceStats
 
@@ -21,6 +23,7 @@ few milliseconds.
 """
 
 _PAGE = Struct(">QQQ")
+_DRAW = Struct(">Q")
 
 
 class KeyspaceRead(Operation):
@@ -125,3 +128,47 @@ class ListKeys(KeyspaceRead):
         reader.allow(EXTENDED)
         lo, hi, limit = reader.unpack(_PAGE)
         return ListKeys(lo, hi, limit, reader.namespace)
+
+
+@dataclass(slots=True)
+class PickKey(Operation):
+    """A read that picks a random stored key of a namespace, using the 64 random bits in `draw`.
+
+    The key may be expired, so the caller should only start a scan from it.
+
+    Result: a `ScanResult` without entries, whose `next_key` is the key and whose `count` is the number of stored keys.
+    """
+
+    draw: int
+    namespace: int = DEFAULT_NAMESPACE
+
+    def read(self, table: KeyTable) -> ScanResult:
+        """Picks the random key from `table`. Raises: `Corruption`."""
+        used = table.usage.get(self.namespace)
+        if used is None:
+            return ScanResult(table.revision)
+        key = table.fingerprints.pick_random(data_prefix(self.namespace), data_prefix(self.namespace + 1), self.draw)
+        return ScanResult(table.revision, [], used.keys, True, key[DATA_PREFIX_BYTES:])
+
+    @staticmethod
+    def writes() -> bool:
+        return False
+
+    @staticmethod
+    def grows() -> bool:
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        check_namespace(self.namespace, internal=internal)
+        return SHARD_WIDE
+
+    def accesses(self) -> Sequence[KeyAccess]:
+        return (KeyAccess(b"", None, reads=True, writes=False),)
+
+    def encode(self, writer: FieldWriter) -> None:
+        writer.write(body=(_DRAW.pack(self.draw),), namespace=self.namespace)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "PickKey":
+        reader.allow(EXTENDED)
+        return PickKey(reader.unpack(_DRAW)[0], reader.namespace)
