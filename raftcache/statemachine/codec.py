@@ -81,7 +81,8 @@ class PutRun:
     """The session stamp of the first put. Each later put has the next sequence number."""
     by_column: bool = False
     """Whether the log stores these puts as one list of keys and one of values under a single stamp, instead of as
-    separate commands."""
+    separate commands.
+    """
     ttl_ms: int = 0
     namespace: int = 0
     """The namespace of all puts. It and `ttl_ms` can be nonzero only if `by_column` is set."""

@@ -30,8 +30,9 @@ MAGIC = b"rcstream"
 STREAM_VERSION = 1
 
 CHUNK_BYTES = 256 << 10
-"""The size at which a chunk of a dump ends. It is small enough to be handled quickly, and large enough to amortize its
-header.
+"""The size at which a chunk of a dump ends.
+
+It is small enough to be handled quickly, and large enough to amortize its header.
 """
 CHUNK_BYTES_MAX = CHUNK_BYTES + SESSION_REPLY_BYTES_CEILING + TRANSACTION_REPLY_BYTES_CEILING + (4 << 20)
 """The largest chunk that a reader accepts.
@@ -168,8 +169,9 @@ class _ChunkReader:
         """The offset in the stream of the next byte to be read."""
 
     def take(self, size: int, what: str) -> bytes:
-        """Returns the next `size` bytes. Raises: `Corruption`, which names `what` was being read, if the stream ends
-        first.
+        """Returns the next `size` bytes.
+
+        Raises: `Corruption`, which names `what` was being read, if the stream ends first.
         """
         while self._held < size:
             piece = next(self._pieces, None)

@@ -112,13 +112,15 @@ from raftcache.statemachine.tables.state_hash import StateHash
 from raftcache.statemachine.tables.write_set import WriteSet
 
 FINGERPRINTS_AT_ONCE = 4096
-"""How many keys one call of `extend_fingerprints` handles. A smaller state is fully fingerprinted before it serves
-anything.
+"""How many keys one call of `extend_fingerprints` handles.
+
+A smaller state is fully fingerprinted before it serves anything.
 """
 STORE_RECORDS = 24
 STORE_BYTES = 256 << 10
-"""The most bytes that one `store_some` writes. A small record takes 2 us, or 10 us if alone on its page; large ones
-take 1 us per KiB.
+"""The most bytes that one `store_some` writes.
+
+A small record takes 2 us, or 10 us if alone on its page; large ones take 1 us per KiB.
 """
 STORE_PAGES = 6
 """The most pages of the state hash that one `store_some` writes. Each takes 40 us."""
@@ -147,8 +149,9 @@ class StateMachine:
     """
 
     def __init__(self, records: Records, limits: KvLimits) -> None:
-        """Loads the flushed state in `records`. `limits` only bound the size of read results, and never affect the
-        state.
+        """Loads the flushed state in `records`.
+
+        `limits` only bound the size of read results, and never affect the state.
 
         Raises: `Corruption` if a record is damaged, missing or inconsistent; `UnsupportedVersion` if a newer release
         wrote it.
@@ -165,8 +168,10 @@ class StateMachine:
         self.applied_term = state.applied_term
         inventory = ShardUsage.load(records)
         self.time_of_day_ms = inventory.time_of_day_ms
-        """The latest that the wall-clock time can have been at `clock_ms`, in milliseconds since 1970. It is 0 until an
-        entry has stated it."""
+        """The latest that the wall-clock time can have been at `clock_ms`, in milliseconds since 1970.
+
+        It is 0 until an entry has stated it.
+        """
         ownership = SlotOwnership.load(records)
         self.shard = ownership.shard
         self.epoch = ownership.epoch
@@ -191,8 +196,9 @@ class StateMachine:
         self._steps: Iterator[None] | None = None
         """The generator that applies the rest of a paused entry, or None between entries."""
         self.pauses = 0
-        """How often the current entry has paused; 0 between entries. With `applied_index` it identifies the state that
-        a read saw.
+        """How often the current entry has paused; 0 between entries.
+
+        With `applied_index` it identifies the state that a read saw.
         """
         self._results: list[Result] = []
         """The results of the current step."""
@@ -222,8 +228,9 @@ class StateMachine:
         revision: Revision = Revision(0),
         clock_ms: int = 0,
     ) -> None:
-        """Writes the initial state of a new shard into `records`. Equal arguments give equal records on every founding
-        replica.
+        """Writes the initial state of a new shard into `records`.
+
+        Equal arguments give equal records on every founding replica.
 
         `limits` fixes the shard's session limits for ever, so it must be equal on all replicas, or be left out. Key
         records that already exist are counted in, and `revision` is raised to their newest one.
@@ -283,8 +290,9 @@ class StateMachine:
 
     @property
     def table(self) -> KeyTable:
-        """The shard's key table, for read-only use such as choosing keys to evict. Only applied entries may write to
-        it.
+        """The shard's key table, for read-only use such as choosing keys to evict.
+
+        Only applied entries may write to it.
         """
         return self._keys
 
@@ -300,8 +308,9 @@ class StateMachine:
 
     @property
     def state_hash(self) -> int:
-        """The 128-bit hash over all keys, which replicas compare. It sums over all used slots, so do not read it for
-        every entry.
+        """The 128-bit hash over all keys, which replicas compare.
+
+        It sums over all used slots, so do not read it for every entry.
         """
         return self._keys.hashes.total()
 
@@ -381,8 +390,9 @@ class StateMachine:
         """Continues to apply the entry in which `apply` has paused, and returns the results of the commands that this
         call completes.
 
-        It pauses again after `work_bytes_max`. Raises: `Corruption` or `UnsupportedVersion`, after which the replica
-        must stop.
+        It pauses again after `work_bytes_max`.
+
+        Raises: `Corruption` or `UnsupportedVersion`, after which the replica must stop.
         """
         assert not self._halted, f"the entry after {self.applied_index} is resumed after it has failed"
         self._halted = True
@@ -414,8 +424,9 @@ class StateMachine:
     def _apply_commands(
         self, commands: Sequence[Command | PutRun], index: Index, position: int, results: list[Result]
     ) -> Iterator[None]:
-        """Applies `commands` of the log entry `index`, and appends their results to `results`. `position` is the first
-        command's place in the entry.
+        """Applies `commands` of the log entry `index`, and appends their results to `results`.
+
+        `position` is the first command's place in the entry.
 
         It yields whenever the work limit is reached, but never after the last command has ended.
         """
@@ -442,8 +453,9 @@ class StateMachine:
             position += 1
 
     def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
-        """Removes the keys of the leases that a command has ended, by running the generator `rest`. It yields whenever
-        the current step of apply has done enough work.
+        """Removes the keys of the leases that a command has ended, by running the generator `rest`.
+
+        It yields whenever the current step of apply has done enough work.
         """
         keys = self._keys
         begun_bytes = keys.work_bytes
@@ -454,8 +466,9 @@ class StateMachine:
         keys.pending_work = None
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
-        """Executes a command that carries a session stamp. For a retry it returns the first attempt's cached result
-        instead.
+        """Executes a command that carries a session stamp.
+
+        For a retry it returns the first attempt's cached result instead.
         """
         admitted = self._sessions.admit(stamp, index, position)
         if not isinstance(admitted, ShardSession):
@@ -553,8 +566,9 @@ class StateMachine:
         return self._sessions.admit_run(run.stamp, len(run.keys), index, position)
 
     def apply_empty(self, index: Index, term: Term) -> None:
-        """Applies a log entry that has no commands, such as a new leader's first entry. Only the applied index and term
-        advance.
+        """Applies a log entry that has no commands, such as a new leader's first entry.
+
+        Only the applied index and term advance.
         """
         self._begin(index, term)
         self._end(index, term)
@@ -572,8 +586,9 @@ class StateMachine:
         return self._keys.changed_locks
 
     def subscribe(self, subscriber: ChangeSubscriber) -> None:
-        """Registers `subscriber`, which is called with the changed keys after each later step of apply. `changes.py`
-        states the guarantees.
+        """Registers `subscriber`, which is called with the changed keys after each later step of apply.
+
+        `changes.py` states the guarantees.
         """
         self._subscribers.append(subscriber)
         if self._keys.changes is None:
@@ -666,8 +681,9 @@ class StateMachine:
         return 0
 
     def flush(self) -> None:
-        """Stores the whole current state as a consistent one, in a single blocking call. The caller then commits the
-        store.
+        """Stores the whole current state as a consistent one, in a single blocking call.
+
+        The caller then commits the store.
         """
         while self.storing:
             self.store_some()
@@ -690,14 +706,16 @@ class StateMachine:
 
     @property
     def checks_all_misses(self) -> bool:
-        """Whether all keys have fingerprints, so that every lookup miss is checked for corruption. It is false shortly
-        after a load.
+        """Whether all keys have fingerprints, so that every lookup miss is checked for corruption.
+
+        It is false shortly after a load.
         """
         return self._keys.fingerprints.complete
 
     def extend_fingerprints(self) -> None:
-        """Fingerprints the next `FINGERPRINTS_AT_ONCE` stored keys, so that misses of them can be checked. It takes
-        about 1 ms.
+        """Fingerprints the next `FINGERPRINTS_AT_ONCE` stored keys, so that misses of them can be checked.
+
+        It takes about 1 ms.
 
         Raises: `Corruption` if the store has fewer or more keys than were written.
         """
@@ -795,8 +813,9 @@ class StateMachine:
     # --- Commands ---
 
     def _execute(self, command: Command, index: Index, position: int) -> Result:
-        """Checks and executes one command, and returns its result. A command that returns a `Failure` has changed
-        nothing.
+        """Checks and executes one command, and returns its result.
+
+        A command that returns a `Failure` has changed nothing.
         """
         operation, keys = command.operation, self._keys
         # Most writes of a cache are plain puts.

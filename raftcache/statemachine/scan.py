@@ -16,8 +16,9 @@ from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 
 EXPIRED_KEYS_MAX = 2048
-"""A page of a scan ends after skipping this many expired keys, which takes a few milliseconds. A million may await
-removal.
+"""A page of a scan ends after skipping this many expired keys, which takes a few milliseconds.
+
+A million may await removal.
 """
 SKIPPED_BYTES_MAX = 8 << 20
 """A page of a scan ends after verifying this many bytes of records without returning their values, as for expired keys

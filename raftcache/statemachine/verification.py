@@ -49,8 +49,9 @@ class VerificationReport:
     state_hash: int = 0
     session_count: int = 0
     foreign_count: int = 0
-    """The number of keys in slots that the shard does not own. They are no problem: a split leaves them until they are
-    cleaned up.
+    """The number of keys in slots that the shard does not own.
+
+    They are no problem: a split leaves them until they are cleaned up.
     """
     slots: list[Slot] = field(default_factory=list)
     """The slots whose actual count or hash differs from the stored one, ascending."""

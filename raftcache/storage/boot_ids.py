@@ -70,8 +70,9 @@ class BootHistory:
         self._last = 0
         """The boot id of the most recent run, whose end only the next WAL recovery can determine."""
         self.disowned: dict[int, None] = {}
-        """The boot ids of copies of this directory, oldest first. A peer that reports one of them proves nothing
-        against this directory.
+        """The boot ids of copies of this directory, oldest first.
+
+        A peer that reports one of them proves nothing against this directory.
         """
         intact, self.damaged = read_mirrored(disk, f"{directory}/{BOOT_IDS}")
         self._saves: int = max((facts["saves"] for facts in intact), default=0)
@@ -93,8 +94,9 @@ class BootHistory:
     def begin(self, log: int, votes: int) -> None:
         """Draws and durably stores the boot id of this run.
 
-        It also records that the previous run ended at the WAL position `log`, after `votes` hard-state saves. Raises:
-        `OSError`.
+        It also records that the previous run ended at the WAL position `log`, after `votes` hard-state saves.
+
+        Raises: `OSError`.
         """
         if self._last:
             self._ended[self._last] = (log, votes)
@@ -108,8 +110,9 @@ class BootHistory:
         self._save()
 
     def has_reached(self, met: DiskProgress) -> bool:
-        """Returns whether this data directory has the boot id and disk position that a peer last saw. If not, it is a
-        stale copy.
+        """Returns whether this data directory has the boot id and disk position that a peer last saw.
+
+        If not, it is a stale copy.
         """
         number, log, votes = met
         if number == self.boot_id:
@@ -118,8 +121,9 @@ class BootHistory:
         return end is not None and log <= end[0] and votes <= end[1]
 
     def disown(self, boot_id: int) -> None:
-        """Durably records that this boot id belongs to a copy of the directory, and not to this node. Raises:
-        `OSError`.
+        """Durably records that this boot id belongs to a copy of the directory, and not to this node.
+
+        Raises: `OSError`.
         """
         self.disowned[boot_id] = None
         while len(self.disowned) > DISOWNED_MAX:
@@ -128,6 +132,7 @@ class BootHistory:
 
     def mark_stale(self, reason: str) -> None:
         """Durably marks the data directory as a stale copy, so that no node ever starts under its identity again.
+
         Raises: `OSError`.
         """
         self._save(copy=reason)

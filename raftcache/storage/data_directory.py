@@ -72,7 +72,8 @@ REPLICAS = "replicas"
 DATA_FORMAT = 4
 """The format of a data directory as a whole. Raise it with every change that makes existing files unreadable.
 
-Until release 1.0.0 no code reads an older format: such a directory is refused, and its data moves by backup and restore."""
+Until release 1.0.0 no code reads an older format: such a directory is refused, and its data moves by backup and restore.
+"""
 
 PID_BYTES_MAX = 32
 
@@ -100,8 +101,9 @@ class DataDirectoryIdentity:
 
 
 class DataDirectory:
-    """A node's open and exclusively locked data directory. It gives access to the identity, the WAL and the address
-    book.
+    """A node's open and exclusively locked data directory.
+
+    It gives access to the identity, the WAL and the address book.
     """
 
     def __init__(
@@ -180,15 +182,17 @@ class DataDirectory:
         self._change_identity(replace(self.identity, cluster=cluster, log_created=log_created))
 
     def require_level(self, level: int) -> None:
-        """Durably records that only releases which know the feature `level` may start on this directory. Raises:
-        `StorageFull`.
+        """Durably records that only releases which know the feature `level` may start on this directory.
+
+        Raises: `StorageFull`.
         """
         if level > self.identity.feature_level:
             self._change_identity(replace(self.identity, feature_level=level))
 
     def open_log(self, config: WalConfig, *, fatal: Callable[[str], NoReturn] = exit_process) -> Wal:
-        """Recovers and returns the node's write-ahead log, or creates it at the first start. It also draws the new boot
-        id.
+        """Recovers and returns the node's write-ahead log, or creates it at the first start.
+
+        It also draws the new boot id.
 
         Raises: `Corruption` if the log was lost or is beyond repair, and the other errors of `Wal.open`.
         """
@@ -217,8 +221,9 @@ class DataDirectory:
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
     def replica_directory(self, replica: ReplicaId) -> str:
-        """Returns the path of the directory with a replica's live state and checkpoints. `StateStore.open` creates
-        it.
+        """Returns the path of the directory with a replica's live state and checkpoints.
+
+        `StateStore.open` creates it.
         """
         return f"{self.path}/{REPLICAS}/{replica}"
 
@@ -235,14 +240,16 @@ class DataDirectory:
     # --- Addresses ----------------------------------------------------------------------------------------------------
 
     def addresses(self) -> dict[NodeId, str]:
-        """Returns the last known peer address of each other node. They are only hints, so a damaged file gives an empty
-        dict.
+        """Returns the last known peer address of each other node.
+
+        They are only hints, so a damaged file gives an empty dict.
         """
         return {node: str(address) for node, address in self._address_book_section("addresses").items()}
 
     def incarnations(self) -> dict[NodeId, int]:
-        """Returns the highest incarnation (start count) seen of each other node. A node with a lower one runs on a
-        restored copy.
+        """Returns the highest incarnation (start count) seen of each other node.
+
+        A node with a lower one runs on a restored copy.
         """
         return {
             node: life for node, life in self._address_book_section("incarnations").items() if isinstance(life, int)
@@ -259,8 +266,9 @@ class DataDirectory:
         }
 
     def open_peer_progress(self) -> PeerProgressFile:
-        """Opens the file with the peers' latest durable log positions, and creates it if it is missing. The caller must
-        close it.
+        """Opens the file with the peers' latest durable log positions, and creates it if it is missing.
+
+        The caller must close it.
         """
         return PeerProgressFile(self._disk, self.path)
 
@@ -303,8 +311,9 @@ class DataDirectory:
 
 
 def read_address_book(disk: Disk, path: str) -> Facts:
-    """Reads and verifies the address book at `path`. Raises: `ValueError` or `Corruption` if it is damaged;
-    `OSError`.
+    """Reads and verifies the address book at `path`.
+
+    Raises: `ValueError` or `Corruption` if it is damaged; `OSError`.
     """
     facts = unseal(read_file(disk, path))
     if "addresses" not in facts:
@@ -315,7 +324,9 @@ def read_address_book(disk: Disk, path: str) -> Facts:
 def lock_host(disk: Disk, path: str, process_id: int) -> DiskFile:
     """Creates and locks `nodes/` in the data directory `path`, for a supervisor that runs several nodes on this host.
 
-    Returns the lock file, and closing it releases the lock. Raises: `DataDirectoryInUse`, `ConfigError`, `StorageFull`.
+    Returns the lock file, and closing it releases the lock.
+
+    Raises: `DataDirectoryInUse`, `ConfigError`, `StorageFull`.
     """
     try:
         make_directory(disk, path)
@@ -343,8 +354,9 @@ def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
 
 
 def _maybe_quarantine(disk: Disk, path: str) -> str:
-    """Moves the node's files to quarantine if its identity must not be used again. Returns the reason, or an empty
-    string.
+    """Moves the node's files to quarantine if its identity must not be used again.
+
+    Returns the reason, or an empty string.
     """
     quarantine.sweep(disk, path)
     reason = ""

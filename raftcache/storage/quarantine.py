@@ -27,8 +27,9 @@ _OWN = (
     "log",
     "replicas",
 )
-"""The files that belong to the node's identity, and move to quarantine with their mirrors and temporary files. All
-others stay.
+"""The files that belong to the node's identity, and move to quarantine with their mirrors and temporary files.
+
+All others stay.
 """
 
 

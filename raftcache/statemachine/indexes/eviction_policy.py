@@ -22,8 +22,9 @@ from raftcache.statemachine.indexes.sketch import COUNT_MAX, CountMinSketch
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
-"""The number of queues for backfilled keys of which only the last write is known. The ages within one queue differ by a
-fifth.
+"""The number of queues for backfilled keys of which only the last write is known.
+
+The ages within one queue differ by a fifth.
 """
 COPIED: Final = AGES
 USED: Final = AGES + 1
@@ -42,8 +43,9 @@ _IS_PROTECTED: Final = COUNT_MAX + 1
 
 
 class EvictionPolicy:
-    """The order in which to evict the keys of one namespace. This base class evicts the least recently used key first
-    (LRU).
+    """The order in which to evict the keys of one namespace.
+
+    This base class evicts the least recently used key first (LRU).
     """
 
     def __init__(self) -> None:
@@ -51,13 +53,15 @@ class EvictionPolicy:
         self.complete = False
         """Whether the backfill has finished, so that the policy tracks every key that may be evicted."""
         self.backfilled = 0
-        """How many older keys were backfilled. Until the policy is complete, the leader lowers it by the victims that
-        it chooses.
+        """How many older keys were backfilled.
+
+        Until the policy is complete, the leader lowers it by the victims that it chooses.
         """
 
     def resize(self, capacity: int, *, held: int) -> None:
-        """Tells the policy that `capacity` keys fit into the namespace, and that it now holds `held` keys. LRU ignores
-        this.
+        """Tells the policy that `capacity` keys fit into the namespace, and that it now holds `held` keys.
+
+        LRU ignores this.
         """
 
     def on_write(self, key: bytes) -> None:
@@ -83,14 +87,16 @@ class EvictionPolicy:
     # --- Backfill -----------------------------------------------------------------------------------------------------
 
     def add_found(self, key: bytes, age: int) -> None:
-        """Backfills a stored key that was last written `age` revisions before this policy was created. Older keys are
-        evicted first.
+        """Backfills a stored key that was last written `age` revisions before this policy was created.
+
+        Older keys are evicted first.
         """
         self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 
     def score(self, key: bytes) -> int:
-        """Returns one byte with a tracked key's frequency data, for copying the order to another replica. For LRU it is
-        0.
+        """Returns one byte with a tracked key's frequency data, for copying the order to another replica.
+
+        For LRU it is 0.
         """
         return 0
 

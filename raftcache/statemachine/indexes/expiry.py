@@ -17,8 +17,9 @@ BLOCK_ITEMS_MAX: Final = 512
 """The most items in one block of a `ScoredKeySet`. An insertion moves half as many pointers, which takes 50 ns."""
 EXTEND_RECORDS: Final = 512
 EXTEND_BYTES: Final = 2 << 20
-"""The most bytes of records that one `ExpiryIndex.extend` reads. This limit, like `EXTEND_RECORDS`, takes about 1
-ms.
+"""The most bytes of records that one `ExpiryIndex.extend` reads.
+
+This limit, like `EXTEND_RECORDS`, takes about 1 ms.
 """
 
 

@@ -31,16 +31,19 @@ from raftcache.statemachine.model.records import Records
 
 KEYS_END: Final = table_end(TABLE_DATA)
 BLOCK_KEYS: Final = 32
-"""The number of keys in a new block of fingerprints. A key takes 2 bytes and a block about 150, so small blocks waste
-memory.
+"""The number of keys in a new block of fingerprints.
+
+A key takes 2 bytes and a block about 150, so small blocks waste memory.
 """
 BLOCK_KEYS_MAX: Final = 4 * BLOCK_KEYS
-"""The number of keys at which a block of fingerprints is split. Larger blocks would slow scans, which read two
-blocks.
+"""The number of keys at which a block of fingerprints is split.
+
+Larger blocks would slow scans, which read two blocks.
 """
 PICK_BLOCKS_MAX = 256
-"""The most blocks that `pick_random` counts. Of more it samples every n-th from a random start, which is nearly
-uniform.
+"""The most blocks that `pick_random` counts.
+
+Of more it samples every n-th from a random start, which is nearly uniform.
 """
 
 _digest: Final = xxh3_64_intdigest
@@ -58,16 +61,19 @@ class Fingerprints:
         self._starts: list[bytes] = []
         self._prints: list[str] = []
         self._end = TABLE_DATA
-        """The record key below which all keys are fingerprinted. Invariant: `_starts` ascend from `TABLE_DATA` to below
-        it.
+        """The record key below which all keys are fingerprinted.
+
+        Invariant: `_starts` ascend from `TABLE_DATA` to below it.
         """
         self._removed: dict[bytes, int] = {}
-        """How many keys were removed from each block since `forget_removals`, by the block's first key. All keys
-        without a fingerprint yet count as one block.
+        """How many keys were removed from each block since `forget_removals`, by the block's first key.
+
+        All keys without a fingerprint yet count as one block.
         """
         self.removed_together = 0
-        """The most keys removed from any one block since `forget_removals`. It tells an emptied range from scattered
-        removals.
+        """The most keys removed from any one block since `forget_removals`.
+
+        It tells an emptied range from scattered removals.
         """
 
     def __len__(self) -> int:
@@ -158,7 +164,9 @@ class Fingerprints:
     def pick_random(self, lo: bytes, hi: bytes, draw: int) -> bytes:
         """Returns a nearly uniformly chosen fingerprinted key in `[lo, hi)`, or `lo` if it finds none.
 
-        `draw` is a large random number. Raises: `Corruption`.
+        `draw` is a large random number.
+
+        Raises: `Corruption`.
         """
         first, last = bisect_right(self._starts, lo) - 1, bisect_left(self._starts, hi) - 1
         stride = (last - first) // PICK_BLOCKS_MAX + 1
@@ -174,8 +182,9 @@ class Fingerprints:
         return lo
 
     def _read_block(self, at: int) -> list[bytes]:
-        """Reads the keys of block `at` from the store. Raises: `Corruption` if they do not match the block's
-        fingerprints.
+        """Reads the keys of block `at` from the store.
+
+        Raises: `Corruption` if they do not match the block's fingerprints.
         """
         prints = self._prints[at]
         # Read at most one key too many, because a damaged tree may contain a cycle.

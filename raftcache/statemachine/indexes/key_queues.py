@@ -16,8 +16,9 @@ NO_HANDLE: Final = 0
 
 
 class KeyQueues:
-    """A fixed number of queues of keys, ordered from oldest to newest. Each key is in one queue, and moves in constant
-    time.
+    """A fixed number of queues of keys, ordered from oldest to newest.
+
+    Each key is in one queue, and moves in constant time.
 
     A key is addressed by its *handle*, an array index that stays the same until the key is discarded. The first handles
     are the sentinel nodes of the queues.

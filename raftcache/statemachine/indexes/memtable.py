@@ -38,8 +38,9 @@ class SortedKeyRuns:
     def __init__(self) -> None:
         self._new: list[bytes] = []
         self._runs: list[list[bytes]] = []
-        """The sorted runs. A key that `take` removed leaves `b""` behind, because closing the gaps would move a
-        megabyte each time.
+        """The sorted runs.
+
+        A key that `take` removed leaves `b""` behind, because closing the gaps would move a megabyte each time.
         """
         self._heads: list[tuple[bytes, int, int]] = []
         """The merge heap of `take`: for each run its next key, the run's number, and the key's position in it."""
@@ -211,8 +212,9 @@ class Memtable:
         return self.active[key] if key in self.active else self.frozen[key]
 
     def _recent_keys(self, lo: bytes, hi: bytes | None) -> Iterator[bytes]:
-        """Yields the keys of the active and frozen tables in `[lo, hi)`, ascending. It starts with a small batch, as
-        most scans end early.
+        """Yields the keys of the active and frozen tables in `[lo, hi)`, ascending.
+
+        It starts with a small batch, as most scans end early.
         """
         most = 32
         while keys := self._first_recent(lo, hi, most):
@@ -237,8 +239,9 @@ class Memtable:
         return self.active_bytes + self.frozen_bytes
 
     def freeze(self) -> None:
-        """Turns the active table into the frozen one, for `write_back`. The previous frozen table must be fully written
-        back.
+        """Turns the active table into the frozen one, for `write_back`.
+
+        The previous frozen table must be fully written back.
         """
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order

@@ -12,8 +12,9 @@ from xxhash import xxh3_64_intdigest
 
 COUNT_MAX: Final = 15
 USES_PER_HALVING: Final = 10
-"""All counters are halved after this many uses for each key of the cache. This and `COUNT_MAX` are Caffeine's
-values.
+"""All counters are halved after this many uses for each key of the cache.
+
+This and `COUNT_MAX` are Caffeine's values.
 """
 PAGE_BITS: Final = 10
 PAGE_KEYS: Final = 64

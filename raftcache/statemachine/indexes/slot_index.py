@@ -19,8 +19,9 @@ from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
 
 HASH_BITS: Final = 39
-"""The bits of the key's hash in a scan cursor. With the slot's 14 bits they make 53, because some clients keep a cursor
-in a double.
+"""The bits of the key's hash in a scan cursor.
+
+With the slot's 14 bits they make 53, because some clients keep a cursor in a double.
 """
 EXTEND_KEYS: Final = 1024
 """How many keys one `SlotIndex.extend` adds, which takes a few milliseconds."""

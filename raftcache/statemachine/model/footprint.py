@@ -22,8 +22,9 @@ INLINE_BYTES_MAX: Final = 2040
 
 
 def footprint(key_bytes: int, value_bytes: int) -> int:
-    """Returns the bytes that a key and value of these lengths count for in a quota. It estimates their space on
-    disk.
+    """Returns the bytes that a key and value of these lengths count for in a quota.
+
+    It estimates their space on disk.
     """
     node, record = NODE_BYTES + key_bytes, RECORD_BYTES + value_bytes
     if node + record <= INLINE_BYTES_MAX:

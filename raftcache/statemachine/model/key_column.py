@@ -11,7 +11,9 @@ def encode_column(keys: list[bytes]) -> bytes:
 def read_column(data: bytes, at: int, count: int) -> tuple[list[bytes], int]:
     """Decodes `count` keys at offset `at`, and returns them with the offset of their end.
 
-    The caller must check that the end lies within `data`. Raises: `struct.error`.
+    The caller must check that the end lies within `data`.
+
+    Raises: `struct.error`.
     """
     lengths: tuple[int, ...] = unpack_from(f">{count}H", data, at)
     at += 2 * count

@@ -37,12 +37,14 @@ TABLE_SESSIONS = b"S"
 
 DEFAULT_NAMESPACE: Final = 0
 SYSTEM_NAMESPACE: Final = 1
-"""The namespace of the cluster metadata, which only nodes can access. Unlike all others it is not divided into
-slots.
+"""The namespace of the cluster metadata, which only nodes can access.
+
+Unlike all others it is not divided into slots.
 """
 FIRST_NAMED_NAMESPACE: Final = 16
-"""The lowest number of a namespace that users create. The numbers between the default namespace and this one are
-internal.
+"""The lowest number of a namespace that users create.
+
+The numbers between the default namespace and this one are internal.
 """
 
 DATA_PREFIX_BYTES: Final = 5
@@ -119,8 +121,9 @@ def unseal(record_key: bytes, record: bytes) -> bytes:
 
 
 def hash_of(record: bytes) -> int:
-    """Returns the checksum at the end of a sealed record, as the integer that it adds to the state hash. It does not
-    verify it.
+    """Returns the checksum at the end of a sealed record, as the integer that it adds to the state hash.
+
+    It does not verify it.
     """
     return int.from_bytes(record[-HASH_BYTES:], "big")
 

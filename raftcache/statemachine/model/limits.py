@@ -25,17 +25,20 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 KEY_BYTES_CEILING = RECORD_KEY_BYTES_MAX - DATA_PREFIX_BYTES
 """The longest key that the format allows: LMDB's 511 bytes minus the table and namespace prefix."""
 VALUE_BYTES_CEILING = 16 << 20
-"""The largest value that the format allows. A value is written in one piece, so a larger one would stall the event
-loop.
+"""The largest value that the format allows.
+
+A value is written in one piece, so a larger one would stall the event loop.
 """
 TRANSACTION_OPERATIONS_CEILING = 1024
 TRANSACTION_BYTES_CEILING = 32 << 20
-"""The largest transaction that the format allows. It is twice the largest value, so one compare-and-write always
-fits.
+"""The largest transaction that the format allows.
+
+It is twice the largest value, so one compare-and-write always fits.
 """
 TRANSACTION_REPLY_BYTES_CEILING = 32 << 20
-"""The most bytes of values in the results of one transaction. It is checked during evaluation, before the first
-write.
+"""The most bytes of values in the results of one transaction.
+
+It is checked during evaluation, before the first write.
 """
 COMMAND_VALUE_BYTES_CEILING = 32 << 20
 """The most bytes of values that one command may read and write in total: twice the largest value.
@@ -43,8 +46,9 @@ COMMAND_VALUE_BYTES_CEILING = 32 << 20
 A command is applied without a pause, and each MiB takes 1 to 2 ms and 2 MiB of memory.
 """
 MAINTENANCE_RECORD_BYTES_MAX = 8 << 20
-"""A command that expires, renews, evicts or purges keys stops after this many bytes of records. The leader proposes the
-rest again.
+"""A command that expires, renews, evicts or purges keys stops after this many bytes of records.
+
+The leader proposes the rest again.
 """
 SESSION_REPLY_BYTES_CEILING = 32 << 20
 """The most bytes of cached replies in one session, which is stored as one record. The last reply may exceed it."""
@@ -63,18 +67,21 @@ class KvLimits:
 
     key_bytes_max: int = 400
     value_bytes_max: int = 1 << 20
-    """The largest value. The default of 1 MiB takes 100 ms on a 100 Mbit/s link, which is the shortest useful election
-    timeout.
+    """The largest value.
+
+    The default of 1 MiB takes 100 ms on a 100 Mbit/s link, which is the shortest useful election timeout.
     """
     transaction_operations_max: int = 128
-    """The most conditions of a transaction, and the most operations in each branch. It matches etcd's
-    `--max-txn-ops`.
+    """The most conditions of a transaction, and the most operations in each branch.
+
+    It matches etcd's `--max-txn-ops`.
     """
     transaction_bytes_max: int = 4 << 20
     """The most bytes of keys and values in one transaction, counting both branches and the conditions."""
     scan_entries_max: int = 4096
-    """The most entries in one page of a scan. At about 1.5 us each, a full page blocks the event loop for about 6
-    ms.
+    """The most entries in one page of a scan.
+
+    At about 1.5 us each, a full page blocks the event loop for about 6 ms.
     """
     scan_bytes_max: int = 4 << 20
     """The most bytes of keys and values in one page of a scan. The first entry of a page may exceed it."""
@@ -83,12 +90,14 @@ class KvLimits:
     session_reply_bytes_max: int = 1 << 20
     """The bytes of cached replies at which a session's new commands are refused. The last reply may exceed it."""
     session_reply_bytes_total_max: int = 32 << 20
-    """The most bytes of cached replies in all sessions of a shard. Beyond it the least recently used sessions are
-    closed.
+    """The most bytes of cached replies in all sessions of a shard.
+
+    Beyond it the least recently used sessions are closed.
     """
     sessions_max: int = 10_000
-    """The most sessions of a shard, at about 1 KiB of memory each. Beyond it the least recently used session is
-    closed.
+    """The most sessions of a shard, at about 1 KiB of memory each.
+
+    Beyond it the least recently used session is closed.
     """
 
     def __post_init__(self) -> None:
@@ -170,8 +179,9 @@ def all_fit(keys: list[bytes], values: list[bytes], limits: KvLimits) -> bool:
 
 
 def check_namespace(namespace: int, *, internal: bool) -> None:
-    """Raises `InvalidRequest` if the namespace number is reserved. An `internal` request of a node may use the system
-    namespace.
+    """Raises `InvalidRequest` if the namespace number is reserved.
+
+    An `internal` request of a node may use the system namespace.
     """
     if (
         namespace == DEFAULT_NAMESPACE

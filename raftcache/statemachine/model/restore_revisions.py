@@ -12,15 +12,17 @@ from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 REVISIONS_PER_MS: Final = 250
-"""How fast the first revision of a restore grows with the wall clock: 250,000 per second. Revisions last until the
-2090s.
+"""How fast the first revision of a restore grows with the wall clock: 250,000 per second.
+
+Revisions last until the 2090s.
 """
 COUNTED_FROM_MS: Final = 1_767_225_600_000
 """The wall-clock time from which restore revisions are counted: 2026-01-01, before the first release."""
 RESTORED_MIN: Final = 1 << 44
 RESTORED_MAX: Final = INTEGER_MAX // SLOT_COUNT - RESTORED_MIN
-"""The highest revision at which a restore may start. It is bounded because a lease id packs a revision and a slot into
-63 bits.
+"""The highest revision at which a restore may start.
+
+It is bounded because a lease id packs a revision and a slot into 63 bits.
 """
 LOADING_REVISIONS: Final = 1 << 24
 """The number of revisions reserved for the restore itself, which takes one for each batch of keys."""
@@ -42,8 +44,9 @@ def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
 
 
 def session_number_min(revision: int) -> int:
-    """Returns the lowest session number that a shard may give out at this revision. It has at most 47 bits, and is 0 in
-    a cluster that was never restored.
+    """Returns the lowest session number that a shard may give out at this revision.
+
+    It has at most 47 bits, and is 0 in a cluster that was never restored.
 
     A restored shard must not reuse the numbers of the old cluster's sessions. Its revisions begin at a number that
     grows by 250 for each millisecond of the time of day, and this is a quarter of the revision. So it is above all old

@@ -105,8 +105,9 @@ class ScanResult:
 
 @dataclass(slots=True)
 class TransactionResult:
-    """The result of a transaction. `succeeded` says whether its conditions held, and `results` come from the branch
-    that ran.
+    """The result of a transaction.
+
+    `succeeded` says whether its conditions held, and `results` come from the branch that ran.
     """
 
     revision: Revision

@@ -22,8 +22,9 @@ _OPENING_BRACE: Final = 0x7B
 
 
 def slot_of(key: bytes) -> Slot:
-    """Returns the hash slot of `key`, in `[0, SLOT_COUNT)`. As in Redis Cluster, a `{tag}` in the key alone decides the
-    slot.
+    """Returns the hash slot of `key`, in `[0, SLOT_COUNT)`.
+
+    As in Redis Cluster, a `{tag}` in the key alone decides the slot.
     """
     if _OPENING_BRACE in key:  # far cheaper than `find`
         start = key.find(b"{")

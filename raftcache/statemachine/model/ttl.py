@@ -14,12 +14,14 @@ TTL_MS_MAX: Final = 100 * 365 * 86_400_000
 """The longest TTL: 100 years. A longer one is a mistake, such as a negative number in an unsigned field."""
 TIME_OF_DAY_MS_MIN: Final = 10**12
 TIME_OF_DAY_MS_MAX: Final = 10**13
-"""The latest absolute expiry, in the year 2286; the earliest is in 2001. Values outside are seconds or microseconds by
-mistake.
+"""The latest absolute expiry, in the year 2286; the earliest is in 2001.
+
+Values outside are seconds or microseconds by mistake.
 """
 RENEW_BELOW_PERCENT: Final = 90
-"""A read renews a sliding TTL only if less than this share of it is left. So a hot key costs ten log entries per
-TTL.
+"""A read renews a sliding TTL only if less than this share of it is left.
+
+So a hot key costs ten log entries per TTL.
 """
 
 
@@ -40,8 +42,9 @@ class TtlKind(IntEnum):
 
 @dataclass(slots=True)
 class Lifetime:
-    """When a stored key expires: at a time, with a lease, or both. A field of 0 does not apply. Treat instances as
-    immutable.
+    """When a stored key expires: at a time, with a lease, or both.
+
+    A field of 0 does not apply. Treat instances as immutable.
     """
 
     expiry_ms: int = 0

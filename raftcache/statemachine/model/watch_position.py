@@ -15,8 +15,9 @@ from raftcache.errors import InvalidRequest
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 SPANS_PER_RANGE_MAX: Final = 16
-"""The most spans that a token may have for one slot range of a shard. Each merged shard adds one, and each costs time
-for every event.
+"""The most spans that a token may have for one slot range of a shard.
+
+Each merged shard adds one, and each costs time for every event.
 """
 
 _VERSION: Final = 1
@@ -30,16 +31,18 @@ SlotRanges = tuple[tuple[int, int], ...]
 
 @dataclass(slots=True)
 class WatchPosition:
-    """How far a watcher has read: the last revision that it has seen in each range of slots. Clients resume a watch
-    with it.
+    """How far a watcher has read: the last revision that it has seen in each range of slots.
+
+    Clients resume a watch with it.
     """
 
     cluster: int
     spans: list[RevisionSpan]
     """The slot ranges with their last seen revisions. Invariant: the ranges do not overlap."""
     namespace: int = 0
-    """The number of the watched namespace. It reveals that the namespace was dropped and created again in the
-    meantime.
+    """The number of the watched namespace.
+
+    It reveals that the namespace was dropped and created again in the meantime.
     """
 
     def encode(self) -> str:
@@ -88,8 +91,9 @@ class WatchPosition:
 
 
 def bad_position_error(why: str) -> InvalidRequest:
-    """Returns the error for a watch resume token that cannot be used. `why` completes the sentence "the position
-    ...".
+    """Returns the error for a watch resume token that cannot be used.
+
+    `why` completes the sentence "the position ...".
     """
     return InvalidRequest(
         f"the position {why}: watch from now, and list the keys again", metadata={"field": "position"}

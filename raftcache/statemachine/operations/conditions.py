@@ -42,8 +42,9 @@ class ConditionKind(IntEnum):
     CREATE_REVISION = 5
     VALUE = 6
     GUARD = 7
-    """A fencing check: the key's slot has seen no token above `number` for the lock named `value`. It must be the first
-    condition, and its failure refuses the whole command.
+    """A fencing check: the key's slot has seen no token above `number` for the lock named `value`.
+
+    It must be the first condition, and its failure refuses the whole command.
     """
 
 
@@ -93,8 +94,9 @@ class Condition:
             raise InvalidRequest(f"{self.kind.name} is not a comparison: leave `comparison` at EQUAL")
 
     def holds(self, state: WriteSet) -> bool:
-        """Returns whether the condition is true of the keys in `state`. Raises: `Fenced` if a guard's token is
-        outdated.
+        """Returns whether the condition is true of the keys in `state`.
+
+        Raises: `Fenced` if a guard's token is outdated.
         """
         entry, compare = state.get(self.key), _OPERATORS[self.comparison]
         match self.kind:
@@ -182,8 +184,9 @@ def encode_conditions(conditions: Conditions) -> bytes:
 
 
 def read_conditions(reader: FieldReader) -> Conditions:
-    """Decodes an operation's conditions, if it has any. Call it before reading the body. Raises: `MalformedBytes`,
-    `struct.error`.
+    """Decodes an operation's conditions, if it has any. Call it before reading the body.
+
+    Raises: `MalformedBytes`, `struct.error`.
     """
     if not reader.present & CONDITIONED:
         return ()

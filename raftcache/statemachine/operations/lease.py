@@ -39,8 +39,9 @@ class LeaseOperation(Operation):
     __slots__ = ()
 
     def execute(self, table: KeyTable) -> Result:
-        """Executes the operation on the shard's keys, and returns its result. Raises: `LeaseExpired`; then nothing has
-        changed.
+        """Executes the operation on the shard's keys, and returns its result.
+
+        Raises: `LeaseExpired`; then nothing has changed.
         """
         raise NotImplementedError
 
@@ -144,8 +145,9 @@ class RevokeLease(_LeaseIdOperation):
 
 @dataclass(slots=True)
 class GetLease(_LeaseIdOperation):
-    """An operation that reads a lease's remaining time and its keys. Result: a `LeaseResult`, with id 0 if the lease is
-    gone.
+    """An operation that reads a lease's remaining time and its keys.
+
+    Result: a `LeaseResult`, with id 0 if the lease is gone.
     """
 
     lease: int
@@ -230,8 +232,9 @@ class ObserveLock(LeaseOperation):
     lease: int = 0
     wait_ms: int = 0
     known_token: int = 0
-    """The fencing token of the holder that the caller already knows. Without a lease, the request waits for another
-    holder.
+    """The fencing token of the holder that the caller already knows.
+
+    Without a lease, the request waits for another holder.
     """
 
     @staticmethod

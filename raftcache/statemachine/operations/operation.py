@@ -49,15 +49,17 @@ class Operation:
 
     @staticmethod
     def writes() -> bool:
-        """Returns whether the operation is a write, which goes through the Raft log. A read does not, and has no
-        effect.
+        """Returns whether the operation is a write, which goes through the Raft log.
+
+        A read does not, and has no effect.
         """
         return True
 
     @staticmethod
     def grows() -> bool:
-        """Returns whether the operation may add data. Such operations are refused when the disk or the shard is
-        full.
+        """Returns whether the operation may add data.
+
+        Such operations are refused when the disk or the shard is full.
         """
         return True
 
@@ -78,8 +80,9 @@ class Operation:
         raise NotImplementedError
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns the key ranges that the operation reads and writes, in order. It is empty if the operation touches no
-        key.
+        """Returns the key ranges that the operation reads and writes, in order.
+
+        It is empty if the operation touches no key.
         """
         return ()
 
@@ -102,8 +105,9 @@ class Operation:
         return 1
 
     def encode(self, writer: FieldWriter) -> None:
-        """Writes the operation's fields to `writer`. Raises: `ValueError` or `struct.error` if a value does not fit its
-        field.
+        """Writes the operation's fields to `writer`.
+
+        Raises: `ValueError` or `struct.error` if a value does not fit its field.
         """
         writer.write()
 
@@ -173,8 +177,9 @@ TAG_BY_OPERATION: Final[dict[type[Operation], int]] = {}
 
 
 def register_operations(kinds: dict[int, type[Operation]]) -> None:
-    """Registers the operation classes under their numeric tags, for encoding and decoding. The package calls it on
-    import.
+    """Registers the operation classes under their numeric tags, for encoding and decoding.
+
+    The package calls it on import.
     """
     OPERATION_BY_TAG.update(kinds)
     TAG_BY_OPERATION.update({kind: tag for tag, kind in kinds.items()})
@@ -191,16 +196,18 @@ class Command:
 
 
 def write_operation(writer: FieldWriter, operation: Operation) -> None:
-    """Encodes `operation` with its type tag. Raises: `ValueError` or `struct.error` if a value does not fit its
-    field.
+    """Encodes `operation` with its type tag.
+
+    Raises: `ValueError` or `struct.error` if a value does not fit its field.
     """
     writer.tag = TAG_BY_OPERATION[type(operation)]
     operation.encode(writer)
 
 
 def read_operation(reader: FieldReader, allowed: type[Operation] | None = None) -> Operation:
-    """Decodes the operation at `reader` according to its type tag. If `allowed` is given, it must be a subclass of
-    that.
+    """Decodes the operation at `reader` according to its type tag.
+
+    If `allowed` is given, it must be a subclass of that.
 
     Raises: `MalformedBytes`, `struct.error`.
     """

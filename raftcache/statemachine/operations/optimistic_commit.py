@@ -134,8 +134,9 @@ class OptimisticCommit(Operation):
 
 
 class DeleteOnlyCommit(OptimisticCommit):
-    """An optimistic commit that writes no values, such as the release of a lock. It is accepted even when the disk is
-    full.
+    """An optimistic commit that writes no values, such as the release of a lock.
+
+    It is accepted even when the disk is full.
     """
 
     __slots__ = ()

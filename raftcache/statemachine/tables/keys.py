@@ -60,8 +60,9 @@ NO_PAUSE: Final = 1 << 60
 
 _ALL_SLOTS: Final = b"\1" * SLOT_COUNT
 _digest: Final = xxh3_64_digest
-"""The record hash function. It and the next functions are bound once, because this file takes most of a node's CPU
-time.
+"""The record hash function.
+
+It and the next functions are bound once, because this file takes most of a node's CPU time.
 """
 _pack_head: Final = RECORD_HEAD.pack
 _unpack_head: Final = RECORD_HEAD.unpack_from
@@ -88,8 +89,9 @@ class KeyTable:
         self.revision = revision
         """The revision of the shard's last write."""
         self.compacted_revision = Revision(0)
-        """The revision to which a restore has jumped since the state was loaded, or 0. A watch cannot resume across
-        it.
+        """The revision to which a restore has jumped since the state was loaded, or 0.
+
+        A watch cannot resume across it.
         """
         self.usage = usage
         """The keys and bytes that each namespace holds, by namespace number."""
@@ -100,12 +102,14 @@ class KeyTable:
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
         self.eviction_policies: dict[int, EvictionPolicy] = {}
-        """The eviction order of each namespace with an LRU or LFU policy, by namespace number. The node adds and
-        removes them.
+        """The eviction order of each namespace with an LRU or LFU policy, by namespace number.
+
+        The node adds and removes them.
         """
         self.hits: dict[int, list[bytes]] = {}
-        """The keys that local reads have hit, by namespace, for namespaces with an eviction order. The node drains the
-        lists and sends them to the other replicas.
+        """The keys that local reads have hit, by namespace, for namespaces with an eviction order.
+
+        The node drains the lists and sends them to the other replicas.
         """
         self.slot_indexes: dict[int, SlotIndex] = {}
         """The slot index of each namespace that a client is currently scanning in slot order."""
@@ -114,8 +118,9 @@ class KeyTable:
         self.time_of_day_ms = 0
         """The lower bound of the wall-clock time that the entry being applied states, in milliseconds since 1970."""
         self.ahead_ms = 0
-        """During a read, the reader's estimate of how far shard time has advanced past `clock_ms`. It is 0 during
-        apply.
+        """During a read, the reader's estimate of how far shard time has advanced past `clock_ms`.
+
+        It is 0 during apply.
         """
         self.hid_early = False
         """Whether the current read has hidden a key that is expired by the reader's estimate, but not yet by the
@@ -130,18 +135,21 @@ class KeyTable:
         self.changes: ChangeList | None = None
         """The changes made by the current step of apply, or None if there are no subscribers."""
         self.work_bytes = 0
-        """A running total of work: the bytes of all records read or written, plus `RECORD_WORK_BYTES` for each. One MiB
-        takes about 1 ms. It decides when apply pauses, and never affects the state.
+        """A running total of work: the bytes of all records read or written, plus `RECORD_WORK_BYTES` for each.
+
+        One MiB takes about 1 ms. It decides when apply pauses, and never affects the state.
         """
         self.pending_work: Iterator[None] | None = None
-        """A generator with the unfinished work of the current command, or None. Only the removal of a lease's keys uses
-        it. The state machine runs it, and may pause wherever it yields.
+        """A generator with the unfinished work of the current command, or None.
+
+        Only the removal of a lease's keys uses it. The state machine runs it, and may pause wherever it yields.
         """
         self._expired_leases: dict[int, None] = {}
         """The expired leases whose keys the current command has overwritten."""
         self.scrub_cursor = b""
-        """The record key below which the running `LiveStateCheck` has read everything. It is empty if no check is
-        running.
+        """The record key below which the running `LiveStateCheck` has read everything.
+
+        It is empty if no check is running.
         """
         self.scrub_sum = 0
         """The sum of the hashes of the records below `scrub_cursor`. Writes behind the cursor keep it current."""
@@ -155,8 +163,9 @@ class KeyTable:
         self.has_foreign_keys = any(not owned[slot] for slot in self.hashes.counts())
 
     def forget_unused(self) -> None:
-        """Frees the memory of idle slot indexes and of purged namespaces. Call it once per tick. It changes no
-        replicated state.
+        """Frees the memory of idle slot indexes and of purged namespaces.
+
+        Call it once per tick. It changes no replicated state.
         """
         for namespace, order in list(self.slot_indexes.items()):
             order.idle_ticks += 1
@@ -179,8 +188,9 @@ class KeyTable:
         return None if entry is None else self.if_alive(entry)
 
     def stored(self, key: bytes, namespace: int) -> KeyEntry | None:
-        """Returns the stored entry of `key` even if it is expired, or None. Raises: `Corruption`,
-        `UnsupportedVersion`.
+        """Returns the stored entry of `key` even if it is expired, or None.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
@@ -208,8 +218,9 @@ class KeyTable:
         return passed
 
     def is_expired(self, key: bytes, namespace: int) -> bool:
-        """Returns whether `key` is expired and its record has not been removed yet. Raises: `Corruption`,
-        `UnsupportedVersion`.
+        """Returns whether `key` is expired and its record has not been removed yet.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         entry = self.stored(key, namespace)
         return entry is not None and self.if_alive(entry) is None
@@ -240,7 +251,9 @@ class KeyTable:
     def over_quota(self, writes: dict[bytes, bytes | None], namespace: int) -> Failure | None:
         """Returns a quota `Failure` if the namespace cannot take all `writes` together, and None if it can.
 
-        `writes` maps keys to their new values, where None deletes. Raises: `Corruption`, `UnsupportedVersion`.
+        `writes` maps keys to their new values, where None deletes.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         if namespace not in self.namespaces.limited:
             return None
@@ -260,8 +273,9 @@ class KeyTable:
         return self.namespaces.refuse(namespace, added_bytes=added_bytes, added_keys=added_keys, now_ms=self.clock_ms)
 
     def has_quota_for_all(self, keys: list[bytes], values: list[bytes], namespace: int) -> bool:
-        """Returns whether the namespace exists and its quota admits these puts even if every key is new. It reads no
-        record.
+        """Returns whether the namespace exists and its quota admits these puts even if every key is new.
+
+        It reads no record.
         """
         if namespace not in self.namespaces.limited:
             return namespace in self.namespaces.shares
@@ -343,8 +357,9 @@ class KeyTable:
         slots: list[Slot] | None = None,
         pause_at: int = NO_PAUSE,
     ) -> int:
-        """Writes `values` under `keys`, in order, and returns how many it wrote. None deletes the key, which must be
-        there.
+        """Writes `values` under `keys`, in order, and returns how many it wrote.
+
+        None deletes the key, which must be there.
 
         With `together`, all writes share one revision and all are made. Otherwise each has its own revision, and the
         call returns early in two cases: the work counter `work_bytes` has reached `pause_at`, or a write has found an
@@ -434,8 +449,9 @@ class KeyTable:
         )
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
-        """Removes a stored key at the current revision. `kind` tells subscribers why. Raises: `Corruption`,
-        `UnsupportedVersion`.
+        """Removes a stored key at the current revision. `kind` tells subscribers why.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         record_key = data_prefix(namespace) + key
         self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
@@ -443,7 +459,9 @@ class KeyTable:
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
         """Removes `keys` at one new revision. Each key must be stored and listed once; they may lie in any slots.
 
-        `kind` tells subscribers why. Raises: `Corruption`, `UnsupportedVersion`.
+        `kind` tells subscribers why.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         if keys:
             self.revision = Revision(self.revision + 1)
@@ -453,8 +471,9 @@ class KeyTable:
             self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
 
     def set_lifetime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
-        """Gives a stored key another TTL or lease, without taking a revision. Raises: `Corruption`,
-        `UnsupportedVersion`.
+        """Gives a stored key another TTL or lease, without taking a revision.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         record_key = data_prefix(namespace) + key
         old = self.records.get(record_key)

@@ -46,14 +46,16 @@ FENCES: Final = 5
 LEASE_KEYS_MAX: Final = 256
 """The most keys of one lease. With small values, removing that many blocks the event loop for a few milliseconds."""
 LOCK_CLAIMS_MAX: Final = 1024
-"""The most claims to one lock, counting the holder and the waiters. Each new claim rewrites the queue of at most 8
-KiB.
+"""The most claims to one lock, counting the holder and the waiters.
+
+Each new claim rewrites the queue of at most 8 KiB.
 """
 LOCK_VALUE_BYTES_MAX: Final = 1024
 """The largest value of a lock claim, enough for an address or a name. Each keep-alive rewrites the value."""
 FENCE_TTL_MS: Final = 30 * 86_400_000
-"""How long a slot remembers a lock's highest token after the last guarded command. Otherwise old locks would take space
-for ever.
+"""How long a slot remembers a lock's highest token after the last guarded command.
+
+Otherwise old locks would take space for ever.
 """
 
 _LEASE: Final = Struct(">QH")
@@ -105,8 +107,9 @@ def token_of(lease: int) -> int:
 
 
 def check_lease(lease: int, key: bytes) -> None:
-    """Checks that `key` lies in the same slot as `lease`, unless `lease` is 0. Raises: `InvalidRequest`,
-    `CrossSlot`.
+    """Checks that `key` lies in the same slot as `lease`, unless `lease` is 0.
+
+    Raises: `InvalidRequest`, `CrossSlot`.
     """
     if lease and slot_of_lease(lease) != slot_of(key):
         raise CrossSlot(
@@ -118,8 +121,9 @@ def check_lease(lease: int, key: bytes) -> None:
 
 @cache
 def tag_of(slot: int) -> bytes:
-    """Returns a hash tag, two bytes in braces, that puts any key with this prefix into `slot`. It runs the CRC
-    backwards.
+    """Returns a hash tag, two bytes in braces, that puts any key with this prefix into `slot`.
+
+    It runs the CRC backwards.
     """
     for crc in range(slot, 1 << 16, SLOT_COUNT):
         number = crc
@@ -145,8 +149,9 @@ def is_alive(table: "KeyTable", lease: int) -> bool:
 
 
 def require_alive(table: "KeyTable", lease: int) -> tuple[LeaseTerms, int]:
-    """Returns the terms of a live lease and its remaining time in milliseconds. Raises: `LeaseExpired` if it is not
-    alive.
+    """Returns the terms of a live lease and its remaining time in milliseconds.
+
+    Raises: `LeaseExpired` if it is not alive.
     """
     entry = table.get(key_of(lease), LEASES)
     if entry is None:
@@ -275,7 +280,9 @@ def _store_claims(table: "KeyTable", name: bytes, leases: list[int]) -> None:
 def check_fence(table: "KeyTable", slot: Slot, name: bytes, token: int) -> bytes:
     """Checks a fencing token against the highest one that `slot` has seen for the lock `name`.
 
-    Returns the key of the fence record, for `raise_fence`. Raises: `Fenced` if `token` is lower.
+    Returns the key of the fence record, for `raise_fence`.
+
+    Raises: `Fenced` if `token` is lower.
     """
     key = tag_of(slot) + xxh3_128_digest(name)
     fence = table.get(key, FENCES)

@@ -165,8 +165,9 @@ class StoredConfiguration:
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class SessionLimits:
-    """The stored record of a shard's session limits. They decide which commands are refused, so all replicas must have
-    the same.
+    """The stored record of a shard's session limits.
+
+    They decide which commands are refused, so all replicas must have the same.
     """
 
     window: int

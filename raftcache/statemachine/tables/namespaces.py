@@ -69,8 +69,9 @@ class Namespace:
 
 @dataclass(slots=True, frozen=True)
 class QuotaShare:
-    """One shard's share of a namespace's quota: the bytes and keys that the shard may hold. A value of 0 allows
-    nothing.
+    """One shard's share of a namespace's quota: the bytes and keys that the shard may hold.
+
+    A value of 0 allows nothing.
     """
 
     namespace: Namespace
@@ -80,8 +81,9 @@ class QuotaShare:
 
 @dataclass(slots=True, frozen=True)
 class QuotaAllocation:
-    """The list of all namespaces with one shard's share of each quota. The controller sends it through the shard's
-    log.
+    """The list of all namespaces with one shard's share of each quota.
+
+    The controller sends it through the shard's log.
     """
 
     stamp: tuple[int, int]
@@ -145,8 +147,9 @@ class NamespaceStats:
     wanted_bytes: int = 0
     wanted_keys: int = 0
     wanted_ms: int = 0
-    """The shard time at which a write last lacked quota. `wanted_bytes` and `wanted_keys` say how much, until a write
-    finds it.
+    """The shard time at which a write last lacked quota.
+
+    `wanted_bytes` and `wanted_keys` say how much, until a write finds it.
     """
 
     def record_demand(self, *, size: int, keys: int, now_ms: int) -> None:
@@ -157,8 +160,9 @@ class NamespaceStats:
 
 
 class NamespaceTable:
-    """The namespaces that one shard knows, with their quota shares, usage and statistics. It decides which writes
-    fit.
+    """The namespaces that one shard knows, with their quota shares, usage and statistics.
+
+    It decides which writes fit.
     """
 
     def __init__(self, usage: dict[int, NamespaceUsage]) -> None:
@@ -167,8 +171,9 @@ class NamespaceTable:
         self.allocation = FIRST_ALLOCATION
         self.shares: dict[int, QuotaShare] = {}
         self.stats: dict[int, NamespaceStats] = {}
-        """The statistics of the default namespace and of each named one, by number. It has the same keys as
-        `shares`.
+        """The statistics of the default namespace and of each named one, by number.
+
+        It has the same keys as `shares`.
         """
         self.limited: set[int] = set()
         """The numbers of the namespaces that have a quota."""
@@ -177,8 +182,9 @@ class NamespaceTable:
         self.adopt(FIRST_ALLOCATION)
 
     def adopt(self, allocation: QuotaAllocation) -> None:
-        """Replaces the shard's namespaces and quota shares by the given ones. Namespaces that remain keep their
-        statistics.
+        """Replaces the shard's namespaces and quota shares by the given ones.
+
+        Namespaces that remain keep their statistics.
         """
         self.allocation = allocation
         self.shares = {share.namespace.number: share for share in allocation.shares}
@@ -203,8 +209,9 @@ class NamespaceTable:
         return self._usage.get(number) or NamespaceUsage()
 
     def excess(self, number: int) -> tuple[int, int]:
-        """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share. Negative
-        values are free quota.
+        """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share.
+
+        Negative values are free quota.
         """
         share, used = self.shares[number], self.usage(number)
         return used.record_bytes - share.bytes_max, used.keys - share.keys_max

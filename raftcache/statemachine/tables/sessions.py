@@ -56,28 +56,32 @@ count.
 _REPLY = Struct(">QI")
 
 SHARD_BITS = 16
-"""The low bits of a session id, which hold the shard, so that ids are unique across shards. The other 47 bits count
-from 1.
+"""The low bits of a session id, which hold the shard, so that ids are unique across shards.
+
+The other 47 bits count from 1.
 """
 
 REPLY_OVERHEAD_BYTES = 128
-"""The memory of one cached reply beyond its bytes (dict slot, int and bytes header). It counts towards the byte
-limits.
+"""The memory of one cached reply beyond its bytes (dict slot, int and bytes header).
+
+It counts towards the byte limits.
 """
 
 _PLAIN = encode_result(WriteResult(Revision(0)))
 PLAIN_REPLY_BYTES = len(_PLAIN) + REPLY_OVERHEAD_BYTES
 _PLAIN_HEAD = _REPLY.pack(0, len(_PLAIN))[8:] + _PLAIN[:-8]
 _PLAIN_REPLY = Struct(f">Q{len(_PLAIN_HEAD)}sQ")
-"""The encoding of a plain write's cached reply in one struct: sequence number, constant bytes, revision. A checkpoint
-writes 100,000 of them.
+"""The encoding of a plain write's cached reply in one struct: sequence number, constant bytes, revision.
+
+A checkpoint writes 100,000 of them.
 """
 
 IDLE_ROUNDS = 4
 """A session counts as idle if its last use lies this many times as far back as that of the median session."""
 CLOSE_AT_ONCE_MAX = 64
-"""The most sessions that a leader closes at once to free reply bytes. By default each holds at most 1/32 of the shard's
-limit.
+"""The most sessions that a leader closes at once to free reply bytes.
+
+By default each holds at most 1/32 of the shard's limit.
 """
 
 SAMPLE_SESSIONS = 128
@@ -89,8 +93,9 @@ RETRIED_FAILURE = "the first attempt of this command was refused for this reason
 
 @dataclass(slots=True, frozen=True)
 class SessionStamp:
-    """The session id and sequence number of a write. A shard applies each pair at most once, so the write is safe to
-    retry.
+    """The session id and sequence number of a write.
+
+    A shard applies each pair at most once, so the write is safe to retry.
 
     `sequence` counts from 1. The client has received every reply below `first_unacked`, so the shard may forget those.
     """
@@ -141,8 +146,9 @@ class ShardSession:
     """The bytes of the cached replies in `replies` and `runs`, including overhead."""
     used_index: Index = Index(0)
     used_position: int = 0
-    """The position of the session's last command within the log entry `used_index`. Together they order sessions by
-    use.
+    """The position of the session's last command within the log entry `used_index`.
+
+    Together they order sessions by use.
     """
     runs: list[ReplyRun] = field(default_factory=list)
     """Cached replies of batched puts, stored as ranges so that a batch costs no more than one put.
@@ -159,8 +165,9 @@ class ShardSession:
 
 
 class SessionTable:
-    """The client sessions of one shard, in least recently used order. It detects retried writes and caches their
-    replies.
+    """The client sessions of one shard, in least recently used order.
+
+    It detects retried writes and caches their replies.
     """
 
     def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
@@ -180,8 +187,9 @@ class SessionTable:
         """The hash of each session's stored record, by session id."""
         self._hash = 0
         self._unwritten: dict[int, None] = {}
-        """The ids of the sessions that the current flush still has to write. Such a session is written before it is
-        next changed.
+        """The ids of the sessions that the current flush still has to write.
+
+        Such a session is written before it is next changed.
         """
         self._records: Records | None = None
         """The store that the current flush writes to."""
@@ -445,8 +453,9 @@ class SessionTable:
     # --- Records ---
 
     def begin_flush(self, records: Records) -> None:
-        """Starts a flush. `flush_some` then writes the sessions that changed since the last flush to `records`, as they
-        are now.
+        """Starts a flush.
+
+        `flush_some` then writes the sessions that changed since the last flush to `records`, as they are now.
         """
         assert not self._unwritten, f"{len(self._unwritten)} sessions of the flush before are not written yet"
         self._unwritten, self._touched = self._touched, {}

@@ -83,8 +83,9 @@ class HashPage:
 
 
 class StateHash:
-    """The record count and the sum of record checksums of each slot in a shard. Replicas compare their total to detect
-    divergence.
+    """The record count and the sum of record checksums of each slot in a shard.
+
+    Replicas compare their total to detect divergence.
 
     A writer updates the `SlotHash` that `touch` returns.
     """
@@ -148,8 +149,9 @@ class StateHash:
         }
 
     def short_hashes(self) -> dict[int, list[int]]:
-        """Returns the low 32 bits of each slot's hash, as one list for each page number. They show in which slots
-        replicas differ.
+        """Returns the low 32 bits of each slot's hash, as one list for each page number.
+
+        They show in which slots replicas differ.
         """
         return {number: [tally.low & _LOW_BITS for tally in page.slots] for number, page in self._written()}
 
@@ -185,8 +187,9 @@ class StateHash:
         return not self._frozen
 
     def flush(self, records: Records) -> None:
-        """Writes all changed pages to `records` in one call. Raises: `Corruption` if a slot without records has a
-        nonzero hash.
+        """Writes all changed pages to `records` in one call.
+
+        Raises: `Corruption` if a slot without records has a nonzero hash.
         """
         self.begin_flush()
         self.flush_some(records, SLOT_COUNT)
@@ -220,15 +223,17 @@ class StateHash:
 
 
 def _u32(data: bytes, at: int) -> int:
-    """Reads a big-endian 32-bit integer at offset `at`. Compiled, it takes a quarter of the time of `struct` or
-    `int.from_bytes`.
+    """Reads a big-endian 32-bit integer at offset `at`.
+
+    Compiled, it takes a quarter of the time of `struct` or `int.from_bytes`.
     """
     return ((data[at] * 256 + data[at + 1]) * 256 + data[at + 2]) * 256 + data[at + 3]
 
 
 def _encode(number: int, tallies: list[SlotHash]) -> bytes:
-    """Encodes the slots of the hash page `number` with one `pack`. Slot by slot, a full flush would block the event
-    loop for 30 ms.
+    """Encodes the slots of the hash page `number` with one `pack`.
+
+    Slot by slot, a full flush would block the event loop for 30 ms.
 
     Raises: `Corruption` if a slot has a negative count, or a hash without records.
     """

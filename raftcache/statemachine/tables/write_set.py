@@ -158,8 +158,9 @@ class WriteSet:
             leases.raise_fence(self._keys, *self._fence)
 
     def _check_leases(self) -> None:
-        """Checks that each lease that gains keys is alive and can hold them. Raises: `LeaseExpired`,
-        `InvalidRequest`.
+        """Checks that each lease that gains keys is alive and can hold them.
+
+        Raises: `LeaseExpired`, `InvalidRequest`.
         """
         joining: dict[int, list[leases.LeasedKey]] = {}
         for key, lifetime in self._lifetimes.items():

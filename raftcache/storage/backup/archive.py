@@ -32,8 +32,9 @@ from raftcache.storage.fs.disk import OsDisk
 
 MANIFEST = "manifest.json"
 PART_BYTES = 16 << 20
-"""The size of one part file of a backup. Object stores reach full speed at about this size. A save buffers one part per
-shard, and loses it if interrupted.
+"""The size of one part file of a backup.
+
+Object stores reach full speed at about this size. A save buffers one part per shard, and loses it if interrupted.
 """
 
 
@@ -57,8 +58,9 @@ class BackupArchive:
 
     @staticmethod
     def all_in(location: str) -> list["BackupArchive"]:
-        """Returns the backups in `location`, sorted by name. If `location` is itself the folder of a backup, it returns
-        that one.
+        """Returns the backups in `location`, sorted by name.
+
+        If `location` is itself the folder of a backup, it returns that one.
         """
         with _as_archive_error(location):
             files, root = url_to_fs(location, use_listings_cache=False)
@@ -77,8 +79,9 @@ class BackupArchive:
     # --- Saving -------------------------------------------------------------------------------------------------------
 
     def begin(self, *, cluster: int, settings: dict[str, str], now_ms: int) -> BackupManifest:
-        """Starts a new backup by storing a manifest without shards, and returns it. Raises: `PreconditionFailed` if the
-        name is taken.
+        """Starts a new backup by storing a manifest without shards, and returns it.
+
+        Raises: `PreconditionFailed` if the name is taken.
         """
         if self.exists():
             raise PreconditionFailed(f"{self.url} exists already, and is never overwritten: choose another name")
@@ -202,8 +205,9 @@ def _group_into_parts(blocks: Iterable[BackupBlock]) -> Iterator[list[BackupBloc
 
 
 def _write_durably(path: Path, data: bytes) -> None:
-    """Writes a local file atomically and durably. Object stores do this themselves, but fsspec does not for a
-    directory.
+    """Writes a local file atomically and durably.
+
+    Object stores do this themselves, but fsspec does not for a directory.
     """
     created = [directory for directory in path.parents if not directory.exists()]
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -29,8 +29,9 @@ class BackupPart:
 
 @dataclass(slots=True, frozen=True)
 class BackupSource:
-    """Identifies the temporary copy on a node from which a shard is saved. An interrupted save can resume only from the
-    same copy.
+    """Identifies the temporary copy on a node from which a shard is saved.
+
+    An interrupted save can resume only from the same copy.
     """
 
     node: int
@@ -74,8 +75,9 @@ class BackupManifest:
 
     @property
     def window_ms(self) -> int:
-        """The milliseconds from the start of the backup until its last shard was copied. Each shard's state lies within
-        this window.
+        """The milliseconds from the start of the backup until its last shard was copied.
+
+        Each shard's state lies within this window.
         """
         return max([0, *[shard.source.taken_ms - self.started_ms for shard in self.shards.values()]])
 
@@ -86,8 +88,9 @@ class BackupManifest:
 
     @property
     def namespaces(self) -> list[Namespace]:
-        """The namespaces of the backup, from the shard with the newest list. Keys of other namespaces belong to dropped
-        ones.
+        """The namespaces of the backup, from the shard with the newest list.
+
+        Keys of other namespaces belong to dropped ones.
         """
         heads = [shard.head for shard in self.shards.values()]
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
@@ -98,8 +101,9 @@ class BackupManifest:
 
     @staticmethod
     def decode(data: bytes, *, path: str) -> "BackupManifest":
-        """Parses and verifies the content of a `manifest.json`. `path` is only used in errors. Raises: `Corruption`,
-        `UnsupportedVersion`.
+        """Parses and verifies the content of a `manifest.json`. `path` is only used in errors.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
         """
         try:
             fields = json.loads(data)

@@ -19,8 +19,9 @@ from contextlib import suppress
 from raftcache.errors import Corruption, Unavailable
 
 READ_BYTES = 256 << 10
-"""The most bytes that one `BackupCopy.read` returns. Sending them takes the event loop a few tenths of a
-millisecond.
+"""The most bytes that one `BackupCopy.read` returns.
+
+Sending them takes the event loop a few tenths of a millisecond.
 """
 PIPE_BYTES = 1 << 20
 """The pipe's capacity, which is how far the child process works ahead. It is the most that Linux allows by default."""

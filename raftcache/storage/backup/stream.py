@@ -47,8 +47,9 @@ Columns = tuple[list[bytes], list[bytes]]
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class BackupShardHeader:
-    """The first block of a shard's backup stream. It describes the saved state: slots, log index, counts, hash and
-    namespaces.
+    """The first block of a shard's backup stream.
+
+    It describes the saved state: slots, log index, counts, hash and namespaces.
     """
 
     shard: int
@@ -59,8 +60,9 @@ class BackupShardHeader:
     records: int
     state_hash: int
     day_offset_ms: int
-    """The wall-clock time minus the shard time, in milliseconds. It converts the records' expiries to wall-clock
-    times.
+    """The wall-clock time minus the shard time, in milliseconds.
+
+    It converts the records' expiries to wall-clock times.
     """
     namespaces_epoch: int
     namespaces: list[Namespace]

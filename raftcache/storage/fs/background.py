@@ -116,8 +116,9 @@ class ThreadRunner:
 
 
 class BackgroundTasks:
-    """The running background tasks of one owner, which can cancel all of them at once. Use it only on the event
-    loop.
+    """The running background tasks of one owner, which can cancel all of them at once.
+
+    Use it only on the event loop.
     """
 
     def __init__(self, background: BackgroundRunner, post: Post) -> None:

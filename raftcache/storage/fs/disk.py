@@ -25,7 +25,8 @@ Buffer = bytes | bytearray | memoryview
 
 ZERO_FILL_CHUNK_BYTES = 1 << 20
 """Zeros are written and synced in pieces of this size, so that filling a segment never queues more than about 10 ms
-of writes (at 100 MB/s) ahead of the log's own fdatasync."""
+of writes (at 100 MB/s) ahead of the log's own fdatasync.
+"""
 
 _ZEROS = bytes(ZERO_FILL_CHUNK_BYTES)
 
@@ -34,8 +35,9 @@ class DiskFile(Protocol):
     """An open file with unbuffered positional reads and writes. Offsets and sizes are in bytes."""
 
     def pwrite(self, data: Buffer, offset: int) -> None:
-        """Writes all of `data` at `offset`, or raises `OSError`. After an error any part of it may have been
-        written.
+        """Writes all of `data` at `offset`, or raises `OSError`.
+
+        After an error any part of it may have been written.
         """
 
     def pread(self, length: int, offset: int) -> bytes:
@@ -43,8 +45,9 @@ class DiskFile(Protocol):
         ...
 
     def fdatasync(self) -> None:
-        """Makes the file's data and size durable. After an error the content is unknown, and the call must not be
-        retried.
+        """Makes the file's data and size durable.
+
+        After an error the content is unknown, and the call must not be retried.
         """
 
     def size(self) -> int: ...
@@ -63,8 +66,9 @@ class DiskFile(Protocol):
         """
 
     def lock(self) -> bool:
-        """Tries to lock the file exclusively without waiting, and returns whether it did. The lock lasts until `close`
-        or process exit.
+        """Tries to lock the file exclusively without waiting, and returns whether it did.
+
+        The lock lasts until `close` or process exit.
         """
         ...
 
@@ -212,8 +216,9 @@ class OsDisk:
 
 
 def exit_process(reason: str) -> NoReturn:
-    """Prints `reason` and ends the process at once, with status 70 (EX_SOFTWARE). It is the response to a fatal I/O
-    error.
+    """Prints `reason` and ends the process at once, with status 70 (EX_SOFTWARE).
+
+    It is the response to a fatal I/O error.
 
     No cleanup runs. A reply after a failed fsync would be false, and a retried fsync would succeed without the data. A
     supervisor restarts the node, which then reads what the disk really holds.
@@ -257,7 +262,9 @@ def read_file(disk: Disk, path: str) -> bytes:
 def write_file_atomically(disk: Disk, path: str, data: Buffer) -> None:
     """Durably replaces the file at `path` by `data`. After a crash it has the old or the new content, never a mixture.
 
-    An interrupted call may leave a ".tmp" file behind. Raises: `OSError`; the caller decides whether that is fatal.
+    An interrupted call may leave a ".tmp" file behind.
+
+    Raises: `OSError`; the caller decides whether that is fatal.
     """
     temporary = path + ".tmp"
     file = disk.open(temporary, create=True)

@@ -19,8 +19,9 @@ from raftcache.storage.fs.small_files import SmallFiles
 MIRROR = ".mirror"
 
 _OWN_KEY = {"identity.json": "format_version", "lives.json": "ended"}
-"""A JSON key that identifies each mirrored file. The checksum does not cover the file's name, so it would also accept
-another file's content.
+"""A JSON key that identifies each mirrored file.
+
+The checksum does not cover the file's name, so it would also accept another file's content.
 """
 
 Facts = dict[str, Any]

@@ -1,5 +1,6 @@
-"""The `Disk` of offline tools that inspect a data directory. It works on a read-only mount, and cannot change any
-file.
+"""The `Disk` of offline tools that inspect a data directory.
+
+It works on a read-only mount, and cannot change any file.
 """
 
 import errno

@@ -1,5 +1,6 @@
-"""Small files that are read only at startup. The running node remembers their content, so that the scrub can repair
-them.
+"""Small files that are read only at startup.
+
+The running node remembers their content, so that the scrub can repair them.
 """
 
 import errno

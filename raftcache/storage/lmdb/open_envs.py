@@ -1,5 +1,6 @@
-"""Limits how many LMDB environments a node keeps open. Each takes three file descriptors, so idle ones are *suspended*:
-closed until their next use.
+"""Limits how many LMDB environments a node keeps open.
+
+Each takes three file descriptors, so idle ones are *suspended*: closed until their next use.
 
 The open environments form a queue. The one at the head moves to the back if it was used in the meantime, and is
 suspended otherwise (the CLOCK algorithm). Everything runs on the event loop.
@@ -19,8 +20,9 @@ class Suspendable(Protocol):
     """A replica's live state that can close its files while it is idle."""
 
     def suspend_if_idle(self) -> bool:
-        """Closes the state's files unless it is being copied or was used since the last call. Returns whether they are
-        closed.
+        """Closes the state's files unless it is being copied or was used since the last call.
+
+        Returns whether they are closed.
         """
         ...
 

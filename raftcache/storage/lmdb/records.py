@@ -38,8 +38,9 @@ KEY_BYTES_MAX = 511
 """The longest key of LMDB 0.9. User keys are limited earlier, so exceeding this is a bug and not bad input."""
 
 ENGINE = 0
-"""The `lib_version` that selects LMDB 0.9 in py-lmdb. The LMDB versions cannot read each other's files, so checkpoints
-name theirs.
+"""The `lib_version` that selects LMDB 0.9 in py-lmdb.
+
+The LMDB versions cannot read each other's files, so checkpoints name theirs.
 """
 
 DATA_FILE = "data.mdb"
@@ -69,8 +70,9 @@ class LmdbConfig:
     reuse them.
     """
     readers_max: int = 16
-    """The number of LMDB reader slots. A replica needs one for a checkpoint and one for a backup; the rest covers slots
-    that are freed late.
+    """The number of LMDB reader slots.
+
+    A replica needs one for a checkpoint and one for a backup; the rest covers slots that are freed late.
     """
     open_states: OpenEnvironments | None = None
     """The node's tracker that closes idle environments. With None the environment always stays open."""
@@ -156,8 +158,9 @@ class LmdbRecords:
         raise suspended.lost
 
     def suspend_if_idle(self) -> bool:
-        """Closes the environment's files unless it is being copied or was used since the last call. Returns whether
-        they are closed.
+        """Closes the environment's files unless it is being copied or was used since the last call.
+
+        Returns whether they are closed.
 
         The next use reopens them. It never raises; an error surfaces at that use.
         """
@@ -262,8 +265,9 @@ class LmdbRecords:
             self._fail("info", error)
 
     def live_bytes(self) -> int:
-        """Returns the bytes of the pages that currently hold records. Free pages and LMDB's list of them are not
-        counted.
+        """Returns the bytes of the pages that currently hold records.
+
+        Free pages and LMDB's list of them are not counted.
         """
         if self._suspended is not None:
             return self._suspended.live_bytes
@@ -276,7 +280,9 @@ class LmdbRecords:
     def close(self, *, synced: bool) -> None:
         """Closes the environment. With `synced` it first commits and syncs; otherwise it drops the open transaction.
 
-        All pinned copies must have been released. Raises: `StateLost`, only with `synced`.
+        All pinned copies must have been released.
+
+        Raises: `StateLost`, only with `synced`.
         """
         try:
             if synced:

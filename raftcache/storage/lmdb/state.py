@@ -53,8 +53,9 @@ def lmdb_state_store(
     config: StateConfig | None = None,
     disk: Disk | None = None,
 ) -> StateStore:
-    """Returns the LMDB-backed `StateStore` for the replica in `directory`. Tests may pass a `disk`, which must use real
-    paths.
+    """Returns the LMDB-backed `StateStore` for the replica in `directory`.
+
+    Tests may pass a `disk`, which must use real paths.
     """
     disk = disk or OsDisk()
     return StateStore(
@@ -162,8 +163,9 @@ def _empty(directory: Path) -> None:
 
 
 class LmdbCopy:
-    """A `LiveCopy` of an LMDB environment. One thread lets LMDB write into a pipe, which the caller reads at its own
-    pace.
+    """A `LiveCopy` of an LMDB environment.
+
+    One thread lets LMDB write into a pipe, which the caller reads at its own pace.
     """
 
     def __init__(self, pinned: PinnedCopy) -> None:

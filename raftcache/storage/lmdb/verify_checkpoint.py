@@ -36,8 +36,9 @@ NICE = 10
 
 CPU_SECONDS_MIN = 60
 CPU_BYTES_PER_SECOND_MIN = 2 << 20
-"""The slowest plausible verification, in bytes per second of CPU time. A slower one is caught in a cyclic B-tree, and
-gets SIGXCPU.
+"""The slowest plausible verification, in bytes per second of CPU time.
+
+A slower one is caught in a cyclic B-tree, and gets SIGXCPU.
 
 Measured: 60 MiB/s with 100-byte records. Wall-clock time is no measure, because a low-priority process may get a tenth
 of a core.
@@ -102,8 +103,9 @@ def _at(meta: bytes, offset: int, length: int) -> bytes:
 
 
 def dump_file(state: str, stream: str) -> None:
-    """Converts the LMDB file at the path `state` into a logical dump at the path `stream`. Raises: `StateDamaged`,
-    `OSError`.
+    """Converts the LMDB file at the path `state` into a logical dump at the path `stream`.
+
+    Raises: `StateDamaged`, `OSError`.
     """
     check_size(state)
     file = ReadOnlyRecords(state)
@@ -116,8 +118,9 @@ def dump_file(state: str, stream: str) -> None:
 
 
 def load_file(stream: str, state: str) -> None:
-    """Converts the logical dump at the path `stream` into an LMDB file at the path `state`. Raises: `StateDamaged`,
-    `OSError`.
+    """Converts the logical dump at the path `stream` into an LMDB file at the path `state`.
+
+    Raises: `StateDamaged`, `OSError`.
     """
     directory = Path(f"{state}.loading")
     shutil.rmtree(directory, ignore_errors=True)

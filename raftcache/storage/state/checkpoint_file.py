@@ -35,8 +35,9 @@ HEADER_FILE = "header.json"
 STATE_FILE = "state"
 
 HEADER_BYTES_MAX = 64 << 10
-"""The largest checkpoint header that is accepted from a peer. A real one has about 400 bytes, plus 20 for each
-replica.
+"""The largest checkpoint header that is accepted from a peer.
+
+A real one has about 400 bytes, plus 20 for each replica.
 """
 
 LOGICAL_FORMAT = "logical 1"
@@ -84,20 +85,23 @@ class BlockDigest:
 
 @dataclass(slots=True, frozen=True)
 class CheckpointHeader:
-    """The description of a checkpoint: its log position, Raft configuration, counts and digest. Each is verified
-    against the state file.
+    """The description of a checkpoint: its log position, Raft configuration, counts and digest.
+
+    Each is verified against the state file.
     """
 
     format: str
-    """The format of the state file: engine, page size and byte order, or `LOGICAL_FORMAT`. It is only compared for
-    equality.
+    """The format of the state file: engine, page size and byte order, or `LOGICAL_FORMAT`.
+
+    It is only compared for equality.
     """
     meta: SnapshotMeta
     record_count: int
     state_hash: int
     state_bytes: int
-    """The size of the state file. It is checked before the file is mapped, because LMDB dies of SIGBUS on a truncated
-    file.
+    """The size of the state file.
+
+    It is checked before the file is mapped, because LMDB dies of SIGBUS on a truncated file.
     """
     digest: bytes
 
@@ -124,8 +128,9 @@ class CheckpointHeader:
 
 
 def decode_header(data: bytes, *, source: object) -> CheckpointHeader:
-    """Parses and verifies a checkpoint's `header.json`. `source` is only used in errors. Raises: `Corruption`,
-    `UnsupportedVersion`.
+    """Parses and verifies a checkpoint's `header.json`. `source` is only used in errors.
+
+    Raises: `Corruption`, `UnsupportedVersion`.
     """
     body, _, tail = data.partition(b"\n")
     if tail != f"{crc32c.crc32c(body):08x}\n".encode():
@@ -156,8 +161,9 @@ def _replicas(numbers: list[int]) -> tuple[ReplicaId, ...]:
 
 
 def directory_name(meta: SnapshotMeta) -> str:
-    """Returns the name of a checkpoint's directory, `<index>-<term>`. By Raft §5.3, index and term identify a unique
-    state.
+    """Returns the name of a checkpoint's directory, `<index>-<term>`.
+
+    By Raft §5.3, index and term identify a unique state.
     """
     return f"{meta.index}-{meta.term}"
 

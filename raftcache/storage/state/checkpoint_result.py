@@ -11,8 +11,9 @@ from raftcache.storage.state.checkpoints import SyncFailed, storage_error
 
 @dataclass(slots=True, frozen=True)
 class CheckpointVerified:
-    """The outcome of a checkpoint that is complete, verified and durable. The log may be compacted up to
-    `meta.index`.
+    """The outcome of a checkpoint that is complete, verified and durable.
+
+    The log may be compacted up to `meta.index`.
     """
 
     meta: SnapshotMeta
@@ -48,8 +49,9 @@ class CheckpointFailed:
 
 CheckpointResult = CheckpointVerified | CheckpointDamaged | CheckpointFailed
 OnCheckpoint = Callable[[CheckpointResult], None]
-"""The callback for the outcome of a checkpoint. It is called exactly once, on the event loop, even after a
-cancellation.
+"""The callback for the outcome of a checkpoint.
+
+It is called exactly once, on the event loop, even after a cancellation.
 """
 
 
@@ -63,8 +65,9 @@ class OutgoingCheckpoint(Protocol):
     """The digest of the checkpoint's state file. The receiver passes it to `StateStore.begin_incoming`."""
 
     def chunk(self) -> bytes:
-        """Returns the next chunk of the snapshot, or no bytes at the end. Raises: `Corruption` if the file cannot be
-        read.
+        """Returns the next chunk of the snapshot, or no bytes at the end.
+
+        Raises: `Corruption` if the file cannot be read.
         """
         ...
 

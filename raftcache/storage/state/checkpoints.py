@@ -99,8 +99,9 @@ class CheckpointDraft:
         self.file: DiskFile = disk.open(self.state_path, create=True)
 
     def append(self, data: bytes | memoryview) -> None:
-        """Appends `data` to the state file. If the draft was created with `sync_inline`, it also syncs every
-        `SYNC_EVERY_BYTES`.
+        """Appends `data` to the state file.
+
+        If the draft was created with `sync_inline`, it also syncs every `SYNC_EVERY_BYTES`.
 
         Raises: `OSError`, `SyncFailed`.
         """
@@ -150,8 +151,9 @@ class CheckpointDraft:
             self.digest.update(block)
 
     def seal(self) -> None:
-        """Syncs and closes the finished state file. It also drops its cached pages, so that the verifier reads from the
-        disk.
+        """Syncs and closes the finished state file.
+
+        It also drops its cached pages, so that the verifier reads from the disk.
 
         Raises: `SyncFailed`.
         """
@@ -160,8 +162,9 @@ class CheckpointDraft:
         self.file.close()
 
     def publish(self, header: CheckpointHeader) -> None:
-        """Writes `header`, and durably renames this sealed and verified draft into a checkpoint. Raises: `OSError`,
-        `SyncFailed`.
+        """Writes `header`, and durably renames this sealed and verified draft into a checkpoint.
+
+        Raises: `OSError`, `SyncFailed`.
         """
         assert header.state_bytes == self.digest.size, (
             f"header says {header.state_bytes}, drafted {self.digest.size} bytes"
@@ -213,8 +216,9 @@ class CheckpointTable:
         """The checkpoints with an intact header, newest first. Their state files are checked when they are read."""
         self._drafts = 0
         self.refused: dict[str, str] = {}
-        """A description of each checkpoint that was found damaged, by directory name. It is reported if no intact one
-        is left.
+        """A description of each checkpoint that was found damaged, by directory name.
+
+        It is reported if no intact one is left.
         """
 
     def sweep(self) -> None:
@@ -263,8 +267,9 @@ class CheckpointTable:
         return f"{self.directory}/{directory_name(header.meta)}/{STATE_FILE}"
 
     def draft(self, *, sync_inline: bool = True) -> CheckpointDraft:
-        """Creates an empty draft of a new checkpoint. With `sync_inline`, its `append` syncs periodically. Raises:
-        `OSError`.
+        """Creates an empty draft of a new checkpoint. With `sync_inline`, its `append` syncs periodically.
+
+        Raises: `OSError`.
         """
         self._drafts += 1
         make_directory(self._disk, self.directory)
@@ -293,7 +298,9 @@ class CheckpointTable:
     def retire_superseded(self) -> list[str]:
         """Renames all damaged checkpoints, and all older ones that nobody is reading, for removal.
 
-        Returns the renamed directories, which the caller deletes later. Raises: `OSError`.
+        Returns the renamed directories, which the caller deletes later.
+
+        Raises: `OSError`.
         """
         if not self._known:
             return []
@@ -322,8 +329,9 @@ class CheckpointTable:
         yield from checked_blocks(self._disk, self.state_path(header), size=header.state_bytes, digest=header.digest)
 
     def reader(self, header: CheckpointHeader, *, on_closed: Callable[[], None]) -> "CheckpointReader":
-        """Opens a checkpoint for sending, and keeps it from being pruned until the reader is closed. `on_closed` is
-        called then.
+        """Opens a checkpoint for sending, and keeps it from being pruned until the reader is closed.
+
+        `on_closed` is called then.
 
         Raises: `Corruption` if the state file has the wrong size or cannot be opened.
         """
@@ -350,8 +358,9 @@ class CheckpointTable:
 
 
 class CheckpointReader:
-    """Reads a checkpoint as the chunks of a snapshot: first its header, then its state file. It implements
-    `OutgoingCheckpoint`.
+    """Reads a checkpoint as the chunks of a snapshot: first its header, then its state file.
+
+    It implements `OutgoingCheckpoint`.
     """
 
     def __init__(self, file: DiskFile, path: str, header: CheckpointHeader, release: Callable[[], None]) -> None:
@@ -370,8 +379,9 @@ class CheckpointReader:
         self.size = len(self._head) + header.state_bytes
 
     def chunk(self) -> bytes:
-        """Returns the next chunk of the snapshot, or no bytes at the end. Raises: `Corruption` if the file cannot be
-        read.
+        """Returns the next chunk of the snapshot, or no bytes at the end.
+
+        Raises: `Corruption` if the file cannot be read.
         """
         if self._head:
             data, self._head = self._head, b""
@@ -478,7 +488,9 @@ def retire_checkpoint(disk: Disk, parent: str, name: str) -> str:
     """Renames the checkpoint directory `name` to an `old-<n>` name, which is never read and is deleted at the next
     start.
 
-    Returns the new path. Raises: `OSError`.
+    Returns the new path.
+
+    Raises: `OSError`.
     """
     number = 1
     while disk.exists(f"{parent}/{_OLD}{number}"):

@@ -21,7 +21,9 @@ MARKER_VERSION = "1"
 def position_of(records: Records) -> dict[str, str] | None:
     """Returns the applied index, term and state hash of a stored state, as strings for the clean-shutdown marker.
 
-    Returns None if the state was not flushed completely. Raises: `Corruption`.
+    Returns None if the state was not flushed completely.
+
+    Raises: `Corruption`.
     """
     state = AppliedState.load(records)
     if not state.complete:
@@ -34,8 +36,9 @@ def position_of(records: Records) -> dict[str, str] | None:
 
 
 def write_marker(disk: Disk, directory: str, facts: dict[str, str]) -> None:
-    """Durably writes the clean-shutdown marker into a replica's `directory`, as the last step of a shutdown. Raises:
-    `OSError`.
+    """Durably writes the clean-shutdown marker into a replica's `directory`, as the last step of a shutdown.
+
+    Raises: `OSError`.
     """
     body = json.dumps({"version": MARKER_VERSION, **facts}).encode()
     checksum = f"{crc32c.crc32c(body):08x}\n".encode()

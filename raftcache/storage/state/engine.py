@@ -15,8 +15,9 @@ from raftcache.statemachine.verification import verify
 from raftcache.storage.fs.background import BackgroundTask
 
 PROBLEMS_SHOWN = 3
-"""How many problems a verification error lists. The first few show the kind of damage, and the replica is rebuilt
-anyway.
+"""How many problems a verification error lists.
+
+The first few show the kind of damage, and the replica is rebuilt anyway.
 """
 
 
@@ -87,8 +88,9 @@ class LiveCopy(Protocol):
     """A read-only view of a replica's live state as of one flush, which can be copied while writes continue."""
 
     def stream_to(self, write: Callable[[bytes], None]) -> None:
-        """Passes the whole state to `write`, piece by piece, in the engine's file format. It blocks, so run it in a
-        background task.
+        """Passes the whole state to `write`, piece by piece, in the engine's file format.
+
+        It blocks, so run it in a background task.
 
         Raises: `StateDamaged`, `OSError`, and whatever `write` raises.
         """
@@ -113,22 +115,25 @@ class StateEngine(Protocol):
         ...
 
     def prepare(self, blocks: Iterator[bytes]) -> None:
-        """Copies the `blocks` of a checkpoint's state file to a staging area, for a later `load`. It may run in a
-        background task.
+        """Copies the `blocks` of a checkpoint's state file to a staging area, for a later `load`.
+
+        It may run in a background task.
 
         Raises: `OSError`, and whatever `blocks` raises, which may be only at its end. Nothing is staged then.
         """
         ...
 
     def load(self) -> Records:
-        """Replaces the live state by the one that `prepare` staged, and returns its records. Raises: `StateLost`,
-        `OSError`.
+        """Replaces the live state by the one that `prepare` staged, and returns its records.
+
+        Raises: `StateLost`, `OSError`.
         """
         ...
 
     def resume(self, proof: dict[str, str]) -> Records:
-        """Reopens the live state after a clean shutdown, and returns its records. `proof` is what `close` returned
-        then.
+        """Reopens the live state after a clean shutdown, and returns its records.
+
+        `proof` is what `close` returned then.
 
         Raises: `Corruption` if the files do not match `proof`; `StateLost`.
         """
@@ -151,8 +156,9 @@ class StateEngine(Protocol):
         ...
 
     def space(self) -> tuple[int, int]:
-        """Returns the bytes that the records take, and the most that they may take; 0 if the engine cannot tell. It is
-        cheap.
+        """Returns the bytes that the records take, and the most that they may take; 0 if the engine cannot tell.
+
+        It is cheap.
 
         Raises: `StateLost`.
         """

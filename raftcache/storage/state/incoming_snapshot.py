@@ -63,8 +63,9 @@ class IncomingCheckpoint:
         self._syncing: BackgroundTask | None = None
         self._resume: Continuation = do_nothing
         self._sync_failures: list[SyncFailed] = []
-        """The failed syncs, appended by the background task. They must be remembered, because the next sync would
-        succeed without the data.
+        """The failed syncs, appended by the background task.
+
+        They must be remembered, because the next sync would succeed without the data.
         """
 
     def add(self, chunk: bytes) -> None:
@@ -87,8 +88,9 @@ class IncomingCheckpoint:
         self._maybe_sync()
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """Returns whether the sender should pause because too many bytes are not synced yet. If so, `resume` is called
-        when it may go on.
+        """Returns whether the sender should pause because too many bytes are not synced yet.
+
+        If so, `resume` is called when it may go on.
         """
         if self._draft.unsynced < UNSYNCED_BYTES_MAX:
             return False

@@ -88,8 +88,9 @@ __all__ = [
 ]
 
 FOLLOW_SECONDS = 0.01
-"""How often the read-back of an arriving snapshot checks for more synced data. A piece takes 30 ms at the default
-rate.
+"""How often the read-back of an arriving snapshot checks for more synced data.
+
+A piece takes 30 ms at the default rate.
 """
 
 
@@ -106,8 +107,9 @@ class StateConfig:
     free_bytes_min: int = 256 << 20
     """The disk space that a received snapshot must leave free, so that the WAL can go on."""
     follow_bytes_min: int = 2 * SYNC_EVERY_BYTES
-    """The size from which a snapshot is verified while it is still arriving. Use 0 (never) if background tasks run
-    inline.
+    """The size from which a snapshot is verified while it is still arriving.
+
+    Use 0 (never) if background tasks run inline.
     """
 
 
@@ -141,12 +143,14 @@ class StateStore:
         self._records: Records | None = None
         """The records of the live state, or None while it is closed."""
         self._prepared: SnapshotMeta | None = None
-        """The checkpoint that `StateEngine.prepare` has staged, or None. Tasks set it under `_preparing`; the event
-        loop reads it while none runs.
+        """The checkpoint that `StateEngine.prepare` has staged, or None.
+
+        Tasks set it under `_preparing`; the event loop reads it while none runs.
         """
         self._preparing = threading.Lock()
-        """The lock for the engine's single staging area. A local checkpoint and a received snapshot may finish at the
-        same time.
+        """The lock for the engine's single staging area.
+
+        A local checkpoint and a received snapshot may finish at the same time.
         """
         self._incoming: IncomingCheckpoint | None = None
         """The most recent incoming snapshot, whether it is finished or not."""
@@ -154,8 +158,9 @@ class StateStore:
 
     @property
     def format(self) -> str:
-        """The checkpoint file format that this store installs directly. A sender with another format must use
-        `begin_conversion`.
+        """The checkpoint file format that this store installs directly.
+
+        A sender with another format must use `begin_conversion`.
         """
         return self._live.format
 
@@ -259,8 +264,9 @@ class StateStore:
         self._tasks.start("rebuild", work, on_ready)
 
     def _resume(self, proof: dict[str, str]) -> Records | None:
-        """Reopens the live state and returns its records if it matches the clean-shutdown marker `proof`. Otherwise it
-        returns None.
+        """Reopens the live state and returns its records if it matches the clean-shutdown marker `proof`.
+
+        Otherwise it returns None.
         """
         try:
             records = self._live.resume(proof)
@@ -273,8 +279,9 @@ class StateStore:
         return records
 
     def _load(self, header: CheckpointHeader) -> Records:
-        """Replaces the live state by a copy of the checkpoint `header`, and returns its records. Raises: `Corruption`,
-        `StateLost`.
+        """Replaces the live state by a copy of the checkpoint `header`, and returns its records.
+
+        Raises: `Corruption`, `StateLost`.
         """
         with self._losing_state():
             prepared, self._prepared = self._prepared, None
@@ -347,8 +354,9 @@ class StateStore:
         self._live.flush()
 
     def close_clean(self) -> None:
-        """Syncs and closes the live state, and writes the marker that lets the next `open` reuse it. It blocks for the
-        sync.
+        """Syncs and closes the live state, and writes the marker that lets the next `open` reuse it.
+
+        It blocks for the sync.
 
         The state machine must have been flushed. Running tasks are cancelled. It never raises: after a failure there is
         no marker, and the next `open` rebuilds the state.
@@ -367,8 +375,9 @@ class StateStore:
         self._records = None
 
     def discard_live(self) -> None:
-        """Cancels all running tasks and closes the live state without a sync, so the next `open` rebuilds it. It never
-        raises.
+        """Cancels all running tasks and closes the live state without a sync, so the next `open` rebuilds it.
+
+        It never raises.
         """
         self._cancel_all()
         self._live.close(synced=False)
@@ -402,8 +411,9 @@ class StateStore:
     # --- Checkpoints ----------------------------------------------------------------------------------------------
 
     def newest(self) -> SnapshotMeta | None:
-        """Returns the position of the newest verified checkpoint, or None. The log may be compacted up to it. Call
-        `open` first.
+        """Returns the position of the newest verified checkpoint, or None.
+
+        The log may be compacted up to it. Call `open` first.
         """
         header = self._checkpoints.newest()
         return header.meta if header else None
@@ -539,8 +549,9 @@ class StateStore:
         self._tasks.start(name, work, partial(on_done, cancelled_result(meta)))
 
     def _prepare(self, header: CheckpointHeader, task: BackgroundTask) -> None:
-        """Stages a checkpoint, so that `install` is fast. It ignores errors, because `install` stages it itself if
-        necessary.
+        """Stages a checkpoint, so that `install` is fast.
+
+        It ignores errors, because `install` stages it itself if necessary.
         """
         with self._preparing, suppress(RaftCacheError, OSError):
             self._prepare_from(self._checkpoints.blocks(header), header.meta, task)
@@ -552,8 +563,9 @@ class StateStore:
         self._prepared = meta
 
     def _published(self, header: CheckpointHeader, on_done: OnCheckpoint, *, known: bool) -> None:
-        """Adds a published checkpoint to the table, prunes older ones, and calls `on_done`. It runs on the event
-        loop.
+        """Adds a published checkpoint to the table, prunes older ones, and calls `on_done`.
+
+        It runs on the event loop.
         """
         if self._checkpoints.find(header.meta) is None:
             if known:
@@ -598,7 +610,9 @@ class StateStore:
     def begin_conversion(self, meta: SnapshotMeta, on_done: OnConverted) -> None:
         """Converts the checkpoint `meta` to a logical dump in the background, for a receiver with another file format.
 
-        `on_done` receives the snapshot to send, or a failure. Raises: `Corruption` if the checkpoint no longer exists.
+        `on_done` receives the snapshot to send, or a failure.
+
+        Raises: `Corruption` if the checkpoint no longer exists.
         """
         source = self._checkpoints.find(meta)
         if source is None:
@@ -633,8 +647,9 @@ class StateStore:
         self._tasks.start("conversion", work, partial(on_done, cancelled_result(meta)))
 
     def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
-        """Copies the live state to a temporary file for a backup, in the background. The state machine must have been
-        flushed.
+        """Copies the live state to a temporary file for a backup, in the background.
+
+        The state machine must have been flushed.
 
         `on_done` receives the copy, or an error message.
         """
@@ -675,8 +690,9 @@ class StateStore:
     # --- Receiving ------------------------------------------------------------------------------------------------
 
     def begin_incoming(self, meta: SnapshotMeta, *, size: int, digest: bytes) -> IncomingCheckpoint:
-        """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks. It abandons any
-        earlier one.
+        """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks.
+
+        It abandons any earlier one.
 
         Raises: `StorageFull` if the disk lacks space for it; `Corruption` if the disk fails.
         """
@@ -703,8 +719,9 @@ class StateStore:
         return self._incoming
 
     def _verify_while_receiving(self, draft: CheckpointDraft, header: CheckpointHeader) -> None:
-        """Starts to verify and stage a large snapshot while it is still arriving. If that fails, `_receive` retries and
-        reports why.
+        """Starts to verify and stage a large snapshot while it is still arriving.
+
+        If that fails, `_receive` retries and reports why.
         """
 
         def work(task: BackgroundTask) -> Continuation:
@@ -793,8 +810,9 @@ class StateStore:
         self._start_publication("incoming checkpoint", native, meta, make, on_done, prepare=True)
 
     def install(self, meta: SnapshotMeta) -> Records:
-        """Replaces the live state by the verified checkpoint `meta`, and returns its records. Earlier `Records` become
-        invalid.
+        """Replaces the live state by the verified checkpoint `meta`, and returns its records.
+
+        Earlier `Records` become invalid.
 
         It is fast for a snapshot that was just received, and cancels all running tasks.
 
@@ -827,8 +845,9 @@ class StateStore:
         return self._records is not None and self._live.is_fragmented()
 
     def _cancel_all(self) -> None:
-        """Abandons any incoming snapshot, and cancels all background tasks. When it returns, none of them touches a
-        file any more.
+        """Abandons any incoming snapshot, and cancels all background tasks.
+
+        When it returns, none of them touches a file any more.
         """
         if self._incoming is not None:
             self._incoming.abandon()

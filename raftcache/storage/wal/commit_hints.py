@@ -46,8 +46,9 @@ def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hin
 
 
 def load_commit_hints(disk: Disk, directory: str, cluster: ClusterId) -> CommitHints:
-    """Returns the saved last committed entry of each replica. It is empty if the file is missing, damaged or from
-    another cluster.
+    """Returns the saved last committed entry of each replica.
+
+    It is empty if the file is missing, damaged or from another cluster.
     """
     try:
         body, checksum, *_ = read_file(disk, f"{directory}/{COMMIT_HINTS_FILE}").split(b"\n", 2)

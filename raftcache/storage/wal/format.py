@@ -35,8 +35,9 @@ from raftcache.storage.fs.file_header import check_format, check_owner
 FORMAT_VERSION = 1
 
 WalPosition = NewType("WalPosition", int)
-"""A position in the WAL: the segment number in the high bits, and the offset in its file in the low 32. It only
-increases.
+"""A position in the WAL: the segment number in the high bits, and the offset in its file in the low 32.
+
+It only increases.
 """
 
 NO_POSITION = WalPosition(0)
@@ -158,8 +159,9 @@ class WalBatchHeader:
 
 
 def claimed_size(header: bytes) -> int:
-    """Returns the total size in bytes that a batch's `header` states, without verifying it. A short header gives the
-    header size.
+    """Returns the total size in bytes that a batch's `header` states, without verifying it.
+
+    A short header gives the header size.
     """
     return BATCH_HEADER_BYTES + (int(_BATCH_HEADER.unpack(header)[2]) if len(header) == BATCH_HEADER_BYTES else 0)
 
@@ -303,8 +305,9 @@ class RemoveRecord:
 
 @dataclass(slots=True, frozen=True)
 class LogState:
-    """The description of one replica's log in a segment's opening record. The log has the entries `(start_index,
-    last_index]`.
+    """The description of one replica's log in a segment's opening record.
+
+    The log has the entries `(start_index, last_index]`.
     """
 
     replica: ReplicaId
@@ -313,20 +316,23 @@ class LogState:
     start_term: Term
     last_index: Index
     snapshot: SnapshotMeta | None
-    """The last installed snapshot, after which the log restarted, or None. It is not necessarily the newest
-    checkpoint.
+    """The last installed snapshot, after which the log restarted, or None.
+
+    It is not necessarily the newest checkpoint.
     """
 
 
 @dataclass(slots=True)
 class OpeningRecord:
-    """The first record of each WAL segment. It links to the previous segment and describes all logs, so recovery can
-    start here.
+    """The first record of each WAL segment.
+
+    It links to the previous segment and describes all logs, so recovery can start here.
     """
 
     previous_end: WalPosition
-    """The WAL position that this segment continues from, or 0 in the first segment ever. Later bytes of the previous
-    segment are invalid.
+    """The WAL position that this segment continues from, or 0 in the first segment ever.
+
+    Later bytes of the previous segment are invalid.
     """
     first_segment: int
     """The number of the oldest segment that is still needed."""
@@ -348,8 +354,9 @@ class LogEndsRecord:
     """A WAL record with the last term and index of every replica's log, as they were *before* this record's batch."""
 
     encoded: bytes
-    """The replicas and their log ends, still encoded. Recovery holds all records in memory, and only salvage needs
-    these.
+    """The replicas and their log ends, still encoded.
+
+    Recovery holds all records in memory, and only salvage needs these.
     """
 
     def decoded(self) -> dict[ReplicaId, LogEnd]:
@@ -470,8 +477,9 @@ class WalBatchBuilder:
 
 
 def decode_records(content: bytes, batch: WalBatchHeader, path: str) -> list[WalRecord]:
-    """Decodes the records of a `batch` whose checksum is valid. `content` is its segment's data, and `path` is used in
-    errors.
+    """Decodes the records of a `batch` whose checksum is valid.
+
+    `content` is its segment's data, and `path` is used in errors.
 
     Raises: `Corruption` if a record is malformed nevertheless.
     """

@@ -47,8 +47,9 @@ _CRC = struct.Struct("<I")
 COPIES = ("hard_state.a", "hard_state.b")
 
 RESERVE_BYTES = 64 << 10
-"""The size that a hard-state file is allocated with, enough for about 890 replicas. Terms and votes can thus be saved
-on a full disk.
+"""The size that a hard-state file is allocated with, enough for about 890 replicas.
+
+Terms and votes can thus be saved on a full disk.
 """
 
 
@@ -84,14 +85,16 @@ class HardStateTable:
     watermark: WalPosition
     states: dict[ReplicaId, HardState]
     summary: LogSummary | None = None
-    """The summary of the logs. It is None only if nothing was read from the files: in a new table, or if both copies
-    are damaged.
+    """The summary of the logs.
+
+    It is None only if nothing was read from the files: in a new table, or if both copies are damaged.
     """
 
 
 class HardStateFiles:
-    """The two open files that hold identical copies of the term and vote of all replicas of a node. It is not
-    thread-safe.
+    """The two open files that hold identical copies of the term and vote of all replicas of a node.
+
+    It is not thread-safe.
 
     Attributes:
         watermark: the WAL position that was known to be synced at the last save.
@@ -220,8 +223,9 @@ class HardStateFiles:
                 raise StorageFull(f"{path}: no space for the hard state of {replicas} replicas") from error
 
     def save(self, watermark: WalPosition, summary: LogSummary | None = None) -> None:
-        """Writes and syncs both copies in turn, with the WAL's synced position `watermark`. Any I/O error ends the
-        process.
+        """Writes and syncs both copies in turn, with the WAL's synced position `watermark`.
+
+        Any I/O error ends the process.
         """
         table = HardStateTable(self.sequence + 1, watermark, dict(self._states), summary)
         for copy, (path, file) in enumerate(zip(self._paths, self._files, strict=True)):

@@ -20,8 +20,9 @@ PAGE_BYTES = 4 << 20
 
 
 class WalInspection:
-    """A read-only view of a WAL, with the logs and the damage that a node would find at startup. Its files stay open
-    until `close`.
+    """A read-only view of a WAL, with the logs and the damage that a node would find at startup.
+
+    Its files stay open until `close`.
     """
 
     def __init__(

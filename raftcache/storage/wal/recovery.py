@@ -91,8 +91,9 @@ class ScannedSegment:
     segment: Segment
     header_valid: bool
     batches: dict[int, tuple[WalBatchHeader, list[WalRecord]]]
-    """The header and records of every batch with a valid checksum, by offset. It includes batches behind an invalid
-    one.
+    """The header and records of every batch with a valid checksum, by offset.
+
+    It includes batches behind an invalid one.
     """
     damaged: set[int]
     """The offsets at which a valid batch is followed by one that was written completely and is invalid now."""
@@ -130,8 +131,9 @@ class RecoveredWal:
     number_max: int = 0
     """The highest number of any segment, including dead ones."""
     salvaged: bool = False
-    """Whether a plain replay was impossible because of damage. Only then are `damage`, `floors` and `remnants`
-    filled.
+    """Whether a plain replay was impossible because of damage.
+
+    Only then are `damage`, `floors` and `remnants` filled.
     """
     damage: list[WalDamage] = field(default_factory=list)
     suspects: set[int] = field(default_factory=set)
@@ -160,8 +162,9 @@ def durable_segments(disk: Disk, directory: str, *, node: NodeId, fatal: Callabl
 def recover(
     scanned: dict[int, ScannedSegment], directory: str, *, watermark: WalPosition, cache: EntryCache
 ) -> RecoveredWal:
-    """Replays the `scanned` segments into the replicas' logs. `watermark` is the synced position in the hard-state
-    files.
+    """Replays the `scanned` segments into the replicas' logs.
+
+    `watermark` is the synced position in the hard-state files.
 
     Raises: `Corruption` if synced data is damaged or missing. The message names the file and offset, and says what to
     do.
@@ -323,8 +326,9 @@ def _require_torn_tail(
 
 
 class _Replay:
-    """Rebuilds the replicas' logs by applying the WAL's records in order. Records that contradict each other raise
-    `Corruption`.
+    """Rebuilds the replicas' logs by applying the WAL's records in order.
+
+    Records that contradict each other raise `Corruption`.
     """
 
     def __init__(self, recovered: RecoveredWal, directory: str, cache: EntryCache) -> None:

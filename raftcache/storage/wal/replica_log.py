@@ -36,8 +36,9 @@ ENTRY_OVERHEAD_BYTES = 128
 """The memory of a cached `Entry` beyond its data, which counts towards the cache's limit."""
 
 READ_GAP_BYTES_MAX = 16 << 10
-"""The largest gap between two entries that are still read with one call. Copying 16 KiB takes as long as two system
-calls.
+"""The largest gap between two entries that are still read with one call.
+
+Copying 16 KiB takes as long as two system calls.
 """
 
 _KINDS = tuple(EntryKind)
@@ -76,15 +77,17 @@ class ReplicaLog:
         self.replica = replica
         self.shard = shard
         self.start_index = Index(0)
-        """The index just before the log's first entry: the last compacted entry, a snapshot's index, or 0. Its term is
-        `start_term`.
+        """The index just before the log's first entry: the last compacted entry, a snapshot's index, or 0.
+
+        Its term is `start_term`.
         """
         self.start_term = Term(0)
         self.recorded_snapshot: SnapshotMeta | None = None
         """The last installed snapshot, after which the log restarted, or None."""
         self.committed = Index(0)
-        """The index of the last applied entry, which is therefore committed. A slightly older value survives a
-        restart.
+        """The index of the last applied entry, which is therefore committed.
+
+        A slightly older value survives a restart.
         """
         self.data_bytes = 0
         """The total payload bytes of the log's entries."""
@@ -106,8 +109,9 @@ class ReplicaLog:
     # --- What the Raft core reads -----------------------------------------------------------------------------------
 
     def first_index(self) -> Index:
-        """Returns the index of the first entry in the log. For an empty log it is the index that the next entry will
-        get.
+        """Returns the index of the first entry in the log.
+
+        For an empty log it is the index that the next entry will get.
         """
         return Index(self.start_index + 1)
 
@@ -119,8 +123,9 @@ class ReplicaLog:
         return Term(self._terms[-1]) if self._terms else self.start_term
 
     def term(self, index: Index) -> Term | None:
-        """Returns the term of the entry at `index`, or None if it is compacted or beyond the end. The term at
-        `start_index` is known.
+        """Returns the term of the entry at `index`, or None if it is compacted or beyond the end.
+
+        The term at `start_index` is known.
         """
         place = index - self.start_index - 1
         if 0 <= place < len(self._terms):
@@ -132,16 +137,18 @@ class ReplicaLog:
         return self._newest_checkpoint
 
     def set_snapshot(self, meta: SnapshotMeta) -> None:
-        """Records the verified, durable checkpoint that can be sent to followers. It writes nothing, and does not
-        compact the log.
+        """Records the verified, durable checkpoint that can be sent to followers.
+
+        It writes nothing, and does not compact the log.
 
         The checkpoint may be older than the previous one, if that was damaged and the leader sent an older snapshot.
         """
         self._newest_checkpoint = meta
 
     def forget_snapshot(self) -> None:
-        """Forgets the checkpoint that can be sent to followers. It is called when the replica's state is reopened and
-        checked again.
+        """Forgets the checkpoint that can be sent to followers.
+
+        It is called when the replica's state is reopened and checked again.
         """
         self._newest_checkpoint = None
 
@@ -174,8 +181,9 @@ class ReplicaLog:
     # --- What the node reads ------------------------------------------------------------------------------------------
 
     def configurations(self, *, after: Index) -> list[tuple[Index, Configuration]]:
-        """Returns the index and content of each Raft configuration entry above `after`, in order. A restart needs them
-        (Thesis §4.1).
+        """Returns the index and content of each Raft configuration entry above `after`, in order.
+
+        A restart needs them (Thesis §4.1).
         """
         found = []
         place = self._kinds.find(EntryKind.CONFIGURATION, max(0, after - self.start_index))
@@ -515,8 +523,9 @@ class ReplicaLog:
 
 
 class EntryCache:
-    """The node-wide byte limit on the log entries that are cached in memory. It evicts the oldest entries of any
-    replica first.
+    """The node-wide byte limit on the log entries that are cached in memory.
+
+    It evicts the oldest entries of any replica first.
     """
 
     __slots__ = ("_queue", "bytes_held", "bytes_max", "read_failed")
@@ -527,8 +536,9 @@ class EntryCache:
         self.read_failed = False
         """Whether some log may have an unreadable entry. While it is false, nobody needs to check each log."""
         self._queue: deque[tuple[ReplicaLog, Index]] = deque()
-        """The log and last index of each append, oldest first. Items of entries that a log has already dropped are
-        harmless.
+        """The log and last index of each append, oldest first.
+
+        Items of entries that a log has already dropped are harmless.
         """
 
     def add(self, log: ReplicaLog, last_index: Index, size: int) -> None:

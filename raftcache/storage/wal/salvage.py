@@ -93,8 +93,9 @@ class _SalvagedEntry:
 
 @dataclass(slots=True)
 class _EntryTree:
-    """All intact entries of one replica that salvage has found, each linked to its predecessor. Truncated entries form
-    branches.
+    """All intact entries of one replica that salvage has found, each linked to its predecessor.
+
+    Truncated entries form branches.
     """
 
     start: LogEnd = _EMPTY
@@ -123,8 +124,9 @@ class _EntryTree:
         return path[::-1]
 
     def path_from_start(self) -> list[LogEnd]:
-        """Returns the unbroken chain of entries from the log's start. At a fork it follows the branch that was written
-        last.
+        """Returns the unbroken chain of entries from the log's start.
+
+        At a fork it follows the branch that was written last.
         """
         following = {found.previous: entry for entry, found in self.entries.items()}
         path = [self.start]
@@ -217,8 +219,9 @@ class _Salvage:
                 recovered.last_crc, recovered.sequence = batch.crc, batch.sequence
 
     def _arrive(self, found: ScannedSegment, batch: WalBatchHeader) -> bool:
-        """Advances to the next valid `batch`, and records any gap before it. Returns False if the batch lies behind a
-        torn tail.
+        """Advances to the next valid `batch`, and records any gap before it.
+
+        Returns False if the batch lies behind a torn tail.
         """
         recovered, path = self._recovered, found.segment.path
         position = position_of(found.segment.number, batch.offset)
@@ -268,8 +271,9 @@ class _Salvage:
             offset = SEGMENT_HEADER_BYTES
 
     def _read_summary(self) -> None:
-        """Takes the log ends from the hard-state files. Only the first call does so; make it at the WAL position that
-        they describe.
+        """Takes the log ends from the hard-state files.
+
+        Only the first call does so; make it at the WAL position that they describe.
         """
         if self._summary_due:
             self._summary_due = False

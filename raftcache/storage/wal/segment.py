@@ -59,8 +59,9 @@ def unfinished_segments(disk: Disk, directory: str) -> list[str]:
 
 
 def create_segment(disk: Disk, directory: str, number: int, *, size: int, cluster: ClusterId, node: NodeId) -> Segment:
-    """Durably creates a zero-filled WAL segment of `size` bytes, and returns it open. It blocks while it writes and
-    syncs them.
+    """Durably creates a zero-filled WAL segment of `size` bytes, and returns it open.
+
+    It blocks while it writes and syncs them.
 
     Raises: `OSError`. On a full disk it leaves no file behind.
     """

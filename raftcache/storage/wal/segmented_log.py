@@ -71,13 +71,15 @@ class WalConfig:
 
 @dataclass(slots=True)
 class WalStats:
-    """The counters of the write-ahead log since the node started, for metrics. `entries` counts Raft entries, not
-    commands.
+    """The counters of the write-ahead log since the node started, for metrics.
+
+    `entries` counts Raft entries, not commands.
     """
 
     fdatasyncs: int = 0
-    """The number of segment syncs that made batches durable. Syncs of the hard state and of new segments are not
-    counted.
+    """The number of segment syncs that made batches durable.
+
+    Syncs of the hard state and of new segments are not counted.
     """
     batches: int = 0
     entries: int = 0
@@ -114,15 +116,17 @@ class SegmentedLog:
         self.cluster = cluster
         self.stats = WalStats()
         self.full = False
-        """Whether the last attempt to allocate a segment found the disk full. The next successful allocation clears
-        it.
+        """Whether the last attempt to allocate a segment found the disk full.
+
+        The next successful allocation clears it.
         """
         self.segments = recovered.segments
         """The open segments by number, oldest first. The replicas' logs look their segments up in this same dict."""
         self.spares: list[Segment] = [] if recovered.spare is None else [recovered.spare]
         self.suspects = recovered.suspects
-        """The numbers of the segments that may hold entries lost to damage. They are never truncated, and only
-        `delete_suspects` deletes them.
+        """The numbers of the segments that may hold entries lost to damage.
+
+        They are never truncated, and only `delete_suspects` deletes them.
         """
         self._kept: list[Segment] = []
         """The closed suspect segments that are no longer part of the log, but are still on disk."""
@@ -154,7 +158,9 @@ class SegmentedLog:
     def begin(self, dead: Sequence[Segment]) -> None:
         """Continues the log in a fresh segment after recovery, and deletes the `dead` segments.
 
-        A crash at any step leaves the same log to the next recovery. Raises: `OSError`, `StorageFull`.
+        A crash at any step leaves the same log to the next recovery.
+
+        Raises: `OSError`, `StorageFull`.
         """
         # Dead segments go first: once the new opening is durable, numbers alone say what was proven.
         self._drop_segments(dead)
@@ -252,8 +258,9 @@ class SegmentedLog:
         return self.end >> OFFSET_BITS > number
 
     def sync(self) -> None:
-        """Makes all appended batches durable. It syncs the oldest segment first, so that a crash can lose only the end
-        of the log.
+        """Makes all appended batches durable.
+
+        It syncs the oldest segment first, so that a crash can lose only the end of the log.
         """
         end, watermark = self.end, self._last_watermark
         for segment in self._unsynced:
@@ -267,8 +274,9 @@ class SegmentedLog:
         self.durable_watermark = max(self.durable_watermark, watermark)
 
     def preallocate(self) -> None:
-        """Creates a spare segment unless there is one. It may run in a thread. Raises: `StorageFull`, and sets
-        `full`.
+        """Creates a spare segment unless there is one. It may run in a thread.
+
+        Raises: `StorageFull`, and sets `full`.
         """
         with self._creating:
             if not self.spares:
@@ -357,7 +365,9 @@ class SegmentedLog:
             segment.size = size
 
     def _add_spare(self, size: int = 0) -> None:
-        """Creates a spare segment of `size` bytes, or of the configured size if that is 0. Raises: `StorageFull`.
+        """Creates a spare segment of `size` bytes, or of the configured size if that is 0.
+
+        Raises: `StorageFull`.
 
         The caller must hold `_creating`, unless no other thread uses the log.
         """

@@ -63,13 +63,15 @@ from raftcache.storage.wal.segmented_log import SegmentedLog, WalConfig, WalStat
 __all__ = ["ReplicaLog", "ReplicaWrite", "Wal", "WalConfig", "WalStats"]
 
 MOVE_BYTES_MAX = 1 << 20
-"""The most bytes of entries that one call rewrites out of an old segment. It takes the event loop a few
-milliseconds.
+"""The most bytes of entries that one call rewrites out of an old segment.
+
+It takes the event loop a few milliseconds.
 """
 
 MOVED_BATCH_BYTES_MAX = 16 << 10
-"""The largest batch of rewritten entries. One flipped bit loses a whole batch, so with large batches two damaged nodes
-would more often lose the same entries.
+"""The largest batch of rewritten entries.
+
+One flipped bit loses a whole batch, so with large batches two damaged nodes would more often lose the same entries.
 """
 
 ENDS_SPACING = 2
@@ -83,26 +85,30 @@ UNKNOWN_END = 1 << 62
 """A WAL position above all real ones. It is reported as the end of a WAL whose tail was lost to damage."""
 
 UNDIVIDED = 1 << 60
-"""A batch size limit that is never reached. A write is first encoded with it, and split only if it turns out too
-large.
+"""A batch size limit that is never reached.
+
+A write is first encoded with it, and split only if it turns out too large.
 """
 
 
 @dataclass(slots=True)
 class ReplicaWrite:
-    """What one replica writes to the WAL in one step. The parts take effect in the order snapshot, entries,
-    compaction.
+    """What one replica writes to the WAL in one step.
+
+    The parts take effect in the order snapshot, entries, compaction.
     """
 
     replica: ReplicaId
     entries: Sequence[LogEntry] = ()
-    """Consecutive entries to append. If the log already has the first one's index, it is truncated there first (Raft
-    §5.3).
+    """Consecutive entries to append.
+
+    If the log already has the first one's index, it is truncated there first (Raft §5.3).
     """
     hard_state: HardState | None = None
     snapshot: SnapshotMeta | None = None
-    """An installed snapshot: all entries are dropped, and the log restarts after it. It must not lie before the log's
-    start.
+    """An installed snapshot: all entries are dropped, and the log restarts after it.
+
+    It must not lie before the log's start.
     """
     compact_to: Index | None = None
     """The index up to which entries are dropped, inclusive."""
@@ -249,8 +255,9 @@ class Wal:
         return sorted(self._logs)
 
     def removed(self) -> set[ReplicaId]:
-        """Returns the ids of the replicas that were removed from this node, and must never be created again. Do not
-        change the set.
+        """Returns the ids of the replicas that were removed from this node, and must never be created again.
+
+        Do not change the set.
         """
         return self._removed
 
@@ -271,8 +278,9 @@ class Wal:
         return HardState(last_term) if last_term > state.term else state
 
     def durable(self) -> tuple[int, int]:
-        """Returns the synced WAL position and the number of hard-state saves. Neither ever decreases, even across a
-        restart.
+        """Returns the synced WAL position and the number of hard-state saves.
+
+        Neither ever decreases, even across a restart.
         """
         return self._tail.synced, self._hard_state.sequence
 
@@ -302,14 +310,16 @@ class Wal:
 
     @property
     def full(self) -> bool:
-        """Whether the last attempt to allocate a segment found the disk full. Proposals should be refused until an
-        allocation succeeds.
+        """Whether the last attempt to allocate a segment found the disk full.
+
+        Proposals should be refused until an allocation succeeds.
         """
         return self._tail.full
 
     def pinned_by(self) -> ReplicaId | None:
-        """Returns the replica that keeps the oldest segment from being deleted, or None. Compacting its log frees disk
-        space.
+        """Returns the replica that keeps the oldest segment from being deleted, or None.
+
+        Compacting its log frees disk space.
 
         Of several such replicas it returns the one with the largest log.
         """
@@ -321,8 +331,9 @@ class Wal:
     # --- Writing ------------------------------------------------------------------------------------------------------
 
     def create(self, replica: ReplicaId, shard: ShardId, snapshot: SnapshotMeta | None) -> None:
-        """Creates an empty log for a new replica, which starts after `snapshot` if one is given. The next `sync` makes
-        it durable.
+        """Creates an empty log for a new replica, which starts after `snapshot` if one is given.
+
+        The next `sync` makes it durable.
 
         Raises: `StorageFull`, with nothing written.
         """
@@ -390,8 +401,9 @@ class Wal:
             self._save_hard_state()
 
     def mark_synced(self, *, anyway: bool = False) -> None:
-        """Syncs, records the synced position in the hard-state files, and saves the commit hints. Call it when the node
-        is idle.
+        """Syncs, records the synced position in the hard-state files, and saves the commit hints.
+
+        Call it when the node is idle.
 
         Recovery can then tell damage to the last batch from an unfinished write. It skips what is already recorded,
         unless `anyway` is set to measure the disk's latency.
@@ -414,8 +426,9 @@ class Wal:
         self._tail.cluster = self._hard_state.cluster = cluster
 
     def close(self) -> None:
-        """Syncs the WAL, records that it was closed cleanly, and closes its files. No method may be called
-        afterwards.
+        """Syncs the WAL, records that it was closed cleanly, and closes its files.
+
+        No method may be called afterwards.
         """
         self.mark_synced()
         self._save_hard_state(closed=True)
@@ -534,8 +547,9 @@ class Wal:
 
     @property
     def wants_spare(self) -> bool:
-        """Whether there is no preallocated spare segment. The caller should then run `preallocate`, preferably in a
-        thread.
+        """Whether there is no preallocated spare segment.
+
+        The caller should then run `preallocate`, preferably in a thread.
         """
         return not self._tail.spares
 
@@ -552,16 +566,18 @@ class Wal:
         return not self._tail.spares and not self._tail.full and self.is_low_on_space
 
     def preallocate(self) -> None:
-        """Creates a zero-filled spare segment unless there is one. It takes tens of milliseconds, and may run in a
-        thread.
+        """Creates a zero-filled spare segment unless there is one.
+
+        It takes tens of milliseconds, and may run in a thread.
 
         Raises: `StorageFull`, and sets `full`. The WAL can still use the space that it has.
         """
         self._tail.preallocate()
 
     def delete_unneeded_segments(self) -> None:
-        """Deletes the segments that hold no live entry. Call it about once a second after compactions; it costs three
-        syncs.
+        """Deletes the segments that hold no live entry.
+
+        Call it about once a second after compactions; it costs three syncs.
         """
         needed = self._oldest_needed()
         if needed > min(self._tail.segments):
@@ -585,8 +601,9 @@ class Wal:
                 self._move_out_of(self._oldest_needed())
 
     def _release_segments_before(self, needed: int) -> None:
-        """Durably records that the segments below `needed` are obsolete, and then deletes them. Raises:
-        `StorageFull`.
+        """Durably records that the segments below `needed` are obsolete, and then deletes them.
+
+        Raises: `StorageFull`.
         """
         builder = WalBatchBuilder()
         builder.release(needed)
@@ -597,8 +614,9 @@ class Wal:
         self._tail.delete_before(needed)
 
     def _move_out_of(self, segment: int) -> None:
-        """Rewrites up to `MOVE_BYTES_MAX` of the live entries in `segment` to the end of the WAL. Raises:
-        `StorageFull`.
+        """Rewrites up to `MOVE_BYTES_MAX` of the live entries in `segment` to the end of the WAL.
+
+        Raises: `StorageFull`.
         """
         parts = [_PendingBatch()]
         budget = MOVE_BYTES_MAX
@@ -670,8 +688,9 @@ class Wal:
             self._bytes_since_ends = 0
 
     def _opening(self, previous_end: WalPosition, number: int) -> WalBatchBuilder:
-        """Builds the first batch of the segment `number`. It describes all logs, so that recovery can start at this
-        segment.
+        """Builds the first batch of the segment `number`.
+
+        It describes all logs, so that recovery can start at this segment.
         """
         logs = [self._logs[replica] for replica in self.replicas()]
         oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]
@@ -685,8 +704,9 @@ class Wal:
         return builder
 
     def _encode(self, batch: Sequence[ReplicaWrite], bytes_max: int = UNDIVIDED) -> list[_PendingBatch]:
-        """Encodes the replicas' writes as WAL batches of at most `bytes_max` each. Only a single large entry may exceed
-        that.
+        """Encodes the replicas' writes as WAL batches of at most `bytes_max` each.
+
+        Only a single large entry may exceed that.
         """
         part = _PendingBatch()
         parts = [part]
@@ -759,8 +779,9 @@ def _size_of(entries: Sequence[LogEntry]) -> int:
 
 
 def _chunks(entries: Sequence[LogEntry], bytes_max: int) -> list[Sequence[LogEntry]]:
-    """Splits `entries` into consecutive groups that each fit into a batch of `bytes_max`. A larger entry is a group of
-    its own.
+    """Splits `entries` into consecutive groups that each fit into a batch of `bytes_max`.
+
+    A larger entry is a group of its own.
     """
     if len(entries) == 1 or bytes_max == UNDIVIDED:
         return [entries]

@@ -18,8 +18,9 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 @dataclass(slots=True)
 class Expire(MaintenanceOperation):
-    """A command of the leader that removes those of `keys` that are expired, at one revision. Each expired lease takes
-    its own.
+    """A command of the leader that removes those of `keys` that are expired, at one revision.
+
+    Each expired lease takes its own.
     """
 
     term: Term

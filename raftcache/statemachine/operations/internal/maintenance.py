@@ -13,8 +13,9 @@ from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQU
 from raftcache.statemachine.tables.keys import KeyTable
 
 _HEAD = Struct(">QH")
-"""The head of an encoded maintenance command: the leader's term and the number of keys. The key lengths and the keys
-follow.
+"""The head of an encoded maintenance command: the leader's term and the number of keys.
+
+The key lengths and the keys follow.
 """
 
 
@@ -30,8 +31,9 @@ class MaintenanceOperation(Operation):
     __slots__ = ()
 
     term: Term
-    """The term of the leader that chose the keys. In an entry of another term the command does nothing (etcd
-    #15247).
+    """The term of the leader that chose the keys.
+
+    In an entry of another term the command does nothing (etcd #15247).
     """
     keys: list[bytes]
     namespace: int

@@ -51,8 +51,9 @@ class Restore(Operation):
     namespace: int = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> WriteResult:
-        """Writes the backup's keys to `table`. The result fails if the restore is over, or if the shard does not own a
-        key's slot.
+        """Writes the backup's keys to `table`.
+
+        The result fails if the restore is over, or if the shard does not own a key's slot.
         """
         owned = all(table.owned[slot_of(saved.key)] for saved in self.keys)
         if not owned or table.revision >= self.revision + LOADING_REVISIONS:

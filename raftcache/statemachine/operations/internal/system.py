@@ -1,5 +1,6 @@
-"""The operations on a shard's own bookkeeping: its client sessions, and the slots that it owns. `StateMachine` executes
-them.
+"""The operations on a shard's own bookkeeping: its client sessions, and the slots that it owns.
+
+`StateMachine` executes them.
 """
 
 from dataclasses import dataclass
@@ -36,8 +37,9 @@ class SystemOperation(Operation):
 
 @dataclass(slots=True)
 class OpenSession(SystemOperation):
-    """An operation that opens a client session in this shard. Result: a `SessionResult` with its id, which is never
-    0.
+    """An operation that opens a client session in this shard.
+
+    Result: a `SessionResult` with its id, which is never 0.
     """
 
     @staticmethod
@@ -67,8 +69,9 @@ class CloseSession(SystemOperation):
 
 @dataclass(slots=True)
 class SetOwnership(SystemOperation):
-    """A command that sets the shard's slots to exactly these `[lo, hi)` ranges, as of the metadata `epoch`. Clients
-    cannot send it.
+    """A command that sets the shard's slots to exactly these `[lo, hi)` ranges, as of the metadata `epoch`.
+
+    Clients cannot send it.
     """
 
     ranges: tuple[tuple[Slot, Slot], ...]

@@ -30,8 +30,9 @@ class Append(TimedWrite):
     ttl_kind: TtlKind = TtlKind.FIXED
     namespace: int = DEFAULT_NAMESPACE
     value_bytes_max: int = VALUE_BYTES_CEILING
-    """The largest allowed value after the append. `check` lowers it to the gateway's setting, which thus reaches all
-    replicas through the log.
+    """The largest allowed value after the append.
+
+    `check` lowers it to the gateway's setting, which thus reaches all replicas through the log.
     """
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:

@@ -22,8 +22,9 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 @dataclass(slots=True)
 class Delete(ConditionalWrite):
-    """An operation that deletes one key if all `conditions` hold. Deleting an absent key succeeds, and takes no
-    revision.
+    """An operation that deletes one key if all `conditions` hold.
+
+    Deleting an absent key succeeds, and takes no revision.
 
     Result: a `WriteResult`.
     """

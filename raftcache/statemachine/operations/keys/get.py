@@ -17,8 +17,9 @@ class Get(KeyOperation):
     key: bytes
     namespace: int = DEFAULT_NAMESPACE
     max_age_ms: int = 0
-    """The staleness that a stale read accepts, in milliseconds; 0 accepts any. A replica that may be staler passes the
-    read to the leader.
+    """The staleness that a stale read accepts, in milliseconds; 0 accepts any.
+
+    A replica that may be staler passes the read to the leader.
     """
 
     @staticmethod

@@ -93,7 +93,9 @@ class Increment(TimedWrite):
 def number_of(entry: KeyEntry) -> int:
     """Parses the entry's value as a signed 64-bit decimal number.
 
-    Only the form that `Increment` writes is accepted: no plus sign, leading zero or space. Raises: `InvalidRequest`.
+    Only the form that `Increment` writes is accepted: no plus sign, leading zero or space.
+
+    Raises: `InvalidRequest`.
     """
     value = entry.value
     if len(value) <= INTEGER_DIGITS_MAX:

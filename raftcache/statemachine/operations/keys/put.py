@@ -127,8 +127,9 @@ class Put(ConditionalWrite):
 
 @dataclass(slots=True)
 class PutMany(Operation):
-    """Unconditional puts of many keys of one shard. They are applied in order, each at its own revision, as if sent
-    alone.
+    """Unconditional puts of many keys of one shard.
+
+    They are applied in order, each at its own revision, as if sent alone.
 
     A batch thus needs only one request, one command and one result. It is encoded by column, which is faster: the count
     (u32), all key lengths (u16), all value lengths (u32), all keys, and all values.

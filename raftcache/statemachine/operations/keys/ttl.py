@@ -60,8 +60,9 @@ class Touch(TimedWrite):
 
 @dataclass(slots=True)
 class TimeToLive(KeyOperation):
-    """An operation that reads a key's TTL and metadata without its value. Unlike `Get`, it does not renew a sliding
-    TTL.
+    """An operation that reads a key's TTL and metadata without its value.
+
+    Unlike `Get`, it does not renew a sliding TTL.
 
     Result: a `GetResult`.
     """

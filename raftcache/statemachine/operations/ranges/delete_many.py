@@ -1,5 +1,6 @@
-"""`DeleteMany`: one shard's part of a range delete. A gateway scans the range, and then deletes the keys that it
-found.
+"""`DeleteMany`: one shard's part of a range delete.
+
+A gateway scans the range, and then deletes the keys that it found.
 """
 
 from collections.abc import Sequence
@@ -35,8 +36,9 @@ class DeleteMany(Operation):
     namespace: int = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> IncrementResult:
-        """Deletes the keys from `table`, and returns their number. It skips keys in slots that the shard does not
-        own.
+        """Deletes the keys from `table`, and returns their number.
+
+        It skips keys in slots that the shard does not own.
         """
         found = [table.get(key, self.namespace) for key in dict.fromkeys(self.keys) if table.owned[slot_of(key)]]
         keys = [entry.key for entry in found if entry is not None and entry.create_revision <= self.as_of]

@@ -18,8 +18,9 @@ from raftcache.statemachine.tables.namespaces import NamespaceStats
 
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 4 << 20
-"""The most bytes of values that one page of `ListKeys` reads and verifies. This limit, like `PAGE_KEYS_MAX`, takes a
-few milliseconds.
+"""The most bytes of values that one page of `ListKeys` reads and verifies.
+
+This limit, like `PAGE_KEYS_MAX`, takes a few milliseconds.
 """
 
 _PAGE = Struct(">QQQ")
@@ -78,8 +79,9 @@ class CountKeys(KeyspaceRead):
 
 @dataclass(slots=True)
 class ListKeys(KeyspaceRead):
-    """A read that lists about `limit` keys whose scan cursors (slot and key hash) are in `[lo, hi)`. It serves Redis'
-    SCAN.
+    """A read that lists about `limit` keys whose scan cursors (slot and key hash) are in `[lo, hi)`.
+
+    It serves Redis' SCAN.
 
     A page never ends between keys with the same cursor.
 
