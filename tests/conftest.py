@@ -20,6 +20,7 @@ from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
 from raftcache.version import BUILD
+from tests.framework.processes.real_redis import redis, redis_cli  # noqa: F401 - fixtures
 from tests.framework.processes.releases import NEXT_LEVEL
 
 settings.register_profile("default", deadline=None, print_blob=True, max_examples=100, derandomize=True)

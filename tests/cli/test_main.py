@@ -17,8 +17,8 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import SHARED_OPTIONS, target_options
 from raftcache.errors import error_classes
 from raftcache.version import BUILD, VERSION
-from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import FakeAdmin
+from tests.framework.cli.shell import Run
 
 TOP = Path(__file__).parents[2]
 

@@ -11,8 +11,8 @@ from raftcache.cli import shell
 from raftcache.cli.data import keys
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model.results import Entry
-from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import CLUSTER, FakeAdmin
+from tests.framework.cli.shell import Run
 
 
 def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:

@@ -7,11 +7,8 @@ import pytest
 
 from raftcache.client import AsyncClient, Client
 from raftcache.client.model.options import TRANSPORTS, Transport
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS, SHARDS
 from tests.framework.processes.cluster import Cluster, running
-
-SHARDS = 4
-PATIENCE_SECONDS = 60.0
-"""Timeout of calls that are expected to succeed: the machine may be busy."""
 
 
 @pytest.fixture(scope="package")

@@ -13,7 +13,7 @@ from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed,
 from raftcache.client.model.options import Transport
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.errors import CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
-from tests.client.conftest import PATIENCE_SECONDS, SHARDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS, SHARDS
 from tests.framework.processes.cluster import Cluster
 
 

@@ -2,12 +2,9 @@
 
 import math
 import random
-import shutil
 import subprocess
 import uuid
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,8 +13,8 @@ from raftcache import ops
 from raftcache.client import Client, ConditionFailed, Entry, PutResult
 from raftcache.client.model.ops import Operation
 from raftcache.errors import InvalidRequest
-from tests.client.conftest import PATIENCE_SECONDS
-from tests.framework.processes.cluster import Cluster, wait_until
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.processes.cluster import Cluster
 
 HOUR = 3600
 
@@ -77,20 +74,6 @@ def test_bad_ttl_is_refused_before_it_is_sent(options: dict[str, Any]) -> None:
     """By the argument's name."""
     with pytest.raises(InvalidRequest, match="ttl"):
         ops.put("k", b"v", **options)
-
-
-@pytest.fixture
-def redis_cli(tmp_path: Path) -> Iterator[list[str]]:
-    """The command that talks to a fresh Redis."""
-    if not (shutil.which("redis-server") and shutil.which("redis-cli")):
-        pytest.skip("NOT COMPARED with Redis: it is not installed (apt install redis-server)")
-    command = ["redis-server", "--port", "0", "--unixsocket", "s", "--save", ""]
-    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as server:
-        try:
-            wait_until((tmp_path / "s").exists, "Redis to listen")
-            yield ["redis-cli", "-s", str(tmp_path / "s")]
-        finally:
-            server.kill()
 
 
 def same_commands(key: str, seconds: int) -> list[tuple[str, Operation[Any]]]:

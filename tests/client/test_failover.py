@@ -16,7 +16,7 @@ from raftcache import ops
 from raftcache.client import AmbiguousResult, AsyncClient, Client
 from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.errors import RaftCacheError, Unavailable
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 
 TOP = Path(__file__).parents[2]

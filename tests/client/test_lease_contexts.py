@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftcache import AsyncClient, Client, InvalidRequest, LockHeld, LockLost, ops
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 LONG = 600

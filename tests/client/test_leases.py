@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from raftcache import AsyncClient, Client, CrossSlot, Fenced, InvalidRequest, LeaseExpired, LockHeld, LockLost, ops
 from raftcache.cli.main import main
 from raftcache.cli.toolkit.exits import ExitCode
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 LONG = 600

@@ -11,7 +11,7 @@ from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed
 from raftcache.client.model.options import Transport
 from raftcache.errors import RaftCacheError, Unavailable
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from raftcache import AmbiguousResult, Client, InvalidRequest, cached, ops
 from raftcache.cli.data.ranges import delete_range
-from tests.client.conftest import PATIENCE_SECONDS, SHARDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS, SHARDS
 from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.ports import free_port
 

@@ -12,7 +12,7 @@ import pytest
 from raftcache import AsyncClient, Client, ClientClosed, InvalidRequest, ops
 from raftcache.client.model.options import Transport
 from raftcache.client.transport.http2.blocking_transport import BlockingStream
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster, wait_until
 
 

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.load.messages import ETCD_TXN, etcd_put, field, fields
 from benchmarks.measure.systems import etcd_cluster, etcd_installed
 from raftcache import Client, ops
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster, running
 
 LO, HI, LAST = b"{peers}1", b"{peers}5", b"last"

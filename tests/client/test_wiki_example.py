@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from raftcache import Client
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 WIKI = Path(__file__).parents[2] / "examples" / "python" / "wiki.py"

@@ -8,7 +8,7 @@ from raftcache.catalog.jobs import DecommissionSpec, JobState
 from raftcache.errors import PreconditionFailed
 from raftcache.server.metric_samples import sample_node
 from raftcache.statemachine.operations import GetResult
-from tests.controller.balancer.test_balancer import cluster, configure, planned
+from tests.framework.nodes.balanced_cluster import cluster, configure, planned
 from tests.framework.nodes.cluster import (
     CATALOG,
     SHARD,

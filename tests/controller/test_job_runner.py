@@ -28,30 +28,13 @@ from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
 from raftcache.statemachine.operations.internal.restore import SavedKey
-from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, administer, join, voters
+from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, administer, voters
+from tests.framework.nodes.job_cluster import ASKED, FIRST, SPARE, cluster, file
 from tests.simulation.zoo import broken
 
-FIRST, SPARE, ASKED = NodeId(1), NodeId(4), NodeId(5)
 MINE = JobOrigin(key="mine")
 MOVE = ReplicaChangeSpec(SHARD, "move", FIRST, SPARE)
 DOWN_TICKS = 25
-
-
-def cluster(*, empty: bool = False) -> InProcessCluster:
-    """The first of three nodes leads everything. The fourth is spare. Operators ask the fifth, which shares the second's host."""
-    nodes = InProcessCluster(3)
-    for shard in (CATALOG, SHARD):
-        nodes.make_leader(nodes[FIRST], shard)
-    if not empty:
-        nodes.put(nodes[FIRST], b"k")
-    for _ in (SPARE, ASKED):
-        join(nodes, nodes.add(), nodes[FIRST])
-    file(nodes, LabelSpec((NodeId(2), ASKED), {"host": "h"}))
-    return nodes
-
-
-def file(nodes: InProcessCluster, goal: JobSpec) -> None:
-    administer(nodes, nodes[ASKED].administration.jobs.submit(goal))
 
 
 def ended(nodes: InProcessCluster) -> Job:

@@ -23,6 +23,7 @@ from tests.framework.nodes.cluster import (
     settled,
     voters,
 )
+from tests.framework.nodes.job_cluster import empty_node
 from tests.simulation.zoo import broken
 
 KEY = b"k"
@@ -35,20 +36,6 @@ def nodes() -> InProcessCluster:
     nodes.make_leader(nodes[1], CATALOG)
     nodes.put(nodes.make_leader(nodes[1]), KEY)
     return nodes
-
-
-def empty_node(
-    nodes: InProcessCluster, *, name: str = "n3", at: InProcessNode | None = None, realm: str = ""
-) -> InProcessNode:
-    """With `at`, that node dies, and this one gets its address."""
-    new = nodes.add()
-    new.crash()
-    new.name, new.realm = name, realm
-    if at is not None:
-        at.crash()
-        new.port, at.port = at.port, new.port
-    new.start()
-    return new
 
 
 def until_members(nodes: InProcessCluster, *members: InProcessNode) -> None:

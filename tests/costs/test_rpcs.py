@@ -15,8 +15,8 @@ from raftcache import server
 from tests.framework.costs import rpcs
 from tests.framework.costs.measuring import MEMORY_BYTES, bugs_of, cost_of, metered_cluster
 from tests.framework.costs.rpcs import Caller, Load, Sizes
+from tests.framework.gateway.grpc_server import ServerHarness
 from tests.framework.processes.cluster import Cluster
-from tests.gateway.grpc.server.conftest import ServerHarness
 
 SIZES = Sizes(calls=40, message_bytes=512 << 10, large_keys=34, depth=1, watchers=500)
 """Smaller than the limits, and large enough to break the bounds below if a node did the work of a load at once."""

@@ -4,7 +4,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,21 +11,12 @@ import pytest
 import yaml
 
 from raftcache.config import load
+from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
 
-TOP = Path(__file__).parents[2]
-DEPLOY = TOP / "deploy"
-BIN = Path(sys.executable).parent
 UNIT = DEPLOY / "raftcache.service"
 
 # What Docker Compose and the image set for every node.
 IMAGE = {"STATE_DIRECTORY": "/var/lib/raftcache"}
-
-
-def run(*command: str | Path) -> str:
-    """Output of a command that must succeed and must have nothing to say against us."""
-    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False, cwd=TOP)
-    assert done.returncode == 0, f"{' '.join(map(str, command))}:\n{done.stdout}{done.stderr}"
-    return done.stdout + done.stderr
 
 
 def compose() -> dict[str, dict[str, dict[str, object]]]:

@@ -11,8 +11,8 @@ import yaml
 
 from raftcache.server.supervisor import STOP_SECONDS
 from raftcache.version import VERSION
-from tests.deploy.test_deploy import BIN, DEPLOY, TOP, run
-from tests.integration.test_documents import BLOCK, Reader
+from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
+from tests.framework.documents import BLOCK, Reader
 
 KUSTOMIZATION = yaml.safe_load((DEPLOY / "kubernetes/kustomization.yaml").read_text())
 FILES = [DEPLOY / "kubernetes" / name for name in KUSTOMIZATION["resources"]]

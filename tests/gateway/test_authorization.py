@@ -11,9 +11,9 @@ from raftcache.gateway.grpc.kv.convert import CONVERTERS
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, Peer
 from raftcache.statemachine.operations import KeyAccess
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
+from tests.framework.gateway.caller import Caller, get_item, put_item
 from tests.framework.gateway.memory_node import MemoryNode
-from tests.gateway.grpc.kv.test_pipeline import Client
-from tests.gateway.grpc.kv.test_service import Caller, get_item, put_item
+from tests.framework.gateway.pipeline_client import Client
 
 EXISTS = types_pb2.Condition(exists=True)
 

@@ -10,9 +10,8 @@ import pytest
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.listener import ClientLimits, ClientListener
 from raftcache.net.tls import ClientPortTls
+from tests.framework.gateway.grpc_server import ServerHarness, put, serving, until
 from tests.framework.network.certificates import Authority
-from tests.gateway.grpc.server.conftest import ServerHarness, serving
-from tests.gateway.grpc.server.test_servers import put, until
 
 
 class LineConnection(asyncio.Protocol):

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.measure.systems import etcd_cluster, etcd_installed
 from raftcache.statemachine.operations import Delete, GetLease, GrantLease, KeepAlive, Put, RevokeLease, Scan
-from tests.statemachine.tables.test_leases import KEYS, LeasingShard, reason_of
+from tests.framework.statemachine.leases import KEYS, LeasingShard, reason_of
 
 
 @pytest.mark.skipif(not etcd_installed(), reason="etcd is not installed: leases are NOT compared with it")

@@ -5,8 +5,7 @@ import pytest
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.log_repair import OPEN_END, TermSpan, next_fetch, spans_of
 from tests.framework.raft.memory_storage import entry
-from tests.framework.raft.single_replica import TIMEOUT, Solo, heartbeat
-from tests.raft.core.test_limbo import lost_tail
+from tests.framework.raft.single_replica import TIMEOUT, Solo, heartbeat, lost_tail
 
 
 def spans(terms: str, after: int = 0) -> list[TermSpan]:

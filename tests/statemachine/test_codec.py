@@ -42,7 +42,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from tests.framework.statemachine.shard import commands_in
-from tests.framework.statemachine.strategies import COMMANDS, OPERATIONS, RESULTS
+from tests.framework.statemachine.strategies import COMMANDS, OPERATIONS, RESULTS, damaged
 
 ENTRY = KeyEntry(b"k", b"v", 2, Revision(3), Revision(5))
 
@@ -125,23 +125,6 @@ def test_what_a_write_did_survives_its_bytes_and_nothing_else_does(
     """Each flag by itself, and none: what did not succeed never comes out as if it had."""
     result = WriteResult(Revision(7), succeeded, previous, current, deleted)
     assert result == decode_result(encode_result(result))
-
-
-def damaged(data: bytes, draw: st.DataObject) -> bytes:
-    """Flip, cut, double or insert bytes."""
-    changed = bytearray(data)
-    for _ in range(draw.draw(st.integers(1, 3))):
-        at = draw.draw(st.integers(0, len(changed)))
-        action = draw.draw(st.sampled_from(["flip", "cut", "insert", "extend"]))
-        if action == "flip" and at < len(changed):
-            changed[at] ^= draw.draw(st.integers(1, 255))
-        elif action == "cut":
-            del changed[at : at + draw.draw(st.integers(1, 8))]
-        elif action == "insert":
-            changed[at:at] = draw.draw(st.binary(min_size=1, max_size=4))
-        else:
-            changed += draw.draw(st.binary(min_size=1, max_size=4))
-    return bytes(changed)
 
 
 @pytest.mark.slow

@@ -18,8 +18,7 @@ from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Command, Failure, OptimisticCommit, Put
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.statemachine.shard import Shard
-from tests.framework.statemachine.strategies import COMMANDS
-from tests.statemachine.test_codec import damaged
+from tests.framework.statemachine.strategies import COMMANDS, damaged
 
 
 def prepared() -> Shard:

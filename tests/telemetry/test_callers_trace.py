@@ -11,10 +11,10 @@ from raftcache.shard.request import Request
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
 from raftcache.v1 import kv_pb2, lease_pb2
+from tests.framework.gateway.caller import Caller, get_item, put_item
 from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
 from tests.framework.nodes.cluster import TIMEOUT_NS, InProcessCluster, PendingRequest
-from tests.gateway.grpc.kv.test_service import Caller, get_item, put_item
-from tests.telemetry.test_tracing import recorded
+from tests.framework.spans import recorded
 
 TRACE, CALLER_SPAN = 0x1234567890ABCDEF1234567890ABCDEF, 0x1234567890ABCDEF
 SAMPLED = f"00-{TRACE:032x}-{CALLER_SPAN:016x}-01"

@@ -7,12 +7,11 @@ import sys
 import threading
 
 import pytest
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from raftcache.errors import ConfigError
 from raftcache.telemetry import names, tracing
-from raftcache.telemetry.tracing import NO_SPAN, NO_TRACER, _OtelTracer, _provider, make_tracer
+from raftcache.telemetry.tracing import NO_SPAN, NO_TRACER, make_tracer
+from tests.framework.spans import recorded
 
 
 class Unread(io.StringIO):
@@ -25,12 +24,6 @@ class Unread(io.StringIO):
     def write(self, text: str) -> int:
         self._reading.wait()
         return len(text)
-
-
-def recorded(ratio: float = 1.0) -> tuple[_OtelTracer, InMemorySpanExporter]:
-    """A tracer whose spans can be read."""
-    exporter = InMemorySpanExporter()
-    return _OtelTracer(_provider(SimpleSpanProcessor(exporter), ratio, {"node": "1"})), exporter
 
 
 def test_off_is_one_object_that_does_nothing() -> None:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,111 +12,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.errors import ProtocolError, RaftCacheError, StorageFull, UnsupportedVersion
-from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.errors import ProtocolError, RaftCacheError, UnsupportedVersion
+from raftcache.ids import NodeId, ReplicaId, ShardId, Term
 from raftcache.net import dial
-from raftcache.raft.messages import Configuration, InstallSnapshot, SnapshotMeta, TimeoutNow
+from raftcache.raft.messages import InstallSnapshot, TimeoutNow
 from raftcache.transport.codec import encode_message
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import ConnectionPurpose
-from raftcache.transport.snapshots import SnapshotSink, decode_begin, encode_begin
+from raftcache.transport.snapshots import decode_begin, encode_begin
 from tests.framework.network.message_strategies import install_snapshots, shards, u64
 from tests.framework.network.peers import FAST, HandPeer, Node, Rig, hand_identity, heartbeat, listen_by_hand, rig
+from tests.framework.network.snapshots import CHUNK_BYTES, SHARD, TWO, Receiver, Source, offer, transfer
 from tests.framework.network.unreachable import silent_port
 
 MIB = 1 << 20
-CHUNK_BYTES = 128 << 10
-TWO = NodeId(2)
-SHARD = ShardId(3)
-
-
-def offer(to: int = 21, index: int = 900) -> InstallSnapshot:
-    meta = SnapshotMeta(Index(index), Term(4), Configuration(voters=(ReplicaId(20), ReplicaId(21))))
-    return InstallSnapshot(ReplicaId(to), ReplicaId(20), Term(5), meta)
-
-
-class Source:
-    """Some bytes, in chunks; can wait, and can fail."""
-
-    def __init__(self, data: bytes, *, digest: bytes = b"digest", fails_after: int | None = None) -> None:
-        self.size = len(data)
-        self.digest = digest
-        self._data = data
-        self._fails_after = fails_after
-        self._position = 0
-
-    def chunk(self) -> bytes:
-        if self._fails_after is not None and self._position >= self._fails_after:
-            raise RaftCacheError("the file ends early")
-        chunk = self._data[self._position : self._position + CHUNK_BYTES]
-        self._position += len(chunk)
-        return chunk
-
-
-@dataclass
-class Receiver:
-    """Takes every snapshot that is offered, and remembers what became of each."""
-
-    refuse: RaftCacheError | None = None
-    full_after: int | None = None
-    verdict: bool | None = True
-    """None: keeps the sender waiting; `finished` has the callback."""
-    offers: list[tuple[NodeId, ShardId, InstallSnapshot, int, bytes]] = field(default_factory=list)
-    sinks: list["Sink"] = field(default_factory=list)
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
-
-    def begin(
-        self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
-    ) -> SnapshotSink:
-        self.offers.append((from_node, shard, message, size, digest))
-        if self.refuse is not None:
-            raise self.refuse
-        sink = Sink(self)
-        self.sinks.append(sink)
-        self.changed.set()
-        return sink
-
-    async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(60):
-            while not condition():
-                self.changed.clear()
-                await self.changed.wait()
-
-
-@dataclass
-class Sink:
-    owner: Receiver
-    data: bytearray = field(default_factory=bytearray)
-    aborts: int = 0
-    finished: Callable[[bool], None] | None = None
-
-    def add(self, chunk: bytes) -> None:
-        if self.owner.full_after is not None and len(self.data) >= self.owner.full_after:
-            raise StorageFull("no space for the snapshot")
-        self.data += chunk
-        self.owner.changed.set()
-
-    def is_behind(self, resume: Callable[[], None]) -> bool:
-        """After every chunk, for a moment."""
-        asyncio.get_running_loop().call_soon(resume)
-        return True
-
-    def finish(self, done: Callable[[bool], None]) -> None:
-        self.finished = done
-        if self.owner.verdict is not None:
-            done(self.owner.verdict)
-        self.owner.changed.set()
-
-    def abort(self) -> None:
-        self.aborts += 1
-        self.owner.changed.set()
-
-
-async def transfer(node: Node, source: Source, message: InstallSnapshot | None = None) -> bool:
-    done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-    node.network.send_snapshot(TWO, SHARD, message or offer(), source, done.set_result)
-    async with asyncio.timeout(60):
-        return await done
 
 
 async def one_and_receiver(net: Rig, receiver: Receiver) -> tuple[Node, Node]:

@@ -23,7 +23,7 @@ from raftcache.raft.messages import InstallSnapshot
 from raftcache.server.system.dev_ca import IssuedCertificate, create_authority, issue_client, issue_node
 from raftcache.transport.snapshots import SnapshotSink
 from tests.framework.network.peers import Node, outcome, rig, soon_ns
-from tests.transport.test_snapshots import Receiver, Source, transfer
+from tests.framework.network.snapshots import Receiver, Source, transfer
 
 TWO = NodeId(2)
 

@@ -19,9 +19,9 @@ from raftcache.catalog.jobs import (
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import PreconditionFailed
 from raftcache.shard.settings import MIB
-from tests.catalog.changes.test_job_steps import ONE, TWO, A, B, C, D, E, cluster, file
-from tests.controller.balancer.test_balancer import cluster as running_cluster
+from tests.framework.nodes.balanced_cluster import cluster as running_cluster
 from tests.framework.nodes.cluster import SHARD, administer
+from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, file
 
 SIZES = {ONE: 100 * MIB, TWO: 100 * MIB}
 REPLICA_BYTES = STATE_COPIES * 100 * MIB

@@ -6,11 +6,10 @@ from dataclasses import replace
 import pytest
 
 from raftcache.catalog.changes.job_steps import WAITS_FOR_MOVE_SLOT, NodeConditions, advance_jobs
-from raftcache.catalog.changes.job_submit import cancel_job, submit_job
+from raftcache.catalog.changes.job_submit import cancel_job
 from raftcache.catalog.changes.membership import with_change_finished, with_replica_change
 from raftcache.catalog.jobs import (
     HISTORY_MAX,
-    OPERATOR,
     DecommissionSpec,
     DrainSpec,
     JobOrigin,
@@ -22,34 +21,19 @@ from raftcache.catalog.jobs import (
 )
 from raftcache.catalog.metadata import (
     ClusterMetadata,
-    NodeMetadata,
     NodeState,
-    initial_metadata,
     with_node,
     with_setting,
     without_node,
 )
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import ClusterId, NodeId, ShardId
+from raftcache.ids import NodeId, ShardId
 from raftcache.raft.messages import Configuration
+from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, file
 from tests.simulation.zoo import broken
 
-A, B, C, D, E = map(NodeId, range(1, 6))
-ONE, TWO = ShardId(1), ShardId(2)
 MOVE = ReplicaChangeSpec(ONE, "move", A, D)
-
-
-def cluster(*, shards: int = 2, full: int = 3, empty: int = 2) -> ClusterMetadata:
-    entries = [NodeMetadata(NodeId(n), f"n{n}", "", "", "") for n in range(1, full + empty + 1)]
-    directory = initial_metadata(ClusterId(1), entries[:full], shards)
-    return replace(directory, nodes={entry.node: entry for entry in entries})
-
-
-def file(directory: ClusterMetadata, *goals: JobSpec, origin: JobOrigin = OPERATOR) -> ClusterMetadata:
-    for goal in goals:
-        directory = submit_job(directory, goal, origin, 1)
-    return directory
 
 
 def step(directory: ClusterMetadata, *dead: NodeId, gone: bool = False) -> ClusterMetadata:

@@ -11,7 +11,7 @@ from raftcache.statemachine.operations import Put
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from raftcache.statemachine.tables.namespaces import FIRST_NAMED_NAMESPACE, Namespace
 from raftcache.storage.backup.archive import BackupArchive
-from tests.cli.conftest import Run
+from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
 
 

@@ -20,8 +20,8 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
-from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import CLUSTER, A, B, C, FakeAdmin, small_cluster
+from tests.framework.cli.shell import Run
 
 DEAD = "127.0.0.1:9"
 """Nobody listens there."""

@@ -14,10 +14,10 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.client.flows.failure import CallFailure
 from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.admin.service import SERVICE, AdminService
-from tests.cli.conftest import Run
-from tests.controller.test_job_runner import ASKED, cluster
+from tests.framework.cli.shell import Run
 from tests.framework.gateway.memory_node import MemoryNode
 from tests.framework.nodes.cluster import InProcessCluster, administer
+from tests.framework.nodes.job_cluster import ASKED, cluster
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from raftcache.cli.data.transaction import parse
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model import ops, when
-from tests.cli.conftest import Run
+from tests.framework.cli.shell import Run
 
 WHOLE = {
     "conditions": [

@@ -19,7 +19,7 @@ from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.output import note
-from tests.cli.conftest import SECONDS, Run, Shell, alive
+from tests.framework.cli.shell import SECONDS, Run, Shell, alive
 from tests.framework.processes.cluster import wait_until
 from tests.framework.processes.ports import free_port
 

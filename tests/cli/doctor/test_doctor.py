@@ -17,8 +17,8 @@ from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.config.settings import Config, TelemetrySection, TlsSection
 from raftcache.server.system_facts import file_system_of, public_settings
 from raftcache.telemetry.facts import NodeFacts
-from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import FakeAdmin
+from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running, wait_until
 
 SETTINGS = public_settings(Config())

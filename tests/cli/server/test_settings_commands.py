@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli.toolkit.exits import ExitCode
-from tests.cli.conftest import Run, Shell
+from tests.framework.cli.shell import Run, Shell
 
 
 def test_a_good_file_is_said_to_be_good(run: Run, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb.records import page_bytes
 from raftcache.storage.lmdb.state import SubprocessVerifier
 from raftcache.storage.state.checkpoint_file import BlockDigest, decode_header
-from tests.cli.conftest import Run
+from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running
 
 

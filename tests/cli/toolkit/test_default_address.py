@@ -11,7 +11,7 @@ import pytest
 from raftcache.cli import main
 from raftcache.cli.toolkit import endpoints
 from raftcache.cli.toolkit.exits import ExitCode
-from tests.cli.conftest import Run
+from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import Cluster
 
 COMMANDS: dict[str, tuple[str, ExitCode]] = {

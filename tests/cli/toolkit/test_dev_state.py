@@ -14,7 +14,7 @@ from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of
-from tests.cli.conftest import Run
+from tests.framework.cli.shell import Run
 
 GONE = ProcessIdentity(os.getpid(), "before this process had its number")
 

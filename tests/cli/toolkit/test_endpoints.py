@@ -8,8 +8,8 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit import admin_client as admin_module
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable
-from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
+from tests.framework.cli.shell import Run
 
 NO_MAJORITY = DeadlineExpired("the catalog (shard 0) did not answer in time")
 

@@ -14,7 +14,7 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import FILE_BYTES_MAX, base64_bytes, duration, take_key
 from raftcache.cli.toolkit.pids import identity_of
 from raftcache.config.settings import LimitsSection
-from tests.cli.conftest import Run
+from tests.framework.cli.shell import Run
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from raftcache.cli.upgrade import runner
 from raftcache.cli.upgrade.plan import FinishRestart, RestartHost, RollingPlan, WaitForCluster
 from raftcache.errors import PreconditionFailed
 from raftcache.version import VERSION
-from tests.cli.conftest import Run
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
+from tests.framework.cli.shell import Run
 
 
 @pytest.fixture(autouse=True)

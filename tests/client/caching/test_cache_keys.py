@@ -22,7 +22,7 @@ import pytest
 
 from raftcache import Client, cached
 from raftcache.client.caching.cache_keys import canonical_text
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 HOUR = 3600

@@ -19,7 +19,7 @@ from raftcache import AsyncClient, Client, DeadlineExceeded, InvalidRequest, cac
 from raftcache.client.caching import cached_call
 from raftcache.client.caching.cache_keys import custom_key
 from raftcache.client.flows.steps import Flow, Pause
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 from tests.framework.processes.ports import free_port
 

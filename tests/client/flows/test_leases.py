@@ -12,8 +12,8 @@ from raftcache.client.flows.leases import lock_factory
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.lock_contexts import LeaseContext
 from raftcache.v1.lease_pb2 import GrantLeaseResponse, KeepAliveResponse, LockResponse, ObserveLockResponse
-from tests.client.conftest import PATIENCE_SECONDS
 from tests.framework.client.scripted_driver import Scripted
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 
 SILENCE = attempt_timed_out("a node", sent=True)
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftcache import Client
 from raftcache.client.flows.sessions import WINDOW, Ticket, WriteSessions
-from tests.client.conftest import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 

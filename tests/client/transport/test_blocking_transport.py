@@ -28,7 +28,7 @@ from raftcache.client.transport.http2.blocking_transport import BlockingTranspor
 from raftcache.errors import Unavailable
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
-from tests.client.transport.test_transport import NO_EFFECT, OPTIONS, PATIENCE_SECONDS, call, outcome
+from tests.framework.client.transport_calls import NO_EFFECT, OPTIONS, PATIENCE_SECONDS, call, outcome
 from tests.framework.network.raw_http2_node import (
     OK_BODY,
     On,

@@ -20,8 +20,8 @@ from raftcache.client.transport.http2 import blocking_transport
 from raftcache.net.http2.errors import REFUSED_STREAM
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from raftcache.v1 import kv_pb2
-from tests.client.conftest import PATIENCE_SECONDS
 from tests.framework.client.scripted_driver import header, put_answer, table
+from tests.framework.client.shared_cluster import PATIENCE_SECONDS
 from tests.framework.network.raw_http2_node import Peer, until, wire_node
 from tests.framework.processes.cluster import Cluster
 

@@ -24,7 +24,7 @@ from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.errors import AmbiguousResult
-from raftcache.client.model.ops import PIPELINE, UnaryMethod
+from raftcache.client.model.ops import PIPELINE
 from raftcache.client.model.options import ClientOptions
 from raftcache.client.pipelines import AsyncPipeline
 from raftcache.client.transport.async_transport import AsyncTransport, TaskCall
@@ -45,6 +45,15 @@ from raftcache.net.http2.grpc_wire import OK_TRAILERS, RESPONSE_HEAD, ErrorStatu
 from raftcache.net.http2.hpack import Fields
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from raftcache.v1 import kv_pb2
+from tests.framework.client.transport_calls import (
+    METHOD,
+    NO_EFFECT,
+    OPTIONS,
+    PATIENCE_SECONDS,
+    WHO_KNOWS,
+    call,
+    outcome,
+)
 from tests.framework.network.raw_http2_node import (
     OK_BODY,
     On,
@@ -59,19 +68,8 @@ from tests.framework.network.raw_http2_node import (
 from tests.framework.network.unreachable import silent_port
 
 TOP = Path(__file__).parents[3]
-METHOD = UnaryMethod("/raftcache.v1.KvService/Get", bytes)
-"""Answers are bytes here."""
-PATIENCE_SECONDS = 30.0
 LOOKUPS = 33
 """One more than the threads of a loop (`concurrent.futures`: at most 32)."""
-
-
-def call(endpoint: str, *, seconds: float = PATIENCE_SECONDS, key: bytes = b"k") -> ClientCall:
-    """A request."""
-    return ClientCall(endpoint, METHOD, kv_pb2.GetRequest(key=key), seconds)
-
-
-OPTIONS = ClientOptions(endpoints=("a:1",))
 
 
 class InThreads:
@@ -123,15 +121,8 @@ async def both(on_event: On = answering, *, kind: Any = AsyncTransport, **option
         yield Both(node, found)
 
 
-def outcome(failure: Any) -> tuple[bool, bool]:
-    """Whether it is definite, and worth another attempt."""
-    assert isinstance(failure, CallFailure), failure
-    return failure.definite, failure.retryable
-
-
 INTERNAL_ERROR = 2
 """Of HTTP/2."""
-NO_EFFECT, WHO_KNOWS = (True, True), (False, True)
 
 
 async def test_grpc_library_asks_the_node_and_not_the_web_proxy(monkeypatch: pytest.MonkeyPatch) -> None:

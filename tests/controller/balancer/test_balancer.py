@@ -4,18 +4,18 @@ from dataclasses import replace
 
 import pytest
 
-from raftcache.catalog.jobs import DecommissionSpec, Job, ReplaceSpec
+from raftcache.catalog.jobs import DecommissionSpec, ReplaceSpec
 from raftcache.catalog.settings import DEFAULTS, settings_as_text, with_changed_setting
 from raftcache.controller.balancer.cluster_view import MoveReplica
-from raftcache.controller.balancer.convert import BY_PLANNER, apply_decisions
+from raftcache.controller.balancer.convert import apply_decisions
 from raftcache.errors import InvalidRequest
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.kinds import KIND_LOAD
 from raftcache.shard.settings import MIB, MS
+from tests.framework.nodes.balanced_cluster import cluster, configure, planned
 from tests.framework.nodes.cluster import (
     CATALOG,
     SHARD,
-    InProcessCluster,
     administer,
     change,
     join,
@@ -23,25 +23,6 @@ from tests.framework.nodes.cluster import (
     settled,
     voters,
 )
-
-
-def cluster(*settings: str, shards: int = 1, spares: int = 1, **overrides: object) -> InProcessCluster:
-    """Three nodes, of which the first leads the catalog, and empty ones."""
-    nodes = InProcessCluster(3, shards=shards, **overrides)
-    nodes.make_leader(nodes[1], CATALOG)
-    for _ in range(spares):
-        join(nodes, nodes.add(), nodes[1])
-    configure(nodes, *settings)
-    return nodes
-
-
-def configure(nodes: InProcessCluster, *settings: str) -> None:
-    for setting in settings:
-        administer(nodes, nodes[1].administration.change_setting(*setting.split()))
-
-
-def planned(nodes: InProcessCluster) -> list[Job]:
-    return [op for op in nodes.lead(CATALOG).engine.metadata.ops.values() if op.origin.by == BY_PLANNER]
 
 
 def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:

@@ -154,3 +154,10 @@ class RedisServers:
                 return
             self.tick()
         raise AssertionError("waited 500 ticks")
+
+
+COUNT = "return redis.call('incr', KEYS[1])"
+
+
+def script(source: str, *keys: str, command: str = "EVAL") -> list[bytes]:
+    return [word.encode("latin-1") for word in (command, source, str(len(keys)), *keys, "argument")]

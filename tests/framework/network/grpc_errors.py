@@ -50,3 +50,13 @@ def refused(call: Callable[[], object]) -> Refusal:
     except grpc.RpcError as error:
         return refusal_of(error)
     raise AssertionError(f"nothing was refused: {answer}")
+
+
+def details_of(data: bytes) -> tuple[status_pb2.Status, dict[str, object]]:
+    """The status in `data`, and its details by the names of their types."""
+    status = status_pb2.Status.FromString(data)
+    found: dict[str, object] = {}
+    for packed in status.details:
+        name = packed.type_url.rpartition(".")[2]
+        found[name] = getattr(error_details_pb2, name).FromString(packed.value)
+    return status, found

@@ -19,7 +19,7 @@ from raftcache.raft.messages import (
     SnapshotMeta,
     VoteReply,
 )
-from tests.framework.raft.memory_storage import Storage
+from tests.framework.raft.memory_storage import Storage, entry
 
 M = TypeVar("M", bound=Message)
 
@@ -140,3 +140,8 @@ def ask_vote(
 def of(kind: type[M], messages: list[Message]) -> list[M]:
     """The messages of one kind."""
     return [message for message in messages if isinstance(message, kind)]
+
+
+def lost_tail() -> Solo:
+    """A replica whose log ended at index 9 of term 3; damage left it with 2 to 5."""
+    return Solo(entries=[entry(index, 2) for index in range(2, 6)], term=3, vote_floor=(3, 9))

@@ -114,3 +114,20 @@ RESULTS: st.SearchStrategy[Result] = (
     | st.builds(SessionResult, REVISIONS, U64)
     | st.builds(Failure, st.text(max_size=20), st.text(max_size=40))
 )
+
+
+def damaged(data: bytes, draw: st.DataObject) -> bytes:
+    """Flip, cut, double or insert bytes."""
+    changed = bytearray(data)
+    for _ in range(draw.draw(st.integers(1, 3))):
+        at = draw.draw(st.integers(0, len(changed)))
+        action = draw.draw(st.sampled_from(["flip", "cut", "insert", "extend"]))
+        if action == "flip" and at < len(changed):
+            changed[at] ^= draw.draw(st.integers(1, 255))
+        elif action == "cut":
+            del changed[at : at + draw.draw(st.integers(1, 8))]
+        elif action == "insert":
+            changed[at:at] = draw.draw(st.binary(min_size=1, max_size=4))
+        else:
+            changed += draw.draw(st.binary(min_size=1, max_size=4))
+    return bytes(changed)

@@ -3,10 +3,7 @@
 import random
 import re
 import shlex
-import shutil
 import socket
-import subprocess
-from collections.abc import Iterator
 
 import pytest
 from redis import Redis
@@ -14,8 +11,6 @@ from redis import Redis
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from tests.framework.gateway.redis_servers import RedisServers, Words, packed
-from tests.framework.processes.cluster import wait_until
-from tests.framework.processes.ports import free_port
 
 # K: any key; T: one of those that share a slot; V: a value; N: a number; S: a time, long or invalid; O and F: options.
 FORMS = (
@@ -166,20 +161,6 @@ return #{unpack({}, 1, 7997)}
 local function f() return redis.call('incr', 's') end\Nreturn f()
 return {loadstring('(', 'n')}
 """.strip().splitlines()
-
-
-@pytest.fixture
-def redis() -> Iterator[socket.socket]:
-    if not shutil.which("redis-server") or b" v=7.0." not in subprocess.check_output(["redis-server", "--version"]):
-        pytest.skip("NOT COMPARED WITH REDIS: redis-server 7.0 is not installed")
-    port = free_port()
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server, socket.socket() as connection:
-        try:
-            wait_until(lambda: connection.connect_ex(("127.0.0.1", port)) == 0, "Redis to listen")
-            yield connection
-        finally:
-            server.kill()
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

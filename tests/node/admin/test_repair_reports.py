@@ -5,9 +5,9 @@ import pytest
 from raftcache.catalog.jobs import DrainSpec, LabelSpec
 from raftcache.errors import PreconditionFailed
 from raftcache.node.admin.findings import Finding
-from tests.controller.balancer.test_balancer import cluster, configure, planned
-from tests.controller.test_node_replacement import empty_node
+from tests.framework.nodes.balanced_cluster import cluster, configure, planned
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer, change, settled
+from tests.framework.nodes.job_cluster import empty_node
 
 
 def joined(nodes: InProcessCluster, node: InProcessNode) -> str:

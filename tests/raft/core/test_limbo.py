@@ -16,7 +16,7 @@ from raftcache.raft.messages import (
     VoteReply,
 )
 from tests.framework.raft.memory_storage import entry
-from tests.framework.raft.single_replica import THREE, TIMEOUT, Solo, append, ask_vote, heartbeat, of
+from tests.framework.raft.single_replica import THREE, TIMEOUT, Solo, append, ask_vote, heartbeat, lost_tail, of
 
 
 def snapshot(index: int, term: int, *, of_term: int = 1) -> InstallSnapshot:
@@ -157,11 +157,6 @@ def test_leader_without_a_fresh_checkpoint_wants_one() -> None:
 
 
 # --- The tail of the log is lost ----------------------------------------------------------------------------------
-
-
-def lost_tail() -> Solo:
-    """A replica whose log ended at index 9 of term 3; damage left it with 2 to 5."""
-    return Solo(entries=[entry(index, 2) for index in range(2, 6)], term=3, vote_floor=(3, 9))
 
 
 @pytest.mark.parametrize(

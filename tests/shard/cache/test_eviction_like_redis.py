@@ -4,11 +4,8 @@ import subprocess
 
 from raftcache.errors import QuotaExceeded
 from raftcache.statemachine.operations import Put
-from tests.client.test_expiry import redis_cli
 from tests.framework.eviction.cache import CACHE, Cache
 from tests.framework.nodes.cluster import InProcessCluster
-
-__all__ = ["redis_cli"]
 
 VALUE_BYTES = 8_000_000
 """At Redis, which limits bytes only. Beside such values its own memory does not matter."""

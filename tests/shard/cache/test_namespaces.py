@@ -21,8 +21,8 @@ from raftcache.statemachine.operations import Put, PutMany
 from raftcache.statemachine.tables.namespaces import Eviction
 from raftcache.v1 import kv_pb2, lease_pb2
 from tests.framework.gateway.memory_node import CollectingSink, call_of
+from tests.framework.network.grpc_errors import details_of
 from tests.framework.nodes.cluster import CATALOG, InProcessCluster, administer
-from tests.gateway.grpc.server.test_status import details_of
 
 FULL = "QUOTA_EXCEEDED"
 

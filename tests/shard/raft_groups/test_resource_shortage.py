@@ -10,7 +10,7 @@ from raftcache.server.metric_samples import sample_node
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Delete, GetResult, WriteResult
 from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode, administer
-from tests.shard.raft_groups.test_slow_disk import HOME_TICKS, cluster
+from tests.framework.nodes.slow_disk_cluster import HOME_TICKS, cluster
 from tests.simulation.zoo import broken
 
 RESERVE = SETTINGS.memory_reserve_bytes

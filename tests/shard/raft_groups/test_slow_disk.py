@@ -4,8 +4,6 @@ import pytest
 
 from raftcache.catalog.jobs import DrainSpec
 from raftcache.errors import OutcomeUnknown
-from raftcache.ids import ShardId
-from raftcache.shard.raft_groups.leader_transfer import TENURE_NS, UNWILLING_TICKS
 from raftcache.shard.raft_groups.log_latency import (
     SLOW_NS,
     WORST_WINDOW_NS,
@@ -17,19 +15,8 @@ from raftcache.shard.raft_groups.log_latency import (
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import WriteResult
 from tests.framework.fakes.clock import ManualClock
-from tests.framework.nodes.cluster import CATALOG, SETTINGS, SHARD, InProcessCluster, InProcessNode, administer
-
-SHARDS = (CATALOG, SHARD, ShardId(2))
-HOME_TICKS = (WORST_WINDOW_NS + TENURE_NS) // SETTINGS.tick_ns + 2 * UNWILLING_TICKS
-
-
-def cluster(**options: object) -> tuple[InProcessCluster, InProcessNode]:
-    """Three nodes that sync in a thread, and the one that is preferred for shard 1: it leads all."""
-    nodes = InProcessCluster(3, shards=2, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
-    home = nodes[nodes[1].engine.metadata.shards[SHARD].replicas[0].node]
-    for shard in SHARDS:
-        nodes.make_leader(home, shard)
-    return nodes, home
+from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode, administer
+from tests.framework.nodes.slow_disk_cluster import HOME_TICKS, SHARDS, cluster
 
 
 def crawl(nodes: InProcessCluster, slow: list[InProcessNode], syncs: int, sync_ticks: int = 7) -> None:

@@ -21,10 +21,10 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_HEAD, seal
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import GetResult, OpenSession, Result, SessionResult, SessionStamp
-from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, InProcessCluster, InProcessNode, RecordedRpc, administer
+from raftcache.statemachine.operations import OpenSession, Result, SessionResult, SessionStamp
+from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, RecordedRpc, administer
+from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
 
-KEY = b"k"
 ROUND = COMPARE_EVERY_TICKS + COMPARE_TIMEOUT_NS // (100 * MS) + 1
 """Ticks within which a round has begun and ended."""
 
@@ -40,12 +40,6 @@ def alter(machine: StateMachine) -> None:
     tally = keys.hashes.touch(slot_of(KEY))
     tally.subtract(record)
     tally.add(wrong)
-
-
-def machine_of(node: InProcessNode) -> StateMachine:
-    machine = node.replica().machine
-    assert machine is not None
-    return machine
 
 
 def written(count: int = 3) -> tuple[InProcessCluster, InProcessNode, list[InProcessNode]]:
@@ -65,20 +59,6 @@ def agree(nodes: InProcessCluster) -> Callable[[], bool]:
 
 def count_of(node: InProcessNode, event: str) -> int:
     return sum(fields.get("shard") == SHARD for fields in node.observer.of(event))
-
-
-def checkpoint(nodes: InProcessCluster, node: InProcessNode) -> None:
-    taken = node.engine.checkpointer.checkpoints
-    node.engine.checkpointer.begin(node.replica())
-    nodes.until(lambda: node.engine.checkpointer.checkpoints > taken, "a checkpoint")
-
-
-def value(nodes: InProcessCluster, node: InProcessNode) -> bytes:
-    asked = nodes.get(node, KEY, timeout_ns=4 * TIMEOUT_NS)
-    nodes.until(lambda: bool(asked.replies), "the read")
-    assert isinstance(asked.result, GetResult), asked.result
-    assert asked.result.entry is not None
-    return asked.result.entry.value
 
 
 @pytest.mark.slow

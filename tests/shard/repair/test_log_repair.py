@@ -10,6 +10,7 @@ from raftcache.node.status import cluster_info, local_status
 from raftcache.statemachine.operations import GetResult, WriteResult
 from raftcache.storage.wal.inspection import inspect_wal
 from tests.framework.nodes.cluster import DATA, SHARD, InProcessCluster, InProcessNode, ProcessEnded
+from tests.simulation.zoo import broken
 
 LOG = f"{DATA}/log"
 
@@ -285,3 +286,11 @@ def test_restart_ends_the_limbo_of_a_passing_read_error(count: int) -> None:
         node.disk.clear_faults()
     restart_damaged(nodes, {})
     assert_heals(nodes, 6)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_needless_vote_floor_is_caught() -> None:
+    """A build that distrusts a log which its checkpoint covers loses nothing, so only a test like this can notice it."""
+    with broken("checkpoint_bridges_no_gap"), pytest.raises(AssertionError, match="log_incomplete"):
+        test_damage_below_the_checkpoint_needs_no_other_replica()

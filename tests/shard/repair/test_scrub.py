@@ -11,8 +11,8 @@ from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.scrub import STEP_BYTES
 from raftcache.storage.fs.disk import read_file, write_file_atomically
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer
+from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
 from tests.framework.statemachine.shard import Shard
-from tests.shard.repair.test_consistency_check import KEY, checkpoint, machine_of, value
 from tests.simulation.zoo import broken
 
 FILES = [

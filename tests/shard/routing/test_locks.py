@@ -18,7 +18,7 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.statemachine.tables.leases import LEASES, token_of
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
-from tests.statemachine.tables.test_leases import guard
+from tests.framework.statemachine.leases import guard
 
 HOUR_MS = 3_600_000
 

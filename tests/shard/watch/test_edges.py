@@ -14,8 +14,8 @@ from raftcache.statemachine.operations import Put
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 from raftcache.v1.watch_pb2 import WatchCreate
 from tests.framework.nodes.cluster import InProcessCluster, administer
+from tests.framework.nodes.watch_cluster import LEADER, WITHOUT_REPLICA, cluster, put_many, watching
 from tests.framework.nodes.watch_stream import GATEWAY, Stream
-from tests.shard.watch.test_watches import LEADER, WITHOUT_REPLICA, cluster, put_many, watching
 
 
 @pytest.mark.parametrize("at", [LEADER, WITHOUT_REPLICA])

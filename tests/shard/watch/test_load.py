@@ -10,7 +10,7 @@ from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import PutMany
 from raftcache.v1.watch_pb2 import WatchCreate
 from tests.framework.nodes.cluster import SHARD, TIMEOUT_NS, InProcessCluster, InProcessNode, PendingRequest
-from tests.shard.watch.test_watches import LEADER, WITHOUT_REPLICA, cluster, put_many, resumed, watching
+from tests.framework.nodes.watch_cluster import LEADER, WITHOUT_REPLICA, cluster, put_many, resumed, watching
 
 
 def submit_puts(node: InProcessNode, count: int) -> None:

@@ -22,36 +22,22 @@ from tests.framework.nodes.cluster import (
     SHARD,
     TIMEOUT_NS,
     InProcessCluster,
-    InProcessNode,
     PendingRequest,
     change,
-    join,
+)
+from tests.framework.nodes.watch_cluster import (
+    FOLLOWER,
+    LEADER,
+    OTHER,
+    WITHOUT_REPLICA,
+    cluster,
+    put_many,
+    resumed,
+    watching,
 )
 from tests.framework.nodes.watch_stream import GATEWAY, Stream
 
-LEADER, FOLLOWER, OTHER, WITHOUT_REPLICA = 1, 2, 3, 4
 everywhere = pytest.mark.parametrize("at", [LEADER, FOLLOWER, WITHOUT_REPLICA])
-
-
-def cluster(**settings: Any) -> InProcessCluster:
-    nodes = InProcessCluster(3, **settings)
-    nodes.make_leader(nodes[LEADER])
-    join(nodes, nodes.add(), nodes[LEADER])
-    nodes.tick(3)
-    return nodes
-
-
-def watching(node: InProcessNode, **create: Any) -> Stream:
-    stream = Stream(node).watch(**create)
-    node.nodes.until(lambda: bool(stream.read()), "the first response")
-    return stream
-
-
-def put_many(nodes: InProcessCluster, count: int, size: int) -> list[bytes]:
-    keys = [b"k%d" % number for number in range(count)]
-    for key in keys:
-        nodes.put(nodes.lead(), key, bytes(size))
-    return keys
 
 
 @everywhere
@@ -88,12 +74,6 @@ def test_a_node_that_is_cut_off_says_so(at: int) -> None:
     nodes.tick(timeouts * nodes.settings.election_timeout_ticks + 2)
     assert "heard no leader" in stream.last.error.message
     assert put_many(nodes, 2, 1) == resumed(nodes[OTHER], stream).keys()
-
-
-def resumed(node: InProcessNode, stream: Stream) -> Stream:
-    again = watching(node, position=stream.last.position)
-    node.nodes.tick(3)
-    return again
 
 
 def test_a_restarted_node_borrows_the_history_of_another() -> None:

@@ -6,7 +6,6 @@ from random import Random
 import pytest
 
 from tests.framework.fakes.disk import SimulatedDisk
-from tests.shard.repair import test_log_repair
 from tests.simulation.faults.damage import DAMAGE, Scene
 from tests.simulation.faults.plan import BUDGETS, Fault, draw_plan
 from tests.simulation.run import Verdict, run
@@ -102,14 +101,6 @@ def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a
     verdict = flips_after_kills(seed)
     assert [] == [str(each) for each in verdict.problems]
     assert "limbo_left" in verdict.tally
-
-
-@pytest.mark.slow
-@pytest.mark.interpreted
-def test_limbo_without_need_is_caught() -> None:
-    """It loses nothing and heals, so no invariant of the simulator objects."""
-    with broken("checkpoint_bridges_no_gap"), pytest.raises(AssertionError, match="in_limbo"):
-        test_log_repair.test_damage_below_the_checkpoint_needs_no_other_replica()
 
 
 @pytest.mark.parametrize("kind", DAMAGE)

@@ -8,17 +8,12 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
 
-from raftcache.statemachine.codec import decode_operation, decode_result, encode_operation, encode_result
 from raftcache.statemachine.model.layout import decode_record
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.operations import (
     CompareAndSwap,
-    Condition,
-    ConditionKind,
     Delete,
     Evict,
-    Expire,
-    Failure,
     Get,
     GetLease,
     GrantLease,
@@ -36,38 +31,11 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 from raftcache.statemachine.tables.leases import FENCE_TTL_MS, LEASE_KEYS_MAX, LEASES, LOCK_CLAIMS_MAX, tag_of, token_of
 from raftcache.statemachine.tables.namespaces import Eviction, Namespace, QuotaShare
-from tests.framework.statemachine.shard import TERM, Shard, slot_for
+from tests.framework.statemachine.leases import KEYS, LeasingShard, guard, reason_of
+from tests.framework.statemachine.shard import TERM, Shard
 
-KEYS = [b"{t}a", b"{t}b", b"{t}c"]
 NAMES = [b"{t}a", b"{t}lock"]
 TTLS = st.sampled_from([1, 10, 100])
-
-
-class LeasingShard(Shard):
-    """With a clock that the test sets."""
-
-    def ask(self, operation: Operation) -> Any:
-        """A read or a write, through the bytes that nodes send each other."""
-        operation = decode_operation(encode_operation(operation))
-        result = self.one(operation) if operation.writes() else self.machine.read(operation, slot_for(operation))
-        return decode_result(encode_result(result))
-
-    def pass_time(self, ms: int) -> None:
-        self.run(at_ms=self.machine.clock_ms + ms)
-
-    def sweep(self) -> None:
-        """One entry of the leader's for each namespace."""
-        now_ms, index = self.machine.clock_ms, self.machine.expiries
-        for namespace in index.namespaces_due(now_ms):
-            self.one(Expire(TERM, index.of(namespace).first(now_ms, 64), namespace))
-
-
-def guard(key: bytes, name: bytes, token: int) -> tuple[Condition]:
-    return (Condition(key, ConditionKind.GUARD, number=token, value=name),)
-
-
-def reason_of(result: object) -> str:
-    return result.reason if isinstance(result, Failure) else ""
 
 
 @dataclass

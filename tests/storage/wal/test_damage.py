@@ -16,10 +16,9 @@ from raftcache.storage.wal.format import (
     BATCH_MAGIC_BYTES,
     SEGMENT_HEADER_BYTES,
     encode_segment_header,
-    read_batch,
-    segment_seed,
 )
 from tests.framework.fakes.disk import SimulatedCrash
+from tests.framework.storage.damaged_logs import used_bytes
 from tests.framework.storage.log_model import (
     CLUSTER,
     NODE,
@@ -35,16 +34,6 @@ from tests.framework.storage.log_model import (
 )
 
 R1 = ReplicaId(1)
-
-
-def used_bytes(machine: Machine, path: str) -> int:
-    """Where the valid batches of a segment end."""
-    content = machine.read(path)
-    number = int(Path(path).stem, 16)
-    offset = SEGMENT_HEADER_BYTES
-    while (batch := read_batch(content, offset, segment_seed(NODE, number))) is not None:
-        offset = batch.end
-    return offset
 
 
 def damaged_files(machine: Machine) -> list[str]:

@@ -7,9 +7,18 @@ import pytest
 from raftcache.ids import Index, Term
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.storage.wal.format import SECTOR_BYTES, WalBatchBuilder, WalPosition, is_damaged_batch, read_batch
+from tests.framework.storage.damaged_logs import (
+    BUSY,
+    IDLE,
+    append,
+    damaged_files,
+    logged,
+    place,
+    shape,
+    used_bytes,
+    vacate,
+)
 from tests.framework.storage.log_model import disk_of, entries, entry, write
-from tests.storage.wal.test_damage import used_bytes
-from tests.storage.wal.test_salvage import BUSY, IDLE, append, damaged_files, logged, place, shape, vacate
 
 VALUES = {
     "small": b"value",

@@ -10,63 +10,26 @@ import pytest
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import OPEN_END
-from raftcache.raft.messages import HardState, LogEntry
+from raftcache.raft.messages import HardState
 from raftcache.storage.fs.disk import write_file_atomically
 from raftcache.storage.wal.hard_state import hard_state_paths
 from raftcache.storage.wal.inspection import inspect_wal
 from raftcache.storage.wal.segment import WalDamage
-from raftcache.storage.wal.wal import MOVED_BATCH_BYTES_MAX, ReplicaLog, Wal, WalConfig
+from raftcache.storage.wal.wal import MOVED_BATCH_BYTES_MAX, Wal, WalConfig
 from tests.framework.fakes.disk import SimulatedCrash
+from tests.framework.storage.damaged_logs import (
+    BUSY,
+    IDLE,
+    append,
+    damaged_files,
+    held,
+    logged,
+    place,
+    shape,
+    used_bytes,
+    vacate,
+)
 from tests.framework.storage.log_model import CLUSTER, NODE, Machine, disk_of, entries, simulated_machine, write
-from tests.storage.wal.test_damage import used_bytes
-
-BUSY, IDLE = ReplicaId(1), ReplicaId(2)
-
-
-def logged(last: int = 9) -> tuple[Machine, Wal]:
-    """One replica has the entries 1 to `last`, each in a batch of its own. The other has none."""
-    machine = simulated_machine()
-    wal = machine.open()
-    for replica in (BUSY, IDLE):
-        wal.create(replica, ShardId(replica), None)
-        wal.write([write(replica, [], hard_state=HardState(Term(3)))])
-    append(wal, 1, last + 1)
-    return machine, wal
-
-
-def append(wal: Wal, lo: int, hi: int, term: int = 1) -> None:
-    for entry in entries(lo, hi, term, 500):
-        wal.write([write(BUSY, [entry])])
-        wal.sync()
-
-
-def place(machine: Machine, index: int, term: int = 1) -> tuple[str, int]:
-    data = entries(index, index + 1, term, 500)[0].data
-    return next((path, at) for path in machine.segment_paths() if (at := machine.read(path).find(data)) >= 0)
-
-
-def held(log: ReplicaLog) -> list[LogEntry]:
-    return log.entries(log.first_index(), Index(log.last_index() + 1), 1 << 30)
-
-
-def shape(wal: Wal) -> object:
-    """The indexes in the log and in each remnant, and the floor."""
-    return [[entry.index for entry in held(log)] for log in (wal.log(BUSY), *wal.remnants(BUSY))], wal.floor(BUSY)
-
-
-def vacate(wal: Wal) -> None:
-    for _ in range(100):
-        if wal.evacuating:
-            wal.preallocate()
-            wal.evacuate()
-            wal.delete_unneeded_segments()
-    assert not wal.evacuating
-
-
-def damaged_files(machine: Machine) -> set[str]:
-    found = inspect_wal(machine.disk, machine.log_directory, cluster=CLUSTER, node=NODE)
-    found.close()
-    return {damage.path for damage in found.damage}
 
 
 def checked(wal: Wal) -> list[str]:

@@ -17,7 +17,7 @@ from tests.framework.gateway.memory_node import (
     MemoryNode,
     NobodyPeer,
 )
-from tests.gateway.grpc.server.test_status import details_of
+from tests.framework.network.grpc_errors import details_of
 
 
 async def answer(administration: MemoryAdministration, method: str, request: Message) -> bytes | ErrorStatus:

@@ -3,59 +3,11 @@
 import pytest
 
 from raftcache.clock import NS_PER_MS
-from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.grpc.kv.pipeline import PipelineStream
-from raftcache.gateway.grpc.kv.service import KvService
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, ErrorStatus
-from raftcache.v1 import kv_pb2
 from tests.framework.fakes.clock import ManualClock
-from tests.framework.gateway.memory_node import MemoryNode, call_of, slow_key
-from tests.gateway.grpc.kv.test_service import get_item, put_item
-from tests.gateway.grpc.server.test_status import details_of
-
-SETTINGS = GatewaySettings(
-    batch_operations_max=10,
-    batch_bytes_max=10_000,
-    pipeline_batches_max=3,
-    pipeline_operations_max=20,
-    pipeline_bytes_max=20_000,
-)
-
-
-class Client:
-    """The front's and the client's side of one stream."""
-
-    def __init__(self, node: MemoryNode, *, gateway: Gateway | None = None, deadline_ns: int = NO_DEADLINE) -> None:
-        self.node = node
-        self.received: list[kv_pb2.PipelineResponse] = []
-        self.ends: list[ErrorStatus | None] = []
-        self.resumed = 0
-        self.reads = True
-        """Whether the client takes what is sent."""
-        self.stream: PipelineStream = KvService(gateway or node.gateway(SETTINGS)).open(
-            call_of("Pipeline", b"", deadline_ns=deadline_ns), self
-        )
-
-    def send(self, messages: list[bytes]) -> None:
-        assert not self.ends, "nothing is sent behind the end"
-        self.received += [kv_pb2.PipelineResponse.FromString(message) for message in messages]
-        if self.reads:
-            self.stream.sent(len(messages))
-
-    def finish(self, refusal: ErrorStatus | None) -> None:
-        self.ends.append(refusal)
-
-    def resume(self) -> None:
-        assert self.stream.reading
-        self.resumed += 1
-
-    def request(self, number: int, *operations: kv_pb2.Operation, timeout_ms: int = 0) -> None:
-        message = kv_pb2.PipelineRequest(request_id=number, operations=operations, timeout_ms=timeout_ms)
-        self.stream.receive([message.SerializeToString()])
-
-    @property
-    def answered(self) -> list[int]:
-        return [response.request_id for response in self.received]
+from tests.framework.gateway.caller import get_item, put_item
+from tests.framework.gateway.memory_node import MemoryNode, slow_key
+from tests.framework.gateway.pipeline_client import Client
+from tests.framework.network.grpc_errors import details_of
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import KeyAccess, Put, PutMany
 from raftcache.v1 import kv_pb2, types_pb2
+from tests.framework.gateway.caller import Caller, get_item, put_item
 from tests.framework.gateway.memory_node import OTHER_ADDRESS, MemoryNode
-from tests.gateway.grpc.kv.test_service import Caller, get_item, put_item
 
 KEYS = st.binary(max_size=200)
 VALUES = st.binary(max_size=300)

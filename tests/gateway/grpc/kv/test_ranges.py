@@ -20,10 +20,9 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, DeleteMany, KeyAccess, PickKey, Put, PutMany, ScanResult
 from raftcache.v1 import kv_pb2
 from tests.framework.fakes.clock import ManualClock
+from tests.framework.gateway.caller import Caller, keys_in, pages_of
 from tests.framework.gateway.memory_node import MemoryNode
 from tests.framework.statemachine.shard import Shard
-from tests.gateway.grpc.kv.test_scan import keys_in, pages_of
-from tests.gateway.grpc.kv.test_service import Caller
 
 KEYS = st.text("abcd", min_size=1, max_size=2).map(str.encode)
 

@@ -11,8 +11,8 @@ from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, GrpcCall
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
+from tests.framework.gateway.caller import get_item, put_item
 from tests.framework.gateway.memory_node import CollectingSink, MemoryNode, NobodyPeer
-from tests.gateway.grpc.kv.test_service import get_item, put_item
 
 KEYS = [b"{t}%d" % number for number in range(5)]
 VALUE = bytes(1_000_000)

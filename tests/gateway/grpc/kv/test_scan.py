@@ -10,25 +10,8 @@ from raftcache.ids import Revision
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.v1 import kv_pb2, types_pb2
+from tests.framework.gateway.caller import Caller, keys_in, pages_of, put_item
 from tests.framework.gateway.memory_node import MemoryNode
-from tests.gateway.grpc.kv.test_service import Caller, put_item
-
-
-def pages_of(caller: Caller, **fields: object) -> list[kv_pb2.ScanResponse]:
-    """All pages of a scan."""
-    pages: list[kv_pb2.ScanResponse] = []
-    token = b""
-    while not pages or token:
-        reply = caller.reply("Scan", kv_pb2.ScanRequest(page_token=token, **fields))  # type: ignore[arg-type]
-        assert isinstance(reply, kv_pb2.ScanResponse)
-        pages.append(reply)
-        token = reply.next_page_token
-        assert len(pages) <= 1_000, "the scan does not get on"
-    return pages
-
-
-def keys_in(pages: list[kv_pb2.ScanResponse]) -> list[bytes]:
-    return [entry.key for page in pages for entry in page.entries]
 
 
 @settings(max_examples=50)

@@ -14,9 +14,8 @@ from raftcache.gateway.listener import ClientLimits
 from raftcache.net.http2 import frames
 from raftcache.net.http2.grpc_wire import frame_message
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
+from tests.framework.gateway.grpc_server import ServerHarness, serving, until
 from tests.framework.network.raw_http2_client import PUT, SHARD_MAP, WireClient, request_fields
-from tests.gateway.grpc.server.conftest import ServerHarness, serving
-from tests.gateway.grpc.server.test_servers import until
 
 H2LOAD, CURL = shutil.which("h2load"), shutil.which("curl")
 GET = "/raftcache.v1.KvService/Get"

@@ -23,9 +23,8 @@ from raftcache.net.http2.grpc_wire import frame_message
 from raftcache.net.http2.sender import Http2Sender
 from raftcache.net.http2.stream import Http2Stream
 from raftcache.v1 import kv_pb2
+from tests.framework.gateway.grpc_server import ServerHarness, serving, until
 from tests.framework.network.raw_http2_client import PUT, WireClient, request_fields
-from tests.gateway.grpc.server.conftest import ServerHarness, serving
-from tests.gateway.grpc.server.test_servers import until
 
 MEMORY_MAX = 64 << 20
 """What an attack may make the process allocate, the attacker's own buffers included."""

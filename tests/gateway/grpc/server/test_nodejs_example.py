@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from raftcache.errors import Overloaded
+from tests.framework.gateway.grpc_server import ServerHarness
 from tests.framework.processes.nodejs import NODE, installed_example, needs_node
-from tests.gateway.grpc.server.conftest import ServerHarness
 
 pytestmark = needs_node
 

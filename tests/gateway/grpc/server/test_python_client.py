@@ -9,7 +9,7 @@ from raftcache.client import AmbiguousResult, AsyncClient, Client, ConditionFail
 from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.gateway.grpc.server import http2_connection
-from tests.gateway.grpc.server.conftest import SETTINGS, ServerHarness, serving
+from tests.framework.gateway.grpc_server import SETTINGS, ServerHarness, serving
 
 PATIENCE_SECONDS = 60.0
 

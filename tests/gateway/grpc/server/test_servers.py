@@ -18,11 +18,10 @@ from raftcache.gateway.grpc.server.http2_connection import GOAWAY_TIMEOUT_NS, Gr
 from raftcache.gateway.listener import ClientLimits
 from raftcache.shard.request import Request
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, shard_map_pb2
+from tests.framework.gateway.caller import get_item, put_item
+from tests.framework.gateway.grpc_server import SETTINGS, ServerHarness, put, serving, until
 from tests.framework.gateway.memory_node import CLUSTER, MemoryAdministration
-from tests.framework.network.grpc_errors import DETAILS_TRAILER
-from tests.gateway.grpc.kv.test_service import get_item, put_item
-from tests.gateway.grpc.server.conftest import SETTINGS, ServerHarness, serving
-from tests.gateway.grpc.server.test_status import details_of
+from tests.framework.network.grpc_errors import DETAILS_TRAILER, details_of
 
 
 def reason_of(error: grpc.aio.AioRpcError) -> str:
@@ -33,13 +32,6 @@ def reason_of(error: grpc.aio.AioRpcError) -> str:
             reason: str = details_of(value)[1]["ErrorInfo"].reason  # type: ignore[attr-defined]
             return reason
     return ""
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Lets the loop run until `condition` holds."""
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 # what is waited for has no event: it happens inside of grpcio
-            await asyncio.sleep(0.001)
 
 
 def batches(*numbers: int) -> list[kv_pb2.PipelineRequest]:
@@ -136,10 +128,6 @@ async def test_calls_of_one_turn_are_submitted_together(bench: ServerHarness) ->
             return
         # On a busy machine grpcio may hand each over in a turn of its own.
     raise AssertionError("in ten rounds each call came alone")
-
-
-async def put(bench: ServerHarness, key: bytes) -> None:
-    await bench.kv.Put(kv_pb2.PutRequest(key=key, value=b"v"))
 
 
 async def test_a_callers_deadline_reaches_the_node(bench: ServerHarness) -> None:

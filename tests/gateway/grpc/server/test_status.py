@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
-from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped] # no py.typed in the package
+from google.rpc import error_details_pb2  # type: ignore[import-untyped] # no py.typed in the package
 from grpc import StatusCode
 
 from raftcache.errors import (
@@ -19,22 +19,13 @@ from raftcache.errors import (
 )
 from raftcache.gateway.grpc.server.status import CODES, RETRY_DELAY_MS, error_status_of, fill_detail, status_code
 from raftcache.v1 import types_pb2
+from tests.framework.network.grpc_errors import details_of
 
 DOCUMENT = Path(__file__).parents[4] / "docs" / "using" / "errors.md"
 TRAILERS_BYTES_MAX = 8 << 10
 """What HTTP/2 peers accept as metadata by default."""
 
 ERRORS = sorted(error_classes().items())
-
-
-def details_of(data: bytes) -> tuple[status_pb2.Status, dict[str, object]]:
-    """The status in `data`, and its details by the names of their types."""
-    status = status_pb2.Status.FromString(data)
-    found: dict[str, object] = {}
-    for packed in status.details:
-        name = packed.type_url.rpartition(".")[2]
-        found[name] = getattr(error_details_pb2, name).FromString(packed.value)
-    return status, found
 
 
 def test_the_documented_table_is_that_of_the_code() -> None:

@@ -19,9 +19,9 @@ from raftcache.net.http2.frames import PREFACE, settings
 from raftcache.net.tls import ClientPortTls
 from raftcache.statemachine.operations import KeyAccess
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
+from tests.framework.gateway.grpc_server import ServerHarness, serving
 from tests.framework.gateway.memory_node import MemoryNode
 from tests.framework.network.certificates import Authority
-from tests.gateway.grpc.server.conftest import ServerHarness, serving
 
 
 class Witness:

@@ -12,8 +12,8 @@ from raftcache import ops
 from raftcache.client import AsyncClient, Client
 from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.clock import SystemClock
+from tests.framework.gateway.grpc_server import serving
 from tests.framework.gateway.memory_node import MemoryNode
-from tests.gateway.grpc.server.conftest import serving
 
 CONTEXT = trace.SpanContext(0xABC, 0xDEF, is_remote=False, trace_flags=trace.TraceFlags(trace.TraceFlags.SAMPLED))
 TRACEPARENT = "00-00000000000000000000000000000abc-0000000000000def-01"

@@ -13,11 +13,9 @@ from redis import Redis
 
 from raftcache.gateway.redis.server import RedisSettings
 from raftcache.gateway.redis.state.stats import ERROR_PREFIXES_MAX, RedisStats
-from tests.framework.gateway.redis_servers import RedisServers, Wire
+from tests.framework.gateway.redis_servers import RedisServers, Wire, script
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
-from tests.gateway.redis.commands.test_scripts import script
-from tests.gateway.redis.test_like_redis import redis  # noqa: F401 - a fixture
 
 
 def info(wire: Wire, sections: str = "") -> dict[str, str]:
@@ -72,7 +70,7 @@ def test_made_up_error_prefixes_take_bounded_memory() -> None:
     assert (ERROR_PREFIXES_MAX, 1000) == (len(stats.errors), stats.error_replies)
 
 
-def test_fields_have_the_names_and_the_order_of_redis(redis: socket.socket) -> None:  # noqa: F811 - the fixture
+def test_fields_have_the_names_and_the_order_of_redis(redis: socket.socket) -> None:
     """CLIENT INFO has all fields of Redis 7.0, and two of 7.2 behind them; INFO has a part."""
     wire = RedisServers().connect()
     with Redis(*redis.getpeername(), socket_timeout=None) as real:

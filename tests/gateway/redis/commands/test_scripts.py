@@ -5,8 +5,7 @@ import socket
 
 import pytest
 
-from tests.framework.gateway.redis_servers import RedisServers, packed
-from tests.gateway.redis.test_like_redis import redis  # noqa: F401 - a fixture
+from tests.framework.gateway.redis_servers import COUNT, RedisServers, packed, script
 
 SCRIPTS = r"""
 return {1, 3.99, -3.99, 2^53, 'a\0b', true, false, {}, {{KEYS, ARGV}}, type, nil, 2}
@@ -40,16 +39,11 @@ return cjson.encode{cmsgpack.unpack(cmsgpack.pack(-1, -129, 2^40, -0.5, 0.1, {a=
 return {bit.band(-1, 77, 12), bit.bor(1, 2^31), bit.bxor(5, -3), bit.bnot(7), bit.lshift(-3, 31), bit.rshift(-8, 1)}
 return {bit.arshift(-8, 33), bit.rol(2^31 + 1, 4), bit.ror(5, 0), bit.bswap(0x12345678), bit.tohex(-2, -4), bit.tobit(2^32 + 1.7)}
 """.splitlines()
-COUNT = "return redis.call('incr', KEYS[1])"
-
-
-def script(source: str, *keys: str, command: str = "EVAL") -> list[bytes]:
-    return [word.encode("latin-1") for word in (command, source, str(len(keys)), *keys, "argument")]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None:  # noqa: F811 - the fixture
+def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None:
     """Conversions, libraries, the cache and the texts of errors, byte by byte."""
     wire, name = RedisServers().connect(), hashlib.sha1(COUNT.encode()).hexdigest()
     load, count = [b"SCRIPT", b"LOAD", COUNT.encode()], f"EVALSHA {name} 1 n"

@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.framework.gateway.redis_servers import RedisServers, Wire, Words
-from tests.gateway.redis.commands.test_scripts import script
+from tests.framework.gateway.redis_servers import RedisServers, Wire, Words, script
 
 LARGE, HALF = bytes((1 << 20) + 1), bytes(600_000)
 

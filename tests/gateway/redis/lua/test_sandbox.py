@@ -16,8 +16,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired
 from raftcache.gateway.redis.lua.child_process import LuaProcess
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
-from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire
-from tests.gateway.redis.commands.test_scripts import COUNT, script
+from tests.framework.gateway.redis_servers import COUNT, PATIENT, RedisServers, Wire, script
 
 LONG = pytest.mark.long
 LOOP = "function() while true do end end"

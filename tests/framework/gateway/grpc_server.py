@@ -1,0 +1,104 @@
+"""A gRPC server on a free loopback port, over a node in memory, and a channel to it."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+import grpc
+
+from raftcache.clock import SystemClock
+from raftcache.gateway.gateway import Gateway, GatewaySettings
+from raftcache.gateway.grpc.server.health import HealthService
+from raftcache.gateway.grpc.services import SERVICES, build_handlers
+from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener, ServedConnection
+from raftcache.net.tls import ClientPortTls
+from raftcache.server.listeners import ProtocolServer, build_grpc_server
+from raftcache.v1 import kv_pb2, kv_pb2_grpc
+from tests.framework.gateway.memory_node import MemoryAdministration, MemoryNode
+
+SETTINGS = GatewaySettings(
+    batch_operations_max=50,
+    batch_bytes_max=256 << 10,
+    pipeline_batches_max=4,
+    pipeline_operations_max=100,
+    pipeline_bytes_max=1 << 20,
+)
+"""Small, so that tests reach the limits."""
+
+
+@dataclass
+class ServerHarness:
+    """What a test works with. `start` it, `stop` it."""
+
+    kind: str = "http2"
+    """`front.kind`."""
+    limits: ClientLimits = field(default_factory=ClientLimits)
+    node: MemoryNode = field(default_factory=lambda: MemoryNode(clock=SystemClock()))
+    gateway: Gateway | None = None
+    """None: one over the node, with small limits."""
+    administration: MemoryAdministration = field(default_factory=MemoryAdministration)
+    port: int = 0
+    ended: list[tuple[str, str]] = field(default_factory=list)
+    """Method and code of each unary call that was reported."""
+    refused: list[tuple[str, str, str]] = field(default_factory=list)
+    bugs: list[Exception] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.health = HealthService(SERVICES)
+        self.clients = ClientLimiter(
+            self.limits,
+            self.node.clock,
+            on_ended=lambda method, code, took_ns: self.ended.append((method, code)),
+            on_refused=lambda *what: self.refused.append(what),
+            on_bug=self.bugs.append,
+        )
+        handlers = build_handlers(
+            self.gateway or self.node.gateway(SETTINGS), self.administration, self.health, self.node.watches
+        )
+        self.front: ProtocolServer = build_grpc_server(self.kind, handlers, self.clients, message_bytes_max=512 << 10)
+
+    async def start(self, tls: ClientPortTls | None = None) -> None:
+        """Listens on a free port."""
+        _, self.port = await self.front.start("127.0.0.1", 0, tls)
+        self.health.set(serving=True, ready=True)
+
+    async def stop(self, grace_s: float = 0.2) -> None:
+        """Ends the channel, then the front."""
+        if "channel" in vars(self):
+            await self.channel.close()
+        await self.front.stop(grace_s)
+
+    @cached_property
+    def channel(self) -> grpc.aio.Channel:
+        return grpc.aio.insecure_channel(f"127.0.0.1:{self.port}")
+
+    @property
+    def kv(self) -> "kv_pb2_grpc.KvServiceAsyncStub":
+        stub: kv_pb2_grpc.KvServiceAsyncStub = kv_pb2_grpc.KvServiceStub(self.channel)
+        return stub
+
+    @property
+    def connections(self) -> list[ServedConnection]:
+        """Those that are open; of the HTTP/2 front."""
+        assert isinstance(self.front, ClientListener), self.front
+        return list(self.front.connections)
+
+
+async def serving(kind: str = "http2", *, tls: ClientPortTls | None = None, **what: Any) -> ServerHarness:
+    """A front that has started; `what` are parameters of `ServerHarness`."""
+    bench = ServerHarness(kind, **what)
+    await bench.start(tls)
+    return bench
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    """Lets the loop run until `condition` holds."""
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 # what is waited for has no event: it happens inside of grpcio
+            await asyncio.sleep(0.001)
+
+
+async def put(bench: ServerHarness, key: bytes) -> None:
+    await bench.kv.Put(kv_pb2.PutRequest(key=key, value=b"v"))

@@ -1,0 +1,18 @@
+"""An in-process cluster for the tests of slow and full disks."""
+
+from raftcache.ids import ShardId
+from raftcache.shard.raft_groups.leader_transfer import TENURE_NS, UNWILLING_TICKS
+from raftcache.shard.raft_groups.log_latency import WORST_WINDOW_NS
+from tests.framework.nodes.cluster import CATALOG, SETTINGS, SHARD, InProcessCluster, InProcessNode
+
+SHARDS = (CATALOG, SHARD, ShardId(2))
+HOME_TICKS = (WORST_WINDOW_NS + TENURE_NS) // SETTINGS.tick_ns + 2 * UNWILLING_TICKS
+
+
+def cluster(**options: object) -> tuple[InProcessCluster, InProcessNode]:
+    """Three nodes that sync in a thread, and the one that is preferred for shard 1: it leads all."""
+    nodes = InProcessCluster(3, shards=2, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
+    home = nodes[nodes[1].engine.metadata.shards[SHARD].replicas[0].node]
+    for shard in SHARDS:
+        nodes.make_leader(home, shard)
+    return nodes, home

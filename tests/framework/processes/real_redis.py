@@ -1,0 +1,41 @@
+"""Fixtures that start a real Redis server, whose behaviour the tests compare with ours."""
+
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.framework.processes.cluster import wait_until
+from tests.framework.processes.ports import free_port
+
+
+@pytest.fixture
+def redis_cli(tmp_path: Path) -> Iterator[list[str]]:
+    """The command that talks to a fresh Redis."""
+    if not (shutil.which("redis-server") and shutil.which("redis-cli")):
+        pytest.skip("NOT COMPARED with Redis: it is not installed (apt install redis-server)")
+    command = ["redis-server", "--port", "0", "--unixsocket", "s", "--save", ""]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as server:
+        try:
+            wait_until((tmp_path / "s").exists, "Redis to listen")
+            yield ["redis-cli", "-s", str(tmp_path / "s")]
+        finally:
+            server.kill()
+
+
+@pytest.fixture
+def redis() -> Iterator[socket.socket]:
+    """A connection to a fresh Redis 7.0."""
+    if not shutil.which("redis-server") or b" v=7.0." not in subprocess.check_output(["redis-server", "--version"]):
+        pytest.skip("NOT COMPARED WITH REDIS: redis-server 7.0 is not installed")
+    port = free_port()
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server, socket.socket() as connection:
+        try:
+            wait_until(lambda: connection.connect_ex(("127.0.0.1", port)) == 0, "Redis to listen")
+            yield connection
+        finally:
+            server.kill()

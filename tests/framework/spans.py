@@ -1,0 +1,12 @@
+"""Records the spans that a test produces."""
+
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from raftcache.telemetry.tracing import _OtelTracer, _provider
+
+
+def recorded(ratio: float = 1.0) -> tuple[_OtelTracer, InMemorySpanExporter]:
+    """A tracer whose spans can be read."""
+    exporter = InMemorySpanExporter()
+    return _OtelTracer(_provider(SimpleSpanProcessor(exporter), ratio, {"node": "1"})), exporter
