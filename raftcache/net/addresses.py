@@ -1,6 +1,6 @@
-"""`host:port`, as people write it: one rule for settings, commands, the directory and the log.
+"""Parses and formats `host:port`, by one rule for settings, commands, the cluster metadata and logs.
 
-An IPv6 address stands in brackets (RFC 3986 §3.2.2). Names are not looked up here.
+An IPv6 address is written in brackets (RFC 3986 §3.2.2). Names are not resolved here.
 """
 
 from collections.abc import Sequence
@@ -9,16 +9,19 @@ from typing import Any, TypeAlias
 
 PORT_MAX = 65_535
 ATTEMPT_DELAY_SECONDS = 0.25
-"""How long a connection to one address of a name may take before the next is tried as well (RFC 8305 §8)."""
+"""How long a connection attempt to one address of a host may take before the next address is tried in parallel (RFC
+8305 §8).
+"""
 
 AddressInfo: TypeAlias = tuple[int, int, int, str, Any]
-"""One address of a name, as `socket.getaddrinfo` returns it."""
+"""One address of a host, as `socket.getaddrinfo` returns it."""
 
 
 def parse_address(text: str, *, port_min: int = 0, example_port: int = 7400) -> tuple[str, int]:
-    """Host and port of `host:port` or `[v6]:port`. Port 0 is for those who listen (any free port); who dials asks for 1 or more.
+    """Splits `host:port` or `[v6]:port` into host and port. Listeners may allow port 0 (any free port); callers that
+    dial pass `port_min=1`.
 
-    Raises: `ValueError` with what is wrong, as the end of a sentence that begins with the address.
+    Raises: `ValueError`, whose message continues a sentence that begins with the address ("is a URL; ...").
     """
     if "://" in text:
         raise ValueError("is a URL; write only host:port")
@@ -39,13 +42,15 @@ def parse_address(text: str, *, port_min: int = 0, example_port: int = 7400) -> 
 
 
 def format_address(address: tuple[str, int]) -> str:
-    """The inverse of `parse_address`."""
+    """Returns `host:port`, with an IPv6 address in brackets."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def interleave_families(found: Sequence[AddressInfo]) -> list[AddressInfo]:
-    """The two families by turns, the preferred one first (RFC 8305 §4): one of them may lead nowhere as a whole."""
+    """Reorders a host's addresses so that IPv6 and IPv4 alternate, starting with the family of the first (RFC 8305 §4).
+    One family may be unreachable as a whole.
+    """
     preferred = [each for each in found if each[0] == found[0][0]]
     others = [each for each in found if each[0] != found[0][0]]
     return [each for each in chain.from_iterable(zip_longest(preferred, others)) if each is not None]

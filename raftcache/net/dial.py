@@ -1,6 +1,6 @@
-"""TCP connections to names that may have several addresses, of which some may be dead: RFC 8305, "happy eyeballs".
+"""Opens TCP connections to names that may have several addresses, some of them dead (RFC 8305, "happy eyeballs").
 
-asyncio can do it for itself, and uvloop cannot; both take a socket that is connected already.
+asyncio can do this by itself, but uvloop cannot. Both accept a socket that is already connected.
 """
 
 import asyncio
@@ -14,10 +14,12 @@ from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, AddressInfo, interlea
 
 
 async def dial(loop: asyncio.AbstractEventLoop, host: str, port: int, *, failed_before: int = 0) -> socket.socket:
-    """A socket that is connected to whichever address of `host` answers first. Raises: `OSError`, of each address.
+    """Returns a non-blocking socket that is connected to whichever address of `host` accepts first.
 
-    `failed_before`: how many attempts in a row have come to nothing, perhaps after they were connected. A process that hangs, and a proxy
-    with nobody behind it, take connections as well as anybody; so each attempt begins with another address.
+    `failed_before` is the number of consecutive failed attempts, and rotates the address that is tried first. That is
+    needed because a hung process, or a proxy without a backend, accepts connections like a healthy one.
+
+    Raises: `OSError` if the name cannot be resolved or no address accepts.
     """
     waiting = deque(interleave_families(await _resolve(loop, host, port)))
     waiting.rotate(-failed_before)
@@ -47,22 +49,24 @@ async def dial(loop: asyncio.AbstractEventLoop, host: str, port: int, *, failed_
 
 
 def require_open(writer: asyncio.StreamWriter) -> None:
-    """Before a writer is used after any `await`: once the connection is lost, uvloop raises `RuntimeError` where asyncio does nothing.
+    """Raises `ConnectionResetError` if the writer's connection is lost.
 
-    Raises: `ConnectionResetError`.
+    Call it before using a writer after an `await`: on a lost connection uvloop raises `RuntimeError`, where asyncio
+    does nothing.
     """
     if writer.is_closing():
         raise ConnectionResetError("the connection was lost")
 
 
 async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Sequence[AddressInfo]:
+    """Returns the addresses of `host`. A name is resolved in a daemon thread of its own. Raises: `OSError`."""
     try:
-        # What is an address already needs no thread to look it up.
+        # A numeric address needs no thread.
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
         found: asyncio.Future[Sequence[AddressInfo]] = loop.create_future()
-    # A resolver that hangs does so for half a minute. In the loop's few threads other names would wait behind this one, and the end
-    # of the process behind all that were ever asked for.
+    # A resolver may hang for half a minute. In the loop's small thread pool, other names would queue behind it, and the
+    # process could not exit until all lookups had ended.
     lookup = threading.Thread(target=_look_up, args=(loop, found, host, port), name="raftcache-resolve", daemon=True)
     try:
         lookup.start()
@@ -74,6 +78,9 @@ async def _resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> Seq
 def _look_up(
     loop: asyncio.AbstractEventLoop, found: asyncio.Future[Sequence[AddressInfo]], host: str, port: int
 ) -> None:
+    """Resolves `host` by a blocking call, and passes the addresses or the error to the future `found` on its event
+    loop. It runs in its own thread.
+    """
     result: Sequence[AddressInfo] | Exception
     try:
         result = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)

@@ -1,17 +1,18 @@
-"""TLS for the client port and the peer port: contexts from files, and errors that say which file and what to do.
+"""TLS for the client port and the peer port: contexts built from files, and errors that name the file and the remedy.
 
-TLS 1.3, certificates on both sides. What a certificate proves:
+Both ports use TLS 1.3. What a certificate proves:
 
-- on the client port: to the client, that the name it dialed is the node's (host name check); to the node, that the client
-  holds a certificate of the configured authority;
-- on the peer port: that the other side is a *node* of this deployment. The host name is not checked there: addresses are
-  hints, and the handshake compares cluster and node id. But the certificate must be good for a *server* too (extended key
-  usage), so that a client's certificate, issued by the same authority, does not open the peer port.
+- On the client port, it proves to the client that the node owns the name that was dialed. With mutual TLS it proves to
+  the node that the client holds a certificate of the configured authority.
+- On the peer port, it proves that the other side is a *node* of this deployment. The host name is not checked there,
+  because addresses are only hints and the peer handshake compares cluster and node id. But the certificate must also be
+  valid for a *server* (extended key usage), so that a client certificate of the same authority does not open the peer
+  port.
 
 Rules of this file:
-- a context is never changed once it is in use: a reload builds new ones, and new connections take them;
-- every error names the file, and the setting or command that mends it;
-- `cryptography` is imported by the functions that need it: a node without TLS starts without it, 40 ms sooner.
+- A context is never changed once it is in use. A reload builds new contexts, which new connections use.
+- Every error names the file, and the setting or command that fixes it.
+- `cryptography` is imported inside the functions that need it, so a node without TLS starts 40 ms sooner.
 """
 
 from __future__ import annotations
@@ -33,40 +34,48 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, frozen=True)
 class TlsFiles:
-    """Paths of PEM files: a certificate chain, its key, and the authorities of the other side's certificates."""
+    """The paths of one port's PEM files: a certificate chain, its private key, and the authorities that sign the other
+    side's certificates.
+    """
 
     certificate: Path
     key: Path
     authority: Path | None
-    """None: the other side needs no certificate."""
+    """The file of trusted certificate authorities, or None if the other side needs no certificate."""
 
     @property
     def paths(self) -> tuple[Path, ...]:
-        """All files that there are."""
+        """The paths of the certificate, the key and, if it is set, the authority."""
         return tuple(path for path in (self.certificate, self.key, self.authority) if path is not None)
 
 
 @dataclass(slots=True, frozen=True)
 class PeerTls:
-    """Both ends of the peer port, from the same files."""
+    """The TLS contexts for connections between nodes: one to accept and one to dial, both built from the same files."""
 
     accept: ssl.SSLContext
     dial: ssl.SSLContext
     expires: datetime
-    """Of this node's certificate."""
+    """When this node's certificate expires."""
 
 
 @dataclass(slots=True, frozen=True)
 class ClientPortTls:
-    """The client port's PEM files, read: every front can make of them what it needs."""
+    """The contents of the client port's PEM files, from which each listener builds the TLS configuration that it
+    needs.
+    """
 
     certificate_chain: bytes
     private_key: bytes
     client_authorities: bytes = b""
-    """Set: clients must show a certificate of one of these (mutual TLS)."""
+    """The PEM certificates of the authorities that sign client certificates. If it is not empty, clients must present
+    one (mutual TLS).
+    """
 
     def context(self, *protocols: str) -> ssl.SSLContext:
-        """For connections that speak one of `protocols` (ALPN), where any are named. Raises: `ConfigError`."""
+        """Builds a server-side TLS 1.3 context that offers `protocols` by ALPN, if any are given. Raises: `ConfigError`
+        if OpenSSL refuses the certificates.
+        """
         context = ServerContext()
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         if protocols:
@@ -93,13 +102,14 @@ class ClientPortTls:
 
 WARNING_LIFETIME_DIVISOR = 5
 WARNING_PERIOD_MAX = timedelta(days=30)
-"""A certificate is talked about in the last fifth of its life, 30 days at most. Who renews by machine does so a third before its
-end (cert-manager, ACME clients), and never hears of it."""
+"""The longest time before a certificate's expiry at which warnings begin. They cover the last fifth of its lifetime, up
+to this limit. Automatic renewal (cert-manager, ACME clients) happens when a third is left, and so never triggers them.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class CertificateExpiry:
-    """When a certificate ends."""
+    """The validity period of one certificate, with its subject and the file that holds it."""
 
     path: Path
     subject: str
@@ -107,7 +117,7 @@ class CertificateExpiry:
     not_after: datetime
 
     def warning(self, now: datetime) -> str:
-        """What to tell an operator; empty while there is time."""
+        """Returns a warning for the operator if the certificate has expired or will soon, and else an empty string."""
         left = self.not_after - now
         if left > min(WARNING_PERIOD_MAX, (self.not_after - self.not_before) / WARNING_LIFETIME_DIVISOR):
             return ""
@@ -125,12 +135,15 @@ class CertificateExpiry:
 
 
 def first_to_expire(files: TlsFiles) -> CertificateExpiry:
-    """Of the node's own certificates and the last authority. Raises: `ConfigError`."""
+    """Returns the certificate that expires first, among the node's own chain and the longest-lived authority. Raises:
+    `ConfigError` if a file cannot be read.
+    """
     found = [(files.certificate, each) for each in _load_certificates(files.certificate, "certificate chain")]
     if files.authority is not None:
-        # An authority that is being replaced stays in the file until it ends; what it signed ends before, and is looked at itself.
+        # An authority that is being replaced stays in the file until it expires. The certificates that it signed expire
+        # earlier, and are checked themselves.
         last = max(_load_certificates(files.authority, "authorities"), key=lambda each: each.not_valid_after_utc)
-        # First, because of equals the first is found: with an authority end all that it signed.
+        # It goes first, so that it wins a tie: when an authority expires, so does everything that it signed.
         found.insert(0, (files.authority, last))
     path, first = min(found, key=lambda each: each[1].not_valid_after_utc)
     return CertificateExpiry(
@@ -139,7 +152,9 @@ def first_to_expire(files: TlsFiles) -> CertificateExpiry:
 
 
 def load_peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
-    """Contexts for the peer port. Raises: `ConfigError` naming the file and what to do."""
+    """Checks the files and builds the TLS contexts for connections between nodes. Raises: `ConfigError`, which names
+    the file and the remedy.
+    """
     certificate = check_files(files, now=now)
     try:
         good = _allows_server_auth(certificate)
@@ -161,19 +176,23 @@ def load_peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
 
 
 def load_client_port_tls(files: TlsFiles, *, now: datetime | None = None) -> ClientPortTls:
-    """What the client port shows. Raises: `ConfigError` naming the file and what to do."""
+    """Checks and reads the certificate files of the client port. Raises: `ConfigError`, which names the file and the
+    remedy.
+    """
     check_files(files, now=now)
     authorities = b"" if files.authority is None else files.authority.read_bytes()
     return ClientPortTls(files.certificate.read_bytes(), files.key.read_bytes(), authorities)
 
 
 def describe_peer_error(error: BaseException) -> str:
-    """Why another node could not be dialed, or was lost."""
+    """Returns an explanation, for an operator, of why a connection to another node failed or was lost."""
     return describe_dial_error(error, us="this node", them="the other node") or type(error).__name__
 
 
 def check_peer_certificate(certificate: bytes | None) -> None:
-    """The other side's certificate, whose chain OpenSSL has verified: is it a node's? Raises: `Unauthenticated`."""
+    """Checks that the other side's certificate (DER, already verified by OpenSSL) is a node's and not a client's.
+    Raises: `Unauthenticated` if it is missing, malformed or not valid for servers.
+    """
     from cryptography import x509
 
     if not certificate:
@@ -200,10 +219,11 @@ def _allows_server_auth(certificate: x509.Certificate) -> bool:
 
 
 def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certificate:
-    """Everything that can be said before the first handshake fails. Returns the node's certificate.
+    """Checks a port's certificate files for the mistakes that would make handshakes fail, and returns the node's
+    certificate.
 
-    Raises: `ConfigError` for a missing or unreadable file, a key that belongs to another certificate, a certificate that is
-    expired or not yet valid.
+    Raises: `ConfigError` for a missing or unreadable file, a key that belongs to another certificate, or a certificate
+    that is expired or not yet valid.
     """
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
@@ -229,7 +249,7 @@ def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certifi
     _check_validity(certificate, files.certificate, now)
     if files.authority is not None:
         authorities = _load_certificates(files.authority, "authorities")
-        # One that is good will do: the old one, or the next, stands beside it while certificates are moved from one to the other.
+        # One valid authority is enough: during a rotation the old or the next one is in the file as well.
         if not any(each.not_valid_before_utc <= now < each.not_valid_after_utc for each in authorities):
             _check_validity(authorities[0], files.authority, now)
     return certificate

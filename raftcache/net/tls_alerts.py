@@ -1,7 +1,7 @@
-"""TLS handshakes that tell the other side why they fail.
+"""Makes a failed TLS handshake tell the other side why it failed.
 
-When a handshake fails, OpenSSL writes an alert that says why, and event loops close the connection without sending it. These two keep it
-and send it; an established connection costs what it would cost without them.
+When a handshake fails, OpenSSL writes an alert with the reason, but event loops close the connection without sending
+it. The classes here keep the alert, so that it can be sent. They add no cost to an established connection.
 """
 
 import contextlib
@@ -10,16 +10,20 @@ import ssl
 from collections.abc import Iterator
 
 NOT_TLS = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST")
-"""OpenSSL's reasons for bytes of another protocol."""
+"""The reasons that OpenSSL reports when the other side speaks some other protocol than TLS."""
 
 
 class AlertKeepingSslObject(ssl.SSLObject):
-    """The TLS side of one connection."""
+    """The TLS state of one connection. If its handshake fails, it attaches OpenSSL's alert to the error, so that the
+    alert can still be sent.
+    """
 
     outgoing: ssl.MemoryBIO
 
     def do_handshake(self) -> None:
-        """As ever; an error has the alert with it."""
+        """Continues the TLS handshake. If it fails, the raised `ssl.SSLError` carries the alert for the other side;
+        `alert_of` returns it.
+        """
         try:
             super().do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -30,7 +34,9 @@ class AlertKeepingSslObject(ssl.SSLObject):
 
 
 class AlertKeepingContext(ssl.SSLContext):
-    """A context whose handshakes keep their alert."""
+    """A TLS context whose connections keep OpenSSL's alert when their handshake fails, so that it can be sent to the
+    other side.
+    """
 
     sslobject_class = AlertKeepingSslObject
 
@@ -42,7 +48,9 @@ class AlertKeepingContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
-        """Called by the event loop for each connection."""
+        """Creates the TLS state of a new connection, and gives it access to its outgoing buffer, where an alert would
+        be written. The event loop calls it.
+        """
         made = super().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
         assert isinstance(made, AlertKeepingSslObject), made
         made.outgoing = outgoing
@@ -50,14 +58,18 @@ class AlertKeepingContext(ssl.SSLContext):
 
 
 def alert_of(error: ssl.SSLError) -> bytes:
-    """What the other side should read; empty if there is nothing."""
+    """Returns the TLS alert that tells the other side why a handshake failed with `error`, or empty bytes if there is
+    none.
+    """
     alert: bytes = getattr(error, "alert", b"")
     return alert
 
 
 @contextlib.contextmanager
 def sending_alert(connected: socket.socket) -> Iterator[None]:
-    """Around the handshake of a socket that was connected: the other side learns why it fails, if it does."""
+    """Wraps the client's TLS handshake on the socket `connected`. If the handshake fails, it sends the TLS alert to the
+    server and re-raises.
+    """
     # A second descriptor: the event loop closes its own before anybody could use it.
     with connected.dup() as duplicate:
         try:
@@ -69,7 +81,11 @@ def sending_alert(connected: socket.socket) -> Iterator[None]:
 
 
 def describe_dial_error(error: BaseException, *, us: str, them: str) -> str:
-    """Why a connection that was dialed could not be had, in words for an operator; of certificates, whose it was. Empty where the error has none."""
+    """Returns an explanation, for an operator, of why dialing or the TLS handshake failed. It is empty if the error has
+    no text.
+
+    `us` and `them` name the two sides, so that the text can say whose certificate was refused.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{us} does not trust {them}'s certificate: {error.verify_message}"
     alert = (getattr(error, "reason", None) or "").lower().partition("_alert_")[2].replace("_", " ")

@@ -1,16 +1,17 @@
-"""TLS for connections that come in: their handshakes, and what both sides are told when one fails.
+"""Accepts TLS connections, and tells both sides why a handshake failed.
 
-The event loop's own server drops a failed handshake without a word: the log has nothing, and the other side sees a closed
-connection. Here the node learns whose certificate it refused, and the other side gets OpenSSL's alert, which says why.
+The event loop's own server drops a failed handshake silently: nothing is logged, and the other side sees only a closed
+connection. Here the node learns whose certificate it refused, and the other side gets OpenSSL's alert with the reason.
 
 Rules of this file:
-- the owner gets a connection when its handshake is done. At most `handshakes_max` are in progress and `WAITING_MAX` wait, so that
-  half-open connections use up neither files nor memory;
-- a handshake begins only when the first TLS record has arrived whole. Connections that send less cannot keep others out;
-- hosts share the places. The next handshake goes to the host with the fewest, and the host with the most waiting connections loses
-  one first. While connections wait, slow handshakes are cut off;
-- `context` may be replaced at any time: later connections see the new certificates, established ones stay;
-- established connections have no extra cost.
+- The owner gets a connection when its handshake is complete. At most `handshakes_max` are in progress and `WAITING_MAX`
+  wait, so that half-open connections exhaust neither file descriptors nor memory.
+- A handshake begins only when the first TLS record has arrived completely. Connections that send less cannot keep
+  others out.
+- Remote hosts are treated fairly. The next handshake goes to the host with the fewest in progress, and the host with
+  the most waiting connections loses one first. While connections wait, slow handshakes are cancelled.
+- `context` may be replaced at any time. Later connections get the new certificates, and established ones stay.
+- Established connections have no extra cost.
 """
 
 import asyncio
@@ -25,9 +26,13 @@ from raftcache.net.addresses import format_address
 from raftcache.net.tls_alerts import NOT_TLS, AlertKeepingContext, AlertKeepingSslObject, alert_of
 
 DEFER_ACCEPT_SECONDS = 10
-"""Who connects and says nothing stays in the kernel for about so long, beside the queue of those who speak."""
+"""About how long the kernel holds back a new connection that has sent nothing (TCP_DEFER_ACCEPT), so that it does not
+delay those that have.
+"""
 CONTENDED_HANDSHAKE_SECONDS = 1.0
-"""For a handshake while others wait for its place. It takes one round trip (RFC 8446 §2), and a few ms of CPU time on each side."""
+"""How long a TLS handshake may take while other connections wait to start theirs. It normally takes one round trip (RFC
+8446 §2) and a few ms of CPU time on each side.
+"""
 WAITING_MAX = 16
 """The maximum number of accepted connections whose handshake has not begun. Each holds one file descriptor."""
 ACCEPTS_PER_TURN = 16
@@ -36,23 +41,31 @@ a millisecond of CPU time."""
 TIMEOUT_CHECK_SECONDS = 0.1
 """The interval between two checks for slow handshakes and connections, while connections are waiting."""
 ALERT_LINGER_SECONDS = 1.0
-"""For the other side to read why it was refused, and to hang up."""
+"""How long the other side of a failed handshake has to read the TLS alert and close the connection."""
 ACCEPT_RETRY_SECONDS = 1.0
-"""Until the next try when the kernel has no file or memory for another connection (asyncio's own server waits as long)."""
+"""The pause before accepting again when the kernel has no file descriptor or memory for another connection. asyncio's
+own server waits as long.
+"""
 
 OnRefused = Callable[[str, str, str], None]
-"""A handshake failed: the other side's address, whose certificate it showed (or that it showed none), and the reason."""
+"""The callback for a refused connection. Its arguments are the remote address, a description of the certificate that
+was presented, and the reason.
+"""
 
 _CERTIFICATE = 11
-"""RFC 8446 §4: the handshake message `certificate`."""
+"""The type number of the TLS handshake message `certificate` (RFC 8446 §4)."""
 _HANDSHAKE_RECORD = 22
 _RECORD_HEADER_BYTES = 5
 _RECORD_BYTES_MAX = 1 << 14
-"""RFC 8446 §5.1: a record's header has its type (1 byte), a version (2) and its length (2)."""
+"""The maximum payload of a TLS record. Its header has the type (1 byte), a version (2) and the length (2); see RFC 8446
+§5.1.
+"""
 
 
 class _ServerSslObject(AlertKeepingSslObject):
-    """The accepting side, which remembers whom it refuses."""
+    """The server's TLS state of one connection. If the handshake fails, it attaches the client's certificate to the
+    error, so that it can be logged.
+    """
 
     certificate = b""
 
@@ -67,7 +80,7 @@ class _ServerSslObject(AlertKeepingSslObject):
 
 
 class ServerContext(AlertKeepingContext):
-    """A server's context, whose handshakes keep the other side's certificate if they fail."""
+    """A server-side TLS context whose failed handshakes keep the client's certificate and the TLS alert."""
 
     sslobject_class = _ServerSslObject
 
@@ -79,6 +92,7 @@ class ServerContext(AlertKeepingContext):
 
 
 def _on_message(made: _ServerSslObject, direction: str, version: int, content: int, kind: int, data: bytes) -> None:
+    """Saves the first certificate that the client presents. It is OpenSSL's callback for each handshake message."""
     del version, content
     if direction == "read" and kind == _CERTIFICATE:
         # RFC 8446 §4.4.2: type and length (4 bytes), a context with its length, the list's length (3), the first one's (3).
@@ -93,20 +107,22 @@ _ESTABLISHED.verify_mode = ssl.CERT_REQUIRED
 
 @dataclass(slots=True, eq=False)
 class _PendingConnection:
-    """An accepted connection, until its handshake has ended."""
+    """An accepted TCP connection whose TLS handshake has not ended yet."""
 
     connection: socket.socket
     address: tuple[str, int]
     since: float
-    """When it was accepted, and later when its handshake began, by the event loop's clock."""
+    """The event loop's time at which the connection was accepted or, later, its handshake began."""
     awaited_bytes: int = 0
-    """How many bytes must have arrived before its handshake begins; 0 once they have."""
+    """How many bytes must have arrived before the handshake begins, or 0 once they have."""
     refused: bool = False
     """Whether the handshake has failed, and the peer is being told why."""
 
 
 class TlsServer:
-    """Accepts connections on sockets that listen; `make` makes the protocol of each whose handshake is done."""
+    """A server that accepts connections on listening sockets and runs their TLS handshakes, with limits against floods.
+    It calls `make` to create the asyncio protocol of each connection.
+    """
 
     def __init__(
         self,
@@ -144,7 +160,7 @@ class TlsServer:
         self._listen()
 
     def close(self) -> None:
-        """Takes no more connections and cuts the handshakes in progress; established connections stay."""
+        """Stops accepting connections and cancels the handshakes in progress. Established connections stay open."""
         self._closed = True
         self._pause()
         for listening in self._sockets:
@@ -191,7 +207,7 @@ class TlsServer:
         connection = pending.connection
         try:
             data = connection.recv(_RECORD_HEADER_BYTES + _RECORD_BYTES_MAX, socket.MSG_PEEK)
-        except OSError:  # Nothing has arrived, or the connection was reset. The latter shows at the next look.
+        except OSError:  # Nothing has arrived, or the connection was reset. The next check finds a reset.
             data = b""
         if len(data) < pending.awaited_bytes:
             # The kernel reports a socket with less than its low-water mark only if the other side has hung up.
@@ -235,7 +251,8 @@ class TlsServer:
             ready.remove(pending)
             self._waiting.remove(pending)
             pending.since = self._loop.time()
-            # No TaskGroup: a server has nobody who would wait for it. The tasks are named, held here, and end with `close`.
+            # No TaskGroup, because no coroutine could await it. The tasks are named, held here, and cancelled by
+            # `close`.
             task = self._loop.create_task(self._handshake(pending), name="tls-handshake")
             self._handshakes[task] = pending
             task.add_done_callback(self._on_done)
@@ -248,6 +265,9 @@ class TlsServer:
             self._loop.call_later(TIMEOUT_CHECK_SECONDS, self._check_timeouts)
 
     def _check_timeouts(self) -> None:
+        """Drops the waiting connections that have not sent their first TLS record in time, and starts or cancels
+        handshakes as needed.
+        """
         self._check_scheduled = False
         for pending in list(self._waiting):
             if pending.awaited_bytes and self._loop.time() - pending.since >= self._handshake_seconds:
@@ -259,6 +279,9 @@ class TlsServer:
         self._begin_handshakes()
 
     async def _handshake(self, pending: _PendingConnection) -> None:
+        """Runs the TLS handshake of one connection. If it fails, it reports the reason to `on_refused` and sends the
+        alert to the other side.
+        """
         # A second descriptor: the loop closes its own when the handshake fails, before the other side was told why.
         with pending.connection.dup() as duplicate:
             try:
@@ -276,11 +299,13 @@ class TlsServer:
                 return  # it hung up, or took too long
 
     async def _send_alert(self, duplicate: socket.socket, alert: bytes) -> None:
+        """Sends the TLS alert of a failed handshake, and waits briefly for the other side to close the connection."""
         try:
             async with asyncio.timeout(ALERT_LINGER_SECONDS):
                 await self._loop.sock_sendall(duplicate, alert)
                 duplicate.shutdown(socket.SHUT_WR)
-                # What it has sent is read and dropped: with bytes left unread, closing discards our alert on its way (RFC 1122 §4.2.2.13).
+                # Drain the socket: closing it with unread bytes would discard the alert on its way (RFC 1122
+                # §4.2.2.13).
                 while await self._loop.sock_recv(duplicate, 64 << 10):
                     pass
         except OSError:  # TimeoutError is one
@@ -297,7 +322,7 @@ def _first_record_bytes(data: bytes) -> int:
 
 
 def describe_handshake_error(error: ssl.SSLError) -> str:
-    """Why a handshake failed, as seen from here: in OpenSSL's words where they say it."""
+    """Returns a short explanation, for the log, of why an incoming TLS handshake failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
     if error.reason in NOT_TLS:
@@ -308,7 +333,7 @@ def describe_handshake_error(error: ssl.SSLError) -> str:
 
 
 def describe_certificate(certificate: bytes) -> str:
-    """Whose certificate it is, and until when, for a line of the log."""
+    """Returns the subject and expiry date of a DER certificate for the log, or "none" if `certificate` is empty."""
     from cryptography import x509
 
     if not certificate:
@@ -321,7 +346,9 @@ def describe_certificate(certificate: bytes) -> str:
 
 
 def certificate_errors() -> tuple[type[Exception], ...]:
-    """What `cryptography` raises for a malformed certificate. It is stricter than OpenSSL, so a verified one may be malformed."""
+    """Returns the exception types that `cryptography` raises for a malformed certificate. It is stricter than OpenSSL,
+    so even a verified certificate may cause one.
+    """
     from cryptography import x509
 
     return ValueError, TypeError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType

@@ -1,4 +1,28 @@
-"""The Raft core: a pure function of messages, ticks and proposals, whose only output is one `Ready`."""
+"""The Raft consensus algorithm as a pure state machine, in the style of etcd-io/raft.
+
+A `Raft` object is one replica of one group. Its caller, the *shell* (`raftcache.shard`), feeds it messages, ticks and
+proposals, and takes from it a `Ready`: the entries to persist, the messages to send and the entries to apply. The
+package does no I/O, reads no clock and is given its random numbers, so the same input always has the same output.
+
+- `core`: the `Raft` class, with elections, replication, reads, membership changes, leader transfer and snapshots.
+- `messages`: log entries, the messages between replicas, and `Ready`.
+- `log`: the log as the core sees it, with the commit, durable and applied indexes.
+- `progress`: the leader's replication state and flow control for each follower.
+- `quorum`: majority arithmetic for commits and votes, also in joint configurations.
+- `configuration`: membership changes, and the encoding of a configuration.
+- `reads`: the queues of linearizable reads that wait for ReadIndex.
+- `log_repair`: how replicas with damaged logs refill them from each other while there is no leader.
+
+Two decisions differ from the usual ones:
+
+- A replica that lost its state machine, but not its log, does not campaign, because as a leader it could serve nothing.
+  It still votes and acknowledges entries, and asks the leader for a snapshot.
+- A damaged log is repaired before the election, not by the new leader. So a leader always has a complete log, and the
+  core never deals with holes. The price is that voters which have each lost a different uncommitted entry may need an
+  operator.
+
+The golden scripts among the Raft tests show groups at work, message by message.
+"""
 
 from raftcache.raft.configuration import (
     ConfigurationChange,

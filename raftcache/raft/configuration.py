@@ -1,16 +1,16 @@
-"""The algebra of memberships: which configuration follows from which, and its bytes in the log.
+"""Membership changes: which configuration follows from which, and how a configuration is encoded in the log.
 
 Rules of this file:
-- pure functions over the frozen `Configuration`; nothing here knows terms, logs or roles;
-- a change of at most one voter is *simple* (thesis §4.1: any two majorities overlap); a larger one goes through
-  a *joint* configuration (thesis §4.3), which the leader leaves on its own once it is committed;
-- every configuration that leaves this file passed `check`.
+- It has only pure functions over the frozen `Configuration`, and knows no terms, logs or roles.
+- A change of at most one voter is *simple* (thesis §4.1: any two majorities overlap). A larger one goes through a
+  *joint* configuration (thesis §4.3), with an incoming and an outgoing set of voters. The leader leaves it
+  automatically once it is committed.
+- Every configuration that this module returns has passed `check`.
 
-The result of a change is the same whichever way is taken: `leave_joint(joint)` equals what a sequence of simple changes
-would have produced. An outgoing voter that shall stay as a learner waits in `learners_next`, because one replica must
-not be a voter of one half and a learner at the same time.
+`leave_joint(joint)` equals what a sequence of simple changes would have produced. An outgoing voter that is to stay as
+a learner waits in `learners_next`, because a replica must not be a voter and a learner at the same time.
 
-Caveat: whether a learner has caught up before it is promoted is for the node to check; here ids are only ids.
+Caveat: the node must check that a learner has caught up before it is promoted. This module sees only ids.
 """
 
 import struct
@@ -22,51 +22,61 @@ from raftcache.raft.messages import Configuration
 
 _VERSION = 1
 _HEADER = struct.Struct("<BHHHH")
-"""Version, then the lengths of voters, voters_outgoing, learners and learners_next; the ids follow, 8 bytes each."""
+"""The header of an encoded configuration: the format version, then the lengths of voters, voters_outgoing, learners and
+learners_next. The ids follow, 8 bytes each.
+"""
 
 MEMBERS_MAX = 1024
-"""Far above any sane group (five voters, a few learners); it bounds what a damaged or hostile record can allocate."""
+"""The maximum number of members of a Raft group. It is far above any real group (five voters, a few learners), and
+bounds what a damaged or hostile record can allocate.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigurationChange:
-    """What an operator or the balancer wants changed. Ids must not repeat within or across the fields."""
+    """A requested change of a Raft group's membership. A replica id must not appear twice, within or across the
+    fields.
+    """
 
     add_voters: tuple[ReplicaId, ...] = ()
-    """Become voters: newcomers, or learners that are promoted."""
+    """The replicas that become voters: new members, or learners that are promoted."""
     add_learners: tuple[ReplicaId, ...] = ()
-    """Become learners: newcomers, or voters that are demoted."""
+    """The replicas that become learners: new members, or voters that are demoted."""
     remove: tuple[ReplicaId, ...] = ()
-    """Leave the group, whatever they are now."""
+    """The voters or learners that leave the group."""
 
 
 def is_joint(configuration: Configuration) -> bool:
-    """Thesis §4.3: whether elections and commits need a majority of both halves now."""
+    """Returns whether the configuration is joint: elections and commits need a majority of both the old and the new
+    voters (thesis §4.3).
+    """
     return bool(configuration.voters_outgoing)
 
 
 def is_voter(configuration: Configuration, replica: ReplicaId) -> bool:
-    """Whether the replica's vote and acknowledgement count, in either half."""
+    """Returns whether `replica` is a voter of the configuration. In a joint configuration, outgoing voters count
+    too.
+    """
     return replica in configuration.voters or replica in configuration.voters_outgoing
 
 
 def voters_of(configuration: Configuration) -> tuple[ReplicaId, ...]:
-    """The voters of both halves, ascending."""
+    """Returns all voters in ascending order, including the outgoing ones of a joint configuration."""
     if not configuration.voters_outgoing:
         return configuration.voters
     return _sorted({*configuration.voters, *configuration.voters_outgoing})
 
 
 def members_of(configuration: Configuration) -> tuple[ReplicaId, ...]:
-    """Everybody whom a leader replicates to, ascending. (`learners_next` are outgoing voters, thus members already.)"""
+    """Returns all voters and learners in ascending order, which are the replicas that a leader replicates to."""
     return _sorted({*configuration.voters, *configuration.voters_outgoing, *configuration.learners})
 
 
 def check(configuration: Configuration) -> None:
-    """Asserts what must hold for every configuration. The empty one (a newcomer's) is legal.
+    """Asserts the invariants of a configuration. The empty one, which a new replica starts with, is legal.
 
-    Invariants: tuples are ascending without duplicates; a learner is no voter of either half; `learners_next` are
-    outgoing voters that do not vote in the incoming half; a group that has members has incoming voters.
+    The tuples ascend without duplicates. A learner is not a voter. `learners_next` are outgoing voters that are not
+    incoming voters. A group that has members has incoming voters.
     """
     voters, outgoing = configuration.voters, configuration.voters_outgoing
     learners, learners_next = configuration.learners, configuration.learners_next
@@ -80,11 +90,12 @@ def check(configuration: Configuration) -> None:
 
 
 def change_configuration(current: Configuration, change: ConfigurationChange) -> Configuration:
-    """The configuration to append for `change`: a simple one, or a joint one where more than one voter changes.
+    """Returns the configuration that results from applying `change` to `current`. It is joint if more than one voter
+    changes.
 
     Raises:
-        PreconditionFailed: definite; the change contradicts itself, changes nothing, leaves no voter, or `current`
-            is still joint.
+        PreconditionFailed: definite; the change contradicts itself, changes nothing or leaves no voter, or `current` is
+            still joint.
     """
     if is_joint(current):
         raise PreconditionFailed("the group is in a joint configuration; it is left on its own once that is committed")
@@ -127,7 +138,9 @@ def change_configuration(current: Configuration, change: ConfigurationChange) ->
 
 
 def leave_joint(current: Configuration) -> Configuration:
-    """Thesis §4.3: the incoming half alone; outgoing voters that were to stay become learners now."""
+    """Returns the configuration that follows a joint one: the outgoing voters are dropped, and those in `learners_next`
+    become learners (thesis §4.3).
+    """
     assert is_joint(current), f"not joint: {current}"
     after = Configuration(voters=current.voters, learners=_sorted({*current.learners, *current.learners_next}))
     check(after)
@@ -135,7 +148,9 @@ def leave_joint(current: Configuration) -> Configuration:
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """The `data` of a CONFIGURATION entry, and what the state machine and checkpoints keep."""
+    """Returns the bytes of a configuration, as stored in a CONFIGURATION log entry, the state machine and
+    checkpoints.
+    """
     check(configuration)
     parts = (
         configuration.voters,
@@ -149,11 +164,11 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """The inverse of `encode_configuration`.
+    """Returns the configuration that `encode_configuration` encoded as `data`.
 
     Raises:
-        UnsupportedVersion: written by a newer release.
-        Corruption: not the bytes of any configuration.
+        UnsupportedVersion: a newer release wrote it.
+        Corruption: `data` is not a valid configuration.
     """
     if data[:1] and data[0] > _VERSION:
         raise UnsupportedVersion(f"a configuration of version {data[0]}; this release reads up to {_VERSION}")

@@ -1,37 +1,41 @@
-"""One replica of one Raft group: messages, ticks and proposals in, one `Ready` out. No I/O, no clock, no threads.
+"""One replica of one Raft group: messages, ticks and proposals go in, and one `Ready` comes out. There is no I/O, clock
+or thread.
 
-How to read this file: the public methods first (what the shell calls), then the roles and elections, then one section
-per theme (replication, reads, membership, transfer, snapshots), each with the message handlers that belong to it.
+The public methods come first, then roles and elections, then one section per topic (replication, reads, membership,
+leader transfer, snapshots), each with its message handlers.
 
-The life of a turn. The shell calls `tick`, `step`, `propose`, `read_index` ... as often as it likes: they change the state
-in memory and note what is owed. `ready()` then collects it: messages that may leave at once, what must become durable,
-promises that may leave only after that, entries to apply, reads to serve. Appends and commit news are built there, not in
-`propose` and `step`: however many proposals and acknowledgements a turn brought, each follower gets one message.
+The *shell* is the code that drives this class. In each event-loop iteration it calls `tick`, `step`, `propose` and
+`read_index` as often as it likes. These change only the state in memory. `ready()` then collects the output: messages
+that may be sent at once, data to persist, messages that must wait for the fsync, entries to apply and reads to serve.
+Append messages are built in `ready()`, so each follower gets one message however many proposals the iteration brought.
 
 Rules of this file:
-- **A promise leaves after the write it speaks of.** Votes, acknowledgements *and requests for votes* go into
-  `messages_after_persist`. A candidate asks only once its term, its own vote and the log that it boasts of are durable.
-  So no vote can be collected for a log that a crash shortens, and no replica campaigns twice in one term (were
-  the request sent before the fsync, a crash and a restart could make one replica leader of one term with two logs).
-- **Own vote, own acknowledgement: through the disk, too.** They count in `persisted`, never earlier. A group of one voter
-  therefore needs a `Ready` round to elect itself, and one more to commit.
-- **A configuration is in force from the moment it is appended**, and no longer once it is truncated (thesis §4.1).
-- **Ticks decide when to act, the clock decides what may be relied on.** Ticks may come late and then close together. So what
-  others build on, the promise not to vote behind a leader's back, is kept by the time that `tick` and `step` are given.
-- Peers are visited in ascending id order; randomness is injected; no set is iterated. Same input, same output.
-- Assertions stay on. One that fails means that safety is lost or a peer is broken: the replica must stop.
+- **A message is sent only after the state that it reports is durable.** Votes, acknowledgements *and vote requests* go
+  into `messages_after_persist`. So no vote can be collected for a log that a crash shortens, and no replica campaigns
+  twice in one term. (If the request left before the fsync, a crash and a restart could make one replica leader of one
+  term with two different logs.)
+- **A replica's own vote and own acknowledgement count only once they are durable**, in `persisted`. A group of one
+  voter therefore needs one `Ready` to elect itself, and one more to commit.
+- **A configuration is in force from the moment it is appended** until it is truncated or replaced (thesis §4.1).
+- **Ticks decide when to act; the clock decides what is safe.** Ticks may come late and then in a burst. A voter that
+  has heard from a leader refuses to vote for a while (the *vote embargo*), and leader leases rely on that. So the
+  embargo is measured by the time that `tick` and `step` are given, not in ticks.
+- Peers are visited in ascending id order, randomness is injected, and no set is iterated. The same input gives the same
+  output.
+- Assertions stay on. A failed one means that safety is lost or a peer is broken, and the replica must stop.
 
-Sources: the Raft paper, extended version ("Raft §"), Ongaro's thesis ("thesis §"), etcd-io/raft for the choices that both
-leave open. Names of the roles and terms are the paper's.
+Sources: the extended Raft paper ("Raft §"), Ongaro's thesis ("thesis §"), and etcd-io/raft for the choices that both
+leave open.
 
 Caveats:
-- A leader that is removed leads on until the removal is committed, without counting itself (thesis §4.2.2); a replica
-  whose log ends in an *uncommitted* removal of itself may still campaign, as the group might otherwise have nobody who can.
-- A removed replica is no longer sent anything, so it may never learn of its removal; pre-vote and the lease keep it harmless.
-- A replica that lost its state refuses logs behind its own and does not campaign itself. Where its vote is needed (the only
-  other voters up have shorter logs), the group waits until its state, or another voter, is back.
-- A leader learns that a follower lost acknowledged entries when it probes it: after `report_unreachable`, or with the next
-  entry. The shell reports every lost connection.
+- A removed leader keeps leading, without counting itself, until the removal is committed (thesis §4.2.2). A replica
+  whose log ends in an *uncommitted* removal of itself may still campaign, because it may be the only one that can win.
+- A removed replica is sent nothing more, so it may never learn of its removal. Pre-vote and the vote embargo keep it
+  harmless.
+- A replica that lost its state machine does not campaign, and refuses candidates with shorter logs. If the only other
+  live voters have shorter logs, the group waits until that state, or another voter, is back.
+- A leader learns that a follower lost acknowledged entries only when it probes it: after `report_unreachable`, or with
+  the next entry. The shell therefore reports every lost connection.
 """
 
 import random as random_module
@@ -81,49 +85,60 @@ from raftcache.raft.quorum import VoteResult, joint_index, joint_vote
 from raftcache.raft.reads import ForwardedReads, ReadQueue
 
 CLOCK_DRIFT_PERCENT_MAX = 10
-"""By how much the clocks of two replicas may differ in speed. Real ones do by 0.1 % at most (NTP corrects by up to 500 ppm)."""
+"""The largest difference in speed between the clocks of two replicas that a leader lease tolerates, in percent. Real
+clocks differ by 0.1 % at most (NTP corrects by up to 500 ppm).
+"""
 VOTE_EMBARGO_NS_MIN = 500_000_000
-"""What every voter promises, and all that a lease relies on: a leader cannot know the settings with which a voter restarts."""
+"""The shortest time for which any voter refuses to vote after it has heard from a leader. A leader lease relies on no
+more than this, because the leader cannot know the settings with which a voter restarts.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """The settings of one replica. Times are in ticks, sizes in payload bytes."""
+    """The settings of one Raft replica. Times are in ticks and sizes in payload bytes, unless a name says otherwise."""
 
     replica: ReplicaId
     election_timeout_ticks: int = 10
-    """T: a follower campaigns after T to 2T-1 silent ticks (later, where `vote_embargo_ns` is longer than T), a leader without a quorum
-    steps down after T."""
+    """The election timeout T. A follower campaigns after T to 2T-1 ticks without a leader's message (later, if
+    `vote_embargo_ns` is longer than T). A leader steps down after T ticks without a quorum.
+    """
     heartbeat_ticks: int = 1
     tick_ns: int = 100_000_000
-    """How long a tick is to last."""
+    """The nominal duration of one tick, in nanoseconds."""
     append_bytes_max: int = 1 << 20
-    """Entries per Append; a single larger entry still passes."""
+    """The maximum payload of one append message. A single larger entry is still sent."""
     inflight_messages_max: int = 256
-    """Appends with entries that may be unacknowledged per follower."""
+    """The maximum number of unacknowledged append messages with entries, per follower."""
     inflight_bytes_max: int = 8 << 20
     uncommitted_bytes_max: int = 64 << 20
-    """Proposals beyond this uncommitted tail are refused; empty ones and the first always pass."""
+    """The leader refuses proposals that would take its uncommitted entries beyond this size. An empty proposal always
+    passes, and so does any proposal while nothing is uncommitted.
+    """
     committed_bytes_max_per_ready: int = 4 << 20
-    """Entries to apply per `Ready`, so that a long catch-up cannot starve heartbeats."""
+    """The maximum payload of the entries to apply in one `Ready`, so that a long catch-up cannot delay heartbeats."""
     pre_vote: bool = True
     check_quorum: bool = True
     push_commits: bool = True
-    """Whether an Append without entries tells followers of a new commit index at once, as etcd does. Otherwise they learn of
-    it from the next Append, or the next heartbeat: half the messages under load, and followers lag by a heartbeat when idle. Of the
-    first commit of a term they hear at once in either case: it ends the probing of their logs."""
+    """Whether the leader announces each new commit index at once, by an append without entries, as etcd does. If not,
+    followers learn it from the next append or heartbeat. That halves the messages under load, but an idle follower lags
+    by one heartbeat. The first commit of a term is announced at once in either case, because it ends the probing of the
+    followers' logs.
+    """
     reads_pending_max: int = 65536
-    """Reads that wait for an answer, at the leader or here."""
+    """The maximum number of linearizable reads that may wait for their read index at this replica."""
 
     @property
     def vote_embargo_ns(self) -> int:
-        """For so long a voter that has heard a leader votes for nobody else."""
+        """The time in nanoseconds for which a voter refuses to vote after it has heard from a leader (thesis
+        §4.2.3).
+        """
         return max(self.election_timeout_ticks * self.tick_ns, VOTE_EMBARGO_NS_MIN)
 
     @property
     def lease_ns(self) -> int:
-        """The duration of a leader's lease in nanoseconds: the shorter of its election timeout and the voters' minimum
-        promise not to vote, minus the allowed clock drift.
+        """The duration of a leader's lease in nanoseconds: the shorter of its election timeout and the minimum time for
+        which voters refuse to vote after a heartbeat, less the allowed clock drift.
         """
         return (
             min(self.election_timeout_ticks * self.tick_ns, VOTE_EMBARGO_NS_MIN)
@@ -147,7 +162,7 @@ class RaftConfig:
 
 @dataclass(frozen=True, slots=True)
 class ProgressStatus:
-    """One follower in `RaftStatus`."""
+    """A copy of the leader's replication state for one member of the group, for metrics and operators."""
 
     replica: ReplicaId
     match: Index
@@ -160,7 +175,7 @@ class ProgressStatus:
 
 @dataclass(frozen=True, slots=True)
 class RaftStatus:
-    """What a metric or an operator wants to know; a copy."""
+    """A copy of one replica's Raft state (role, term, log indexes, membership), for metrics and operators."""
 
     replica: ReplicaId
     role: Role
@@ -184,7 +199,9 @@ class RaftStatus:
 
 @dataclass(slots=True)
 class _PendingOutput:
-    """What the next `Ready` owes the shell, but for what the log knows itself."""
+    """The messages and read results that have accumulated for the next `Ready`. Entries to persist and to apply are
+    tracked by the log instead.
+    """
 
     messages: list[Message]
     messages_after_persist: list[Message]
@@ -193,9 +210,10 @@ class _PendingOutput:
 
 
 class Raft:
-    """One replica of one group. See the module's docstring.
+    """One replica of one Raft group, as a deterministic state machine without I/O.
 
-    Attributes without underscore may be read by anybody and are changed only here.
+    The caller feeds it with `tick`, `step`, `propose` and `read_index`, and carries out what `ready` returns. Public
+    attributes may be read by anybody, and are changed only by this class.
     """
 
     def __init__(
@@ -212,15 +230,15 @@ class Raft:
         committed: Index = Index(0),
         vote_floor: LogEnd | None = None,
     ) -> None:
-        """A replica as its storage remembers it.
+        """Creates a follower from the state that storage holds.
 
-        `configuration` is the checkpoint's, `configurations` those of the log after it, ascending. `applied` is what the
-        state machine holds; if the log begins after that, the state is taken for lost and a snapshot is asked for.
-        `committed`: an entry of the log that an earlier life knew to be committed; it may be older than the newest such.
-        `now_ns`: see `step`.
+        `configuration` is the membership at the checkpoint, and `configurations` are the membership entries in the log
+        after it, ascending. `applied` is the last index in the state machine; if the log begins later, the state counts
+        as lost and the replica asks for a snapshot. `committed` is an index that was known to be committed before the
+        restart; it need not be the newest. `now_ns` is the current time, as for `step`.
 
-        `vote_floor` (term and index of the true last entry) says that the log lost its tail to damage ("limbo"): until
-        the log has been refilled, this replica does not campaign and votes only for logs that reach the floor.
+        `vote_floor` is given if damage has cut off the tail of the log. It is the term and index of the true last
+        entry. Until the log is refilled, this replica does not campaign, and votes only for logs that reach the floor.
         """
         self.config = config
         self.id: ReplicaId = config.replica
@@ -230,17 +248,22 @@ class Raft:
         # Hard state. Invariant: term never goes back; vote changes only with the term or from nobody.
         self.term, self.vote = hard_state.term, hard_state.vote
         self._last_hard_state = (hard_state.term, hard_state.vote)
-        """What the last `Ready` with a hard state carried."""
+        """The term and vote that were last handed out in a `Ready` to be persisted."""
 
         self.role = Role.FOLLOWER
         self.leader: ReplicaId = NO_REPLICA
-        """The leader of this term, as far as it is known; else 0."""
+        """The leader of the current term, or 0 if it is not known."""
         self._votes: dict[ReplicaId, bool] = {}
-        """Candidates: who answered what."""
+        """During a campaign, whether each voter that has responded granted its vote."""
         self._campaign_write = 0
-        """Number of the `Ready` that carries the own vote of this campaign; 0 = not handed out yet."""
+        """The number of the `Ready` that persists this candidate's vote for itself, or 0 if that is not handed out
+        yet.
+        """
         self.vote_floor = vote_floor
-        """Set from damage until a leader has confirmed the refilled log. The shell's durable copy may follow it late."""
+        """The term and index at which the log ended before it was damaged, or None if it is intact. This replica votes
+        only for logs that reach the floor. It is cleared when a leader has confirmed the refilled log; the copy on disk
+        may be cleared later.
+        """
 
         # Membership. Invariant: ascending indexes; the first is committed, the last is in force.
         first = Index(log.first_index() - 1)
@@ -255,38 +278,47 @@ class Raft:
         self._adopt_latest_configuration()
         self._forget_old_configurations()
 
-        # The clock.
+        # Times by the clock, in nanoseconds.
         self._now_ns = now_ns
-        """As of the last `tick` or `step`."""
+        """The time given to the last `tick` or `step`, in nanoseconds."""
         self._leader_contact_ns = now_ns
-        """When a leader was heard last, of whatever term. At first the start: the life before may have heard one until then."""
+        """When this replica last heard from a leader of any term. It starts as the time of creation, because the
+        replica may have heard from one just before a restart.
+        """
 
         # Timers, in ticks.
         self._ticks = 0
         self._election_elapsed = 0
-        """Since the leader was heard, a vote was granted or a campaign began; for a leader, since the last quorum check."""
+        """Ticks since a leader was heard, a vote was granted or a campaign began. On a leader, ticks since the last
+        quorum check.
+        """
         self._heartbeat_elapsed = 0
         self._transfer_elapsed = 0
         self._snapshot_request_pause = 0
-        """Until the next SnapshotRequest, while the state is lost."""
+        """Ticks until a follower that lost its state repeats its `SnapshotRequest`."""
         self.randomized_timeout_ticks = 0
-        """Silence after which this replica campaigns; drawn from [T, 2T-1] with every role or term change (Raft §5.2).
-        Tests may set it."""
+        """Ticks without a leader's message after which this replica campaigns. It is drawn anew from [T, 2T-1] at every
+        change of role or term (Raft §5.2). Tests may set it.
+        """
         self._draw_timeout()
 
         # Leader only.
         self.progress: dict[ReplicaId, Progress] = {}
-        """All members, ascending, with oneself if one is a member; empty unless leader."""
+        """The leader's replication state for each member of the group, itself included, by ascending id. It is empty on
+        other roles.
+        """
         self._term_start: Index = Index(0)
-        """The first entry of the own term."""
+        """The index of the first entry that this leader appended in its term."""
         self._replicate_due = False
-        """Some follower may be owed an Append; `ready` looks."""
+        """Whether some follower may need an append message. The next `ready` checks them all."""
         self._uncommitted: list[tuple[Index, int]] = []
         self._uncommitted_bytes = 0
         self.lead_transferee: ReplicaId = NO_REPLICA
-        """Whom leadership is being handed to; proposals are refused meanwhile."""
+        """The target of the leader transfer in progress, or 0. Proposals are refused during a transfer."""
         self._timeout_now_sent = False
-        """A `TimeoutNow` has left in this term. It may arrive at any time, and the campaign that it asks for passes every promise."""
+        """Whether this leader has sent a `TimeoutNow` in its term. If so it has no lease: the message may arrive at any
+        time, and voters grant the resulting campaign despite a live leader.
+        """
 
         # Reads.
         self._reads = ReadQueue()
@@ -294,55 +326,69 @@ class Raft:
 
         # Snapshots.
         self._snapshot_wanted: Index = Index(log.first_index() - 1)
-        """While the state is lost: the least snapshot that the log can continue from."""
+        """While the state machine is lost, the lowest snapshot index from which the log can continue."""
         self.checkpoint_wanted: Index = Index(0)
-        """Leader: some follower needs a snapshot of at least this index and the newest checkpoint is older (or there is
-        none). The shell should make one; 0 = nobody waits."""
+        """On a leader, the lowest index of a snapshot that some follower needs and that no checkpoint provides yet, or
+        0. The caller should make a checkpoint when it is set.
+        """
 
         self.log_regressions = 0
-        """Times that a replica, this or a follower, proved to have lost entries that it had acknowledged: damage or a
-        wiped disk. Never on a healthy node."""
+        """How often this replica or one of its followers turned out to have lost acknowledged entries, by damage or a
+        wiped disk. It stays 0 on healthy nodes.
+        """
 
         self._ready_number = 0
         self._output = _PendingOutput([], [], [], [])
 
-    # --- what the shell reads ---------------------------------------------------------------------------------------
+    # --- state --------------------------------------------------------------------------------------------------------
 
     @property
     def commit(self) -> Index:
-        """The last entry known to be committed."""
+        """The index of the last entry known to be committed."""
         return self.log.commit
 
     @property
     def applied(self) -> Index:
-        """The last entry that the shell reported applied. Goes back only where a snapshot replaces a lost state."""
+        """The index of the last entry that the caller reported as applied. It goes back only when a snapshot replaces a
+        lost state.
+        """
         return self.log.applied
 
     @property
     def last_index(self) -> Index:
-        """The last entry of the log, durable or not."""
+        """The index of the last entry of the log, durable or not."""
         return self.log.last_index
 
     @property
     def snapshot_wanted(self) -> bool:
-        """Whether the state is lost and a snapshot is awaited: no campaign, no reads, no applies until then."""
+        """Whether this replica has lost its state machine and waits for a snapshot. Until then it does not campaign,
+        serve reads or apply.
+        """
         return self.log.state_lost
 
     @property
     def log_incomplete(self) -> bool:
-        """Whether the log lacks entries that it may have acknowledged."""
+        """Whether damage has removed entries from the end of the log that this replica may have acknowledged, and they
+        are not restored yet.
+        """
         return self.vote_floor is not None and (self.log.last_term, self.log.last_index) < self.vote_floor
 
     def may_repair_log(self) -> bool:
-        """Whether `repair_log` takes entries: no leader is there to send them."""
+        """Returns whether `repair_log` may accept entries from other replicas now, which it does only while no leader
+        is there to send them and no snapshot is being installed.
+        """
         return self.role is not Role.LEADER and not self._in_vote_embargo() and not self.log.restoring
 
     def committed_in_own_term(self) -> bool:
-        """Leader: whether an entry of its own term is committed, so that `commit` is truly the group's (thesis §6.4)."""
+        """Returns whether this replica leads and has committed an entry of its own term. Only then is its commit index
+        known to be the group's (thesis §6.4).
+        """
         return self.role is Role.LEADER and self.log.commit >= self._term_start
 
     def promotable(self) -> bool:
-        """Whether this replica may campaign: a voter with its state and its log intact, and a disk that answers."""
+        """Returns whether this replica may campaign: it is a voter, its state machine and log are intact, and its disk
+        is not stalled.
+        """
         if self.log.state_lost or self.log.restoring or self.log_incomplete or self.log.write_stalled:
             return False
         if is_voter(self.configuration, self.id):
@@ -356,26 +402,32 @@ class Raft:
         )
 
     def lease_ends_ns(self) -> int:
-        """Leader: until when certainly nobody else is elected; 0 without a lease.
+        """Returns the time until which no other leader can be elected, or 0 if this replica holds no leader lease.
 
-        Thesis §6.4.1: a majority answered a round of heartbeats, and none of them votes within its `vote_embargo_ns` of it.
+        Thesis §6.4.1: a majority has responded to a round of heartbeats, and none of them votes within
+        `vote_embargo_ns` of it.
         """
-        # As for any read, `commit` must be the group's. And who does not check quorums promises nothing.
+        # As for any read, `commit` must be the group's. Without CheckQuorum, voters keep no vote embargo.
         if self._timeout_now_sent or not self.config.check_quorum or not self.committed_in_own_term():
             return 0
         round_ns = self.leadership_confirmed_ns()
         return round_ns + self.config.lease_ns if round_ns else 0
 
     def leadership_confirmed_ns(self) -> int:
-        """Leader: the latest time at which certainly no successor was elected; 0 = none yet.
+        """Returns the latest time at which this replica was certainly still the leader, or 0 if there is none yet. Only
+        a leader may call it.
 
-        Thesis §6.4: a majority answered a round of heartbeats that left then.
+        It is the send time of the newest round of heartbeats to which a majority has responded (thesis §6.4).
         """
         return self._quorum_position()
 
     def log_needed_after(self) -> Index:
-        """The index after which a member that answers still needs the log: it is level there, or a snapshot on its way is.
-        The last index where nobody lacks anything."""
+        """Returns the index after which responsive followers still need the leader's log, so that compaction can keep
+        that part.
+
+        A follower needs the entries after its match index, or after the snapshot that is on its way to it. If no
+        follower lacks anything, the result is the last index.
+        """
         needed = self.log.last_index
         for progress in self.progress.values():
             if progress.responsive:
@@ -383,7 +435,7 @@ class Raft:
         return needed
 
     def status(self) -> RaftStatus:
-        """A copy of everything that metrics and operators ask for."""
+        """Returns a copy of this replica's Raft state, for metrics and operators."""
         return RaftStatus(
             replica=self.id,
             role=self.role,
@@ -419,7 +471,7 @@ class Raft:
     # --- input ------------------------------------------------------------------------------------------------------
 
     def tick(self, now_ns: int) -> None:
-        """One unit of time has passed. `now_ns`: see `step`."""
+        """Advances the election and heartbeat timers by one tick. `now_ns` is the current time, as for `step`."""
         self._now_ns = now_ns
         self._ticks += 1
         if self.vote_floor is not None:
@@ -430,9 +482,10 @@ class Raft:
             self._tick_follower()
 
     def step(self, message: Message, now_ns: int) -> None:
-        """A message has arrived. Old, duplicated and reordered ones are harmless.
+        """Processes one message from another replica. Old, duplicated and reordered messages are harmless.
 
-        `now_ns` is a clock that goes on while the machine is suspended, read *after* the message had arrived.
+        `now_ns` must come from a clock that keeps running while the machine is suspended, and be read *after* the
+        message arrived.
         """
         self._now_ns = now_ns
         assert message.to == self.id, f"a message to {message.to} reached {self.id}"
@@ -465,12 +518,13 @@ class Raft:
                 assert_never(message)
 
     def propose(self, data: bytes) -> tuple[Term, Index]:
-        """Appends one entry of commands; the position it will have if it commits.
+        """Appends one entry of commands to the leader's log, and returns the term and index that it will have if it
+        commits.
 
         Raises (all definite, nothing was appended):
             NotLeader: this replica does not lead.
-            Unavailable: leadership is being handed over.
-            Overloaded: the uncommitted tail is at `uncommitted_bytes_max`.
+            Unavailable: a leader transfer is in progress.
+            Overloaded: the uncommitted entries would exceed `uncommitted_bytes_max`.
         """
         self._check_may_propose()
         size = len(data)
@@ -483,18 +537,20 @@ class Raft:
         return self._append_own(EntryKind.COMMANDS, data)
 
     def propose_blank(self) -> None:
-        """Leader: appends an entry that does nothing, unless leadership is being handed over."""
+        """Appends a no-op entry if this replica leads and no leader transfer is in progress. Otherwise it does
+        nothing.
+        """
         if self.role is Role.LEADER and self.lead_transferee == NO_REPLICA:
             self._append_own(EntryKind.EMPTY, b"")
 
     def propose_configuration(self, change: ConfigurationChange) -> tuple[Term, Index]:
-        """Appends a membership change, in force at once. More than one voter at a time goes through a joint
-        configuration, which the leader leaves on its own.
+        """Appends a membership change, which is in force at once, and returns its term and index. A change of more than
+        one voter goes through a joint configuration, which the leader leaves automatically.
 
         Raises (all definite, nothing was appended):
             NotLeader, Unavailable: as for `propose`.
-            PreconditionFailed: a change is under way, the leader has not committed in its term yet, or the change itself
-                makes no sense.
+            PreconditionFailed: another change is uncommitted, the leader has not committed in its term yet, or the
+                change is invalid.
         """
         self._check_may_propose()
         # Ongaro's correction to thesis §4.1 (2015): without a committed entry of the own term, an unfinished change of
@@ -513,14 +569,16 @@ class Raft:
         return self._append_own(EntryKind.CONFIGURATION, encode_configuration(configuration), configuration)
 
     def read_index(self, context: int, *, lease_at_ns: int = 0) -> None:
-        """Asks for a linearizable read; `Ready.read_states` or `Ready.reads_dropped` will name `context`.
+        """Starts a linearizable read (thesis §6.4). A later `Ready` names `context` in `read_states` or in
+        `reads_dropped`.
 
-        `lease_at_ns` allows the leader to rely on its lease. It is the time, read *after* the client had asked: by an older time the
-        lease may hold although another leader has answered writes since.
+        A nonzero `lease_at_ns` lets a leader skip the heartbeat round if its lease holds at that time. The time must be
+        read *after* the client's request arrived: by an older one the lease might seem valid although another leader
+        has completed writes since.
 
         Raises (definite):
-            Unavailable: no leader is known, or this replica's state is lost.
-            Overloaded: `reads_pending_max` reads wait already.
+            Unavailable: no leader is known, or this replica waits for a snapshot.
+            Overloaded: `reads_pending_max` reads are already waiting.
         """
         if self.log.state_lost or self.log.restoring:
             raise Unavailable(f"replica {self.id} waits for a snapshot")
@@ -533,15 +591,17 @@ class Raft:
         if self.role is not Role.LEADER:
             self._forwarded.add(context)
         elif lease_at_ns and lease_at_ns < self.lease_ends_ns():
-            # Thesis §6.4.1: what a round would tell is known. The index stays good however late it is used, as after a round.
+            # Thesis §6.4.1: the lease replaces the round of heartbeats. The index stays valid however late it is used.
             self._output.read_states.append(ReadState(context, self.log.commit))
         else:
             self._reads.add(NO_REPLICA, context)
 
     def campaign(self, now_ns: int) -> None:
-        """Campaigns without waiting for the randomized timeout; no effect for a leader, or where it may not. `now_ns`: see `step`."""
+        """Starts an election without waiting for the election timeout. It does nothing on a leader, on a replica that
+        may not campaign, or if a leader was heard recently. `now_ns` is the current time, as for `step`.
+        """
         self._now_ns = now_ns
-        # A campaign begins with the own vote, which is promised like any other.
+        # A campaign begins with a vote for oneself, and the vote embargo covers that vote too.
         if self.role is Role.LEADER or not self.promotable() or self._in_vote_embargo():
             return
         self._election_elapsed = 0
@@ -551,13 +611,17 @@ class Raft:
             self._become_candidate(transfer=False)
 
     def push_commit(self) -> None:
-        """A leader tells its followers the commit index with the next `Ready`, as `push_commits` does for every commit."""
+        """Makes the leader send its commit index to the followers with the next `Ready`, even if `push_commits` is
+        off.
+        """
         assert self.role is Role.LEADER, f"replica {self.id} pushes a commit as {self.role}"
         self._replicate_due = True
 
     def transfer_leadership(self, to: ReplicaId) -> None:
-        """Thesis §3.10: hands leadership to the voter `to` as soon as its log is complete. Proposals are refused until it
-        takes over or one election timeout has passed. A second call supersedes the first; to oneself means to stay.
+        """Starts a leader transfer to the voter `to`, which campaigns as soon as its log is complete (thesis §3.10).
+
+        Proposals are refused until it takes over or one election timeout has passed. A second call replaces the first,
+        and a transfer to this replica itself cancels it.
 
         Raises (definite):
             NotLeader: this replica does not lead.
@@ -576,19 +640,23 @@ class Raft:
         self._transfer_elapsed = 0
         progress = self.progress[to]
         if progress.match < self.log.last_index:
-            # It may have missed the last Append. Its answer to an empty one says so now, not after the next heartbeat.
+            # It may have missed the last append. An empty one finds that out now, not after the next heartbeat.
             progress.paused = False
             progress.probe_due = True
         self._replicate_due = True
         self._maybe_send_timeout_now()
 
     def needs_snapshot(self, peer: ReplicaId) -> bool:
-        """Leader: whether `peer` lacks its state, or entries that are compacted."""
+        """Returns whether this leader knows that `peer` needs a snapshot, because it lost its state machine or lacks
+        compacted entries.
+        """
         progress = self.progress.get(peer)
         return progress is not None and (progress.state_lost or progress.state is ProgressState.SNAPSHOT)
 
     def is_transfer_candidate(self, peer: ReplicaId) -> bool:
-        """Leader: whether the voter `peer` could lead soon, as far as is known: it answers, and needs no snapshot."""
+        """Returns whether `peer` is a good target for a leader transfer: another voter that is responsive and needs no
+        snapshot. Only a leader may call it.
+        """
         return (
             peer != self.id
             and peer in self.configuration.voters
@@ -597,8 +665,12 @@ class Raft:
         )
 
     def request_snapshot(self, min_index: Index = Index(0)) -> None:
-        """The state is lost (though the log is not): asks the leader for a snapshot of at least `min_index`. Until it is
-        installed this replica votes and acknowledges, but neither campaigns nor serves. A leader steps down."""
+        """Declares this replica's state machine lost (its log is intact), and asks the leader for a snapshot of at
+        least `min_index`.
+
+        Until the snapshot is installed, the replica votes and acknowledges entries, but neither campaigns nor serves
+        reads. A leader steps down.
+        """
         self.log.state_lost = True
         self._snapshot_wanted = max(min_index, Index(self.log.first_index() - 1))
         if self.role is not Role.FOLLOWER:
@@ -608,7 +680,9 @@ class Raft:
         self._maybe_request_snapshot()
 
     def report_unreachable(self, peer: ReplicaId) -> None:
-        """Messages to `peer` were probably lost: stop pipelining, probe; nothing is handed over to it."""
+        """Reports that messages to `peer` were probably lost. The leader stops pipelining to it, probes its log again,
+        and cancels a leader transfer to it.
+        """
         if peer == self.lead_transferee:
             self._abort_transfer()
         progress = self.progress.get(peer)
@@ -616,7 +690,9 @@ class Raft:
             progress.become_probe()
 
     def report_snapshot(self, peer: ReplicaId, ok: bool) -> None:
-        """The snapshot that an InstallSnapshot to `peer` announced has arrived there, or has failed."""
+        """Reports whether the snapshot that this leader wanted to send to `peer` has arrived (`ok`) or failed, so that
+        replication to it can continue.
+        """
         progress = self.progress.get(peer)
         if progress is None:
             return
@@ -632,40 +708,55 @@ class Raft:
         progress.paused = True
 
     def report_log_end(self, peer: ReplicaId, end: LogEnd) -> None:
-        """Leader: the damaged log of `peer` ends so. It is probed again, which in an idle group nothing else would cause."""
+        """Tells the leader that the damaged log of `peer` now ends at `end`. If that contradicts what the leader knows,
+        it probes the peer again, which in an idle group nothing else would cause.
+        """
         progress = self.progress.get(peer)
         if progress is not None and (end[1] < progress.match or self.log.term(end[1]) != end[0]):
             self.report_unreachable(peer)
 
     def lower_vote_floor(self, end: LogEnd) -> None:
-        """The log of a leader ends so, as it said *after* this replica was opened."""
+        """Lowers the vote floor (the assumed end of this replica's damaged log) to `end`, the end of a leader's log, if
+        that is safe.
+
+        The leader must have reported `end` *after* this replica was opened.
+        """
         # Raft §5.3, Leader Append-Only: nothing that was acknowledged up to that leader's term lies beyond.
         if self.vote_floor is not None and end[0] >= self.vote_floor[0]:
             self.vote_floor = min(self.vote_floor, end)
 
     def repair_log(self, previous_term: Term, entries: list[LogEntry]) -> None:
-        """Takes entries from any replica, if they follow an entry of this log that has `previous_term`; see `log_repair`."""
+        """Appends entries that were fetched from any replica to a damaged log, while the group has no leader.
+
+        The entries are ignored unless they follow an entry of this log that has `previous_term`. The module
+        `log_repair` explains why this is safe.
+        """
         log, previous = self.log, Index(entries[0].index - 1)
         if not self.may_repair_log() or previous < log.commit or log.term(previous) != previous_term:
             return
-        # Only a floor can stand for entries that give way.
+        # Entries may be replaced only while a vote floor stands in for them.
         if previous < log.last_index and not self.log_incomplete:
             return
-        # Raft §5.1: the current term is never below the log's. And a campaign speaks of the log as it was.
+        # Raft §5.1: the current term is never below the log's. A running campaign ends, because its requests describe
+        # the old log.
         self._become_follower(max(self.term, entries[-1].term), NO_REPLICA)
         if unknown := self._skip_known_entries(entries):
             self._append_received(unknown)
 
-    # --- sleep: the shell withholds ticks, and stands in for heartbeats -----------------------------------------------
+    # --- quiescence: the shell withholds ticks, and replaces the heartbeats -------------------------------------------
 
     def is_caught_up_at(self, term: Term, index: Index) -> bool:
-        """Whether the log ends so in the present term, undamaged and committed, and the state is there."""
+        """Returns whether this replica is fully caught up at `index`: `term` is its current term, its log ends there
+        with an entry of that term, all of it is committed, and neither log nor state machine is damaged.
+        """
         log = self.log
         intact = self.vote_floor is None and not log.state_lost and not log.restoring
         return intact and self.term == log.last_term == term and log.commit == log.last_index == index
 
     def is_idle(self) -> bool:
-        """Whether only heartbeats need ticks."""
+        """Returns whether this replica has a leader, has applied its whole log, and has no read, write or leader
+        transfer pending. It then needs ticks only for heartbeats.
+        """
         return (
             self.leader != NO_REPLICA
             and self.is_caught_up_at(self.term, self.log.applied)
@@ -674,7 +765,11 @@ class Raft:
         )
 
     def may_quiesce(self, since_ns: int) -> bool:
-        """Idle leader: whether each follower is silent, or has everything and has answered since then, as a majority has."""
+        """Returns whether an idle leader may quiesce its group, that is, stop ticking and sending heartbeats.
+
+        Every responsive follower must have the whole log, and they and a majority must have responded to heartbeats
+        sent at or after `since_ns`.
+        """
         for peer, progress in self.progress.items():
             if peer != self.id and progress.responsive:
                 caught_up = progress.state is ProgressState.REPLICATE and progress.match == self.log.last_index
@@ -683,26 +778,32 @@ class Raft:
         return self._quorum_position() >= since_ns and not self.has_ready()
 
     def quiesce(self) -> None:
-        """Leader: the followers that answer count as active until `unquiesce_leader`."""
+        """Prepares an idle leader for a time without ticks: the followers that are responsive now count as active until
+        `unquiesce_leader`.
+        """
         for progress in self.progress.values():
             progress.recent_active = progress.responsive
 
     def unquiesce_leader(self, now_ns: int) -> None:
-        """The next tick sends heartbeats, and a majority has one election timeout to answer."""
+        """Restarts the timers of a leader that was quiesced (got no ticks). The next tick sends heartbeats, and a
+        majority has one election timeout to respond.
+        """
         self._now_ns = now_ns
         self._heartbeat_elapsed, self._election_elapsed = self.config.heartbeat_ticks, 0
         for progress in self.progress.values():
             progress.silent, progress.recent_active = not progress.responsive, False
 
     def note_leader_contact(self, at_ns: int, *, ticks_ago: int) -> None:
-        """Follower: the shell has heard from the leader of this term, as by a heartbeat."""
+        """Tells a follower that its leader was known to be alive at `at_ns`, `ticks_ago` ticks ago, as a heartbeat
+        would. Quiesced groups use it, because they exchange no heartbeats of their own.
+        """
         self._leader_contact_ns = max(self._leader_contact_ns, at_ns)
         self._election_elapsed = ticks_ago
 
     # --- output -----------------------------------------------------------------------------------------------------
 
     def has_ready(self) -> bool:
-        """Whether `ready` would return anything of use."""
+        """Returns whether `ready` has anything to persist, send, apply or report."""
         output = self._output
         return bool(
             self.log.has_unwritten()
@@ -721,9 +822,9 @@ class Raft:
         """Returns all that the caller must persist, send and apply since the last call; none of it is returned again.
         With `apply=False`, committed entries are left for a later call.
 
-        Several may be in flight. They are persisted in the order in which they were taken, and a Ready's
-        `messages_after_persist` wait for all earlier ones, even where it has nothing to persist itself: an
-        acknowledgement of a duplicate speaks of entries that an earlier Ready carries.
+        Several `Ready`s may be in flight, and must be persisted in order. The `messages_after_persist` of one wait for
+        all earlier ones, even if it has nothing to persist itself: it may acknowledge a duplicate of entries that an
+        earlier one carries.
         """
         self._open_read_round()
         if self._replicate_due:
@@ -754,7 +855,9 @@ class Raft:
         )
 
     def persisted(self, ready: Ready) -> None:
-        """Everything in `ready` is durable. Counts the own vote and the own acknowledgement."""
+        """Reports that everything in `ready` is durable. Only now do the replica's vote for itself and its own copy of
+        the entries count toward a majority.
+        """
         oldest = self.log.oldest_write()
         if not ready.must_sync:
             assert oldest == 0 or oldest > ready.number, f"ready {ready.number} before ready {oldest} is persisted"
@@ -773,51 +876,57 @@ class Raft:
             self._maybe_clear_vote_floor()
 
     def applied_to(self, index: Index) -> None:
-        """The state machine has applied everything through `index`."""
+        """Reports that the state machine has applied all entries through `index`."""
         self.log.applied_to(index)
 
     # --- terms ------------------------------------------------------------------------------------------------------
 
     def _check_term(self, message: Message) -> bool:
-        """Raft §5.1, for a message of another term: whether to go on with it. May change the term."""
+        """Handles a message whose term differs from the current one (Raft §5.1), and returns whether to process it
+        further. A higher term may make this replica a follower.
+        """
         if message.term > self.term:
             return self._on_higher_term(message)
         self._reject_lower_term(message)
         return False
 
     def _on_higher_term(self, message: Message) -> bool:
+        """Handles a message of a higher term, which usually makes this replica a follower in that term. Returns False
+        for a vote request that must be ignored because a leader was heard recently.
+        """
         match message:
             case RequestVote():
-                # Thesis §4.2.3: who hears a leader disregards candidates, so that a replica that was removed, or cannot
-                # hear, disrupts nobody. The leader itself asked for a `transfer` campaign.
+                # Thesis §4.2.3: a replica that has heard from a leader recently ignores candidates, so that a removed
+                # or partitioned replica disrupts nobody. A `transfer` campaign passes, because the leader asked for it.
                 if not message.transfer and self._in_vote_embargo():
                     return False
                 if message.pre:
-                    return True  # Thesis §9.6: a question about a future term changes nothing.
+                    return True  # Thesis §9.6: a pre-vote request changes no term.
                 self._become_follower(message.term, NO_REPLICA)
             case VoteReply(pre=True, granted=True):
                 pass  # its term is the one that we asked about
             case Append() | Heartbeat() | InstallSnapshot():
                 self._become_follower(message.term, message.from_)
             case _:
-                # Raft §5.1: whoever sees a higher term adopts it and becomes a follower.
+                # Raft §5.1: a replica that sees a higher term adopts it and becomes a follower.
                 self._become_follower(message.term, NO_REPLICA)
         return True
 
     def _in_vote_embargo(self) -> bool:
-        """Whether this replica must not vote: it leads, or may have heard a leader within `vote_embargo_ns`.
+        """Returns whether this replica must refuse votes, because it leads or may have heard from a leader within
+        `vote_embargo_ns`.
 
-        Leaders rely on it (`lease_ends_ns`), so a new term does not end it.
+        Leader leases rely on this (`lease_ends_ns`), so a new term does not end it.
         """
         return self.config.check_quorum and (
             self.role is Role.LEADER or self._now_ns - self._leader_contact_ns < self.config.vote_embargo_ns
         )
 
     def _reject_lower_term(self, message: Message) -> None:
-        """Raft §5.1: a request with a stale term is refused; the answer's term tells its sender to step down.
+        """Rejects a request with a stale term. The higher term in the response makes its sender step down (Raft §5.1).
 
-        That a *leader* learns of our higher term also frees a replica that campaigned in vain and can neither win nor
-        be heard (etcd #8243): the leader steps down, and the next election is in a term that everybody accepts.
+        This also frees a replica that campaigned in vain and can neither win nor follow (etcd #8243): the leader learns
+        of the higher term and steps down, and the next election is in a term that everybody accepts.
         """
         to, nothing = message.from_, Index(0)
         match message:
@@ -835,7 +944,9 @@ class Raft:
     # --- roles ------------------------------------------------------------------------------------------------------
 
     def _reset(self, term: Term) -> None:
-        """What every change of role or term begins with."""
+        """Moves to `term` and clears the timers, votes, pending reads and leader state. Every change of role or term
+        begins with it.
+        """
         if term != self.term:
             assert term > self.term, f"term goes back from {self.term} to {term}"
             self.term = term
@@ -856,8 +967,8 @@ class Raft:
         self._drop_reads()
 
     def _draw_timeout(self) -> None:
-        # Raft §5.2: randomised, so that split votes are rare and resolved soon. Counted from the end of the voters' promise:
-        # all timeouts that ran out before it would begin their campaigns together.
+        # Raft §5.2: randomised, so that split votes are rare and resolved soon. It counts from the end of the vote
+        # embargo: all timeouts that ran out earlier would start their campaigns together.
         config = self.config
         earliest = -(-config.vote_embargo_ns // config.tick_ns)
         self.randomized_timeout_ticks = self._random.randint(earliest, earliest + config.election_timeout_ticks - 1)
@@ -869,16 +980,20 @@ class Raft:
         self._snapshot_request_pause = 0
 
     def _become_pre_candidate(self) -> None:
-        """Thesis §9.6: ask first whether an election could be won; neither term nor vote change."""
+        """Starts a pre-vote, which asks the voters whether an election could be won. Neither term nor vote changes
+        (thesis §9.6).
+        """
         assert self.role is not Role.LEADER, "a leader does not campaign"
         self._reset(self.term)
         self.role = Role.PRE_CANDIDATE
         self._request_votes(term=Term(self.term + 1), pre=True, transfer=False)
-        # A pre-vote promises nothing, so the own one needs no disk.
+        # A pre-vote binds nobody, so the replica's own need not be persisted.
         self._record_vote(self.id, granted=True)
 
     def _become_candidate(self, *, transfer: bool) -> None:
-        """Raft §5.2: a new term, the own vote, and requests to all other voters."""
+        """Starts an election: increments the term, votes for itself and requests the other votes (Raft §5.2).
+        `transfer` says that the leader asked for it.
+        """
         assert self.role is not Role.LEADER, "a leader does not campaign"
         self._reset(Term(self.term + 1))
         self.role = Role.CANDIDATE
@@ -901,7 +1016,8 @@ class Raft:
     def _tick_follower(self) -> None:
         self._election_elapsed += 1
         if self._forwarded:
-            # The request or its answer may be lost: give it up after an election timeout; who asked, asks again.
+            # The request or its response may be lost. Drop the reads after an election timeout; the caller retries
+            # them.
             sent_before = self._ticks - self.config.election_timeout_ticks
             self._output.reads_dropped.extend(self._forwarded.expire(sent_before=sent_before))
         if self.log.state_lost:
@@ -913,11 +1029,11 @@ class Raft:
             and self.leader != NO_REPLICA
             and self._election_elapsed >= self.randomized_timeout_ticks
         ):
-            # No campaign makes it forget a silent leader, and alarms must see a shard that is stuck.
+            # It cannot campaign, so it must forget the silent leader here: alarms must see that the shard is stuck.
             self._become_follower(self.term, NO_REPLICA)
 
     def _request_votes(self, *, term: Term, pre: bool, transfer: bool) -> None:
-        # A question promises nothing. A campaign does: that this replica has this log, and voted for itself in this term.
+        # A pre-vote request binds nobody. A real one claims that this log and this replica's own vote are durable.
         queue = self._output.messages if pre else self._output.messages_after_persist
         last_index, last_term = self.log.last_index, self.log.last_term
         for voter in voters_of(self.configuration):
@@ -926,8 +1042,8 @@ class Raft:
 
     def _on_request_vote(self, message: RequestVote) -> None:
         candidate = message.from_
-        # Raft §5.2: one vote per term, first come; again to the same candidate. Not once the term has a leader. A question
-        # about a future term (thesis §9.6) is free.
+        # Raft §5.2: one vote per term, first come first served, and repeatable for the same candidate. No vote once the
+        # term has a leader. A pre-vote for a future term is not restricted (thesis §9.6).
         free = (
             self.vote == candidate
             or (self.vote == NO_REPLICA and self.leader == NO_REPLICA)
@@ -940,7 +1056,7 @@ class Raft:
             # As in `_on_higher_term`: something else may have brought us to the candidate's term already.
             granted = not self._in_vote_embargo()
         if granted and self.vote_floor is not None:
-            # Limbo: what the lost tail held may have been acknowledged. Only a log that reaches it is complete.
+            # The lost tail of this log may have been acknowledged. Only a log that reaches its end is complete.
             granted = (message.last_term, message.last_index) >= self.vote_floor
         if granted and not message.pre:
             self._election_elapsed = 0
@@ -952,7 +1068,7 @@ class Raft:
 
     def _on_vote_reply(self, message: VoteReply) -> None:
         if self.role is Role.PRE_CANDIDATE:
-            # A grant speaks of the term asked about; an old round's is of a lower one.
+            # A granted pre-vote carries the term that was asked about. One from an earlier pre-vote has a lower term.
             if not message.pre or (message.granted and message.term != self.term + 1):
                 return
         elif self.role is not Role.CANDIDATE or message.pre or message.term != self.term:
@@ -960,7 +1076,7 @@ class Raft:
         self._record_vote(message.from_, granted=message.granted)
 
     def _record_vote(self, voter: ReplicaId, *, granted: bool) -> None:
-        # The first answer stands: a voter does not change its mind, and a duplicate does not count twice.
+        # The first response counts: a voter does not change its mind, and a duplicate does not count twice.
         self._votes.setdefault(voter, granted)
         result = joint_vote(self.configuration.voters, self.configuration.voters_outgoing, self._votes)
         if result is VoteResult.PENDING:
@@ -996,6 +1112,9 @@ class Raft:
             self._broadcast_heartbeat(voters_only=False)
 
     def _quorum_is_active(self) -> bool:
+        """Returns whether a majority was heard from since the last call, and starts a new period of this check
+        (CheckQuorum).
+        """
         active: dict[ReplicaId, bool] = {}
         for peer, progress in self.progress.items():
             active[peer] = peer == self.id or progress.recent_active
@@ -1008,9 +1127,10 @@ class Raft:
         for peer, progress in self.progress.items():
             if peer == self.id or (voters_only and not is_voter(self.configuration, peer)):
                 continue
-            # Never beyond what the follower is known to have: it could not tell what it has from what it should have.
+            # Never beyond the follower's match index: its entries after that may differ from the leader's.
             commit = min(progress.match, self.log.commit)
-            # A leader that has not committed in its term does not know what is committed (Raft §5.4.2): nobody is level.
+            # A leader that has not committed in its term does not know the commit index (Raft §5.4.2), so nobody is
+            # caught up.
             caught_up = commit == self.log.commit and self.committed_in_own_term()
             self._output.messages.append(Heartbeat(peer, self.id, self.term, commit, position, caught_up))
 
@@ -1024,12 +1144,15 @@ class Raft:
             self.log_regressions += 1
             commit = self.log.last_index
         self._commit_to(commit)
-        # Says nothing about entries, so a slow disk does not hold it back.
+        # This response says nothing about entries, so it need not wait for the disk.
         self._output.messages.append(HeartbeatReply(message.from_, self.id, self.term, message.read_position))
 
     def _may_commit_by_heartbeat(self, commit: Index) -> bool:
-        """A heartbeat relies on what this replica acknowledged. After damage other entries may stand there: truncated ones that
-        came back. An entry of the leader's own term is beyond doubt."""
+        """Returns whether a follower may trust the commit index in a heartbeat.
+
+        That index relies on what the follower once acknowledged. After damage, truncated entries may have come back in
+        their place, so only an entry of the leader's own term is trusted then.
+        """
         return self.vote_floor is None or self.log.term(commit) == self.term
 
     def _on_heartbeat_reply(self, message: HeartbeatReply) -> None:
@@ -1044,7 +1167,7 @@ class Raft:
             progress.probe_due = True
             self._replicate_due = True
         if message.from_ == self.lead_transferee:
-            # It still follows: the word to stand was lost, or came when it could not.
+            # The target is still a follower: the TimeoutNow was lost, or came while it could not campaign.
             self._maybe_send_timeout_now()
         if message.read_position > progress.read_position:
             progress.read_position = message.read_position
@@ -1068,7 +1191,9 @@ class Raft:
     def _append_own(
         self, kind: EntryKind, data: bytes, configuration: Configuration | None = None
     ) -> tuple[Term, Index]:
-        """Raft §5.3: the leader appends to its own log first; `ready` then hands the entry to disk and followers alike."""
+        """Appends a new entry to the leader's log, and returns its term and index (Raft §5.3). The next `ready` hands
+        it to the disk and the followers in parallel.
+        """
         index = Index(self.log.last_index + 1)
         self.log.append([LogEntry(self.term, index, kind, data)])
         if data:
@@ -1081,12 +1206,14 @@ class Raft:
             self._rebuild_progress(next_=index)
             if self.lead_transferee not in self.configuration.voters:
                 self._abort_transfer()
-            # With fewer voters those that answered may be enough, and nobody else may be left to.
+            # With fewer voters, the responses so far may be a majority, and no further one may come.
             self._confirm_reads()
         return self.term, index
 
     def _rebuild_progress(self, *, next_: Index) -> None:
-        """Fits `progress` to the configuration in force. A newcomer is probed at once, from `next_` on."""
+        """Makes `progress` match the members of the current configuration. A new member is probed at once, from index
+        `next_`.
+        """
         config, old = self.config, self.progress
         self.progress = {}
         for member in members_of(self.configuration):
@@ -1101,7 +1228,7 @@ class Raft:
         self._replicate_due = True
 
     def _flush_appends(self) -> None:
-        """Sends every follower what it may have and lacks: entries, a snapshot, or news of the commit index."""
+        """Sends each follower what it lacks and flow control allows: entries, a snapshot, or the new commit index."""
         self._replicate_due = False
         for peer, progress in self.progress.items():
             if peer != self.id:
@@ -1111,8 +1238,8 @@ class Raft:
         last, commit = self.log.last_index, self.log.commit
         while True:
             if progress.is_paused():
-                # A window that is full may be full of lost messages: after an answered heartbeat an empty message goes
-                # out all the same, and its refusal will tell.
+                # The window may be full of lost messages. After a heartbeat response an empty append is sent anyway; if
+                # it is rejected, messages were lost.
                 if progress.state is ProgressState.REPLICATE and progress.probe_due:
                     self._send_append(peer, progress, with_entries=False)
                 return
@@ -1120,13 +1247,15 @@ class Raft:
                 if not self._send_append(peer, progress, with_entries=progress.next <= last):
                     return
                 continue
-            # Nothing new to send. News of the commit index is pushed at once where the follower can make use of it.
+            # There are no new entries. Send the commit index if the follower can advance its own by it.
             if progress.probe_due or progress.sent_commit < min(commit, progress.next - 1):
                 self._send_append(peer, progress, with_entries=False)
             return
 
     def _send_append(self, peer: ReplicaId, progress: Progress, *, with_entries: bool) -> bool:
-        """One Append, or the snapshot that must come first. Returns whether an Append went out."""
+        """Sends one append message to `peer` and returns True. Returns False if the entries that it needs are damaged,
+        or are compacted, in which case a snapshot is sent if possible.
+        """
         previous = Index(progress.next - 1)
         previous_term = self.log.term(previous)
         if previous_term is None:
@@ -1139,7 +1268,7 @@ class Raft:
             try:
                 entries = self.log.entries(progress.next, hi, self.config.append_bytes_max)
             except Corruption:
-                # Storage knows it now, and the shell repairs it. Only this follower has to wait.
+                # Storage has recorded the damage, and the shell repairs it. Only this follower has to wait.
                 return False
             size = data_bytes_of(entries)
         commit = self.log.commit
@@ -1221,7 +1350,9 @@ class Raft:
     # --- follower: replication --------------------------------------------------------------------------------------
 
     def _follow(self, leader: ReplicaId) -> None:
-        """A message from the leader of this term."""
+        """Records that `leader` leads the current term, because a message came from it: becomes its follower and resets
+        the election timer.
+        """
         # Raft §5.2, Election Safety: at most one leader per term.
         assert self.role is not Role.LEADER, f"two leaders in term {self.term}: {self.id} and {leader}"
         assert self.leader in (NO_REPLICA, leader), f"two leaders in term {self.term}: {self.leader} and {leader}"
@@ -1237,7 +1368,7 @@ class Raft:
         log = self.log
         previous, entries = message.previous_index, message.entries
         if previous < log.commit:
-            # Old. What is committed is the same everywhere, so the commit index is a truthful acknowledgement.
+            # The message is old. Committed entries are the same everywhere, so the commit index can be acknowledged.
             self._acknowledge(log.commit)
             return
         if log.term(previous) != message.previous_term:
@@ -1261,8 +1392,11 @@ class Raft:
         self._acknowledge(matched)
 
     def _skip_known_entries(self, entries: list[LogEntry]) -> list[LogEntry]:
-        """Raft §5.3: skips entries that the log has; truncates at the first that conflicts, and *only* there: a delayed
-        shorter Append must not erase what a later one brought."""
+        """Returns the part of `entries` that the log does not have yet, and truncates the log at the first conflict
+        (Raft §5.3).
+
+        It truncates *only* at a conflict: a delayed, shorter append must not erase what a later one brought.
+        """
         last, term = self.log.last_index, self.log.term
         for at, entry in enumerate(entries):
             if entry.index > last:
@@ -1288,8 +1422,9 @@ class Raft:
             self._adopt_latest_configuration()
 
     def _acknowledge(self, index: Index) -> None:
-        """Acknowledges everything through `index`, once the next Ready is persisted. Acknowledgements are cumulative, so
-        one per Ready is enough."""
+        """Queues an acknowledgement of all entries through `index`, to be sent to the leader once the next `Ready` is
+        persisted. Acknowledgements are cumulative, so those of one `Ready` are merged.
+        """
         queue = self._output.messages_after_persist
         if queue:
             newest = queue[-1]
@@ -1312,9 +1447,12 @@ class Raft:
             self._maybe_clear_vote_floor()
 
     def _maybe_clear_vote_floor(self) -> None:
-        """The lost tail is made good once the log holds, durably, an entry that the *current* leader committed in its own
-        term and that reaches the floor: that leader was elected without our unrestricted vote, so it has whatever of
-        the tail was committed, and now we do too."""
+        """Clears the vote floor of a damaged log once the log is known to be complete again.
+
+        That is so when it durably holds an entry that the *current* leader committed in its own term, and that reaches
+        the floor. This leader was elected under the floor's restriction, so it has every committed entry of the lost
+        tail, and now this replica has too.
+        """
         assert self.vote_floor is not None
         index = min(self.log.commit, self.log.durable)
         term = self.log.term(index)
@@ -1324,7 +1462,9 @@ class Raft:
     # --- reads ------------------------------------------------------------------------------------------------------
 
     def _open_read_round(self) -> None:
-        """All reads of the turn share one round of heartbeats, or one request to the leader."""
+        """Starts the confirmation of all waiting reads at once: a leader sends one round of heartbeats, and a follower
+        sends one ReadIndex request.
+        """
         if self._forwarded.waiting and self.leader != NO_REPLICA:
             position = self._forwarded.open_batch(tick=self._ticks)
             self._output.messages.append(ReadIndexRequest(self.leader, self.id, self.term, position))
@@ -1336,14 +1476,18 @@ class Raft:
                 self._confirm_reads()
 
     def _confirm_reads(self) -> None:
-        """Thesis §6.4: a round whose position a quorum has echoed proves that we were still leader after it opened."""
+        """Releases the reads whose round of heartbeats a majority has acknowledged, which proves that this replica
+        still led after the reads arrived (thesis §6.4).
+        """
         if self._reads.pending:
             for read_round in self._reads.confirm(self._quorum_position()):
                 for read in read_round.reads:
                     self._release_read(read.origin, read.context, read_round.index)
 
     def _quorum_position(self) -> int:
-        """The newest round of heartbeats that a majority has answered; 0 = none in this term."""
+        """Returns the position (the send time) of the newest round of heartbeats that a majority has acknowledged, or 0
+        if there is none in this term.
+        """
         newest = self._reads.position
         incoming = [newest if v == self.id else self.progress[v].read_position for v in self.configuration.voters]
         outgoing = [
@@ -1352,13 +1496,16 @@ class Raft:
         return joint_index(incoming, outgoing)
 
     def _release_read(self, origin: ReplicaId, context: int, index: Index) -> None:
+        """Delivers the read index of a confirmed read: to the next `Ready` if the read is local (`origin` 0), else to
+        the follower that asked.
+        """
         if origin == NO_REPLICA:
             self._output.read_states.append(ReadState(context, index))
         else:
             self._output.messages.append(ReadIndexReply(origin, self.id, self.term, context, index))
 
     def _on_read_index_request(self, message: ReadIndexRequest) -> None:
-        # Else the follower gives it up in time.
+        # Otherwise the request is dropped, and times out on the follower.
         if self.role is Role.LEADER and len(self._reads) < self.config.reads_pending_max:
             self._reads.add(message.from_, message.context)
 
@@ -1367,7 +1514,9 @@ class Raft:
             self._output.read_states.append(ReadState(context, message.index))
 
     def _drop_reads(self) -> None:
-        """A new term or role: nobody will confirm these any more."""
+        """Reports all pending reads as dropped, because they can no longer be confirmed after a change of term or role,
+        or a lost state.
+        """
         if self._reads:
             self._output.reads_dropped.extend(self._reads.drop())
         if self._forwarded:
@@ -1379,14 +1528,15 @@ class Raft:
         self.configuration_index, self.configuration = self._configurations[-1]
 
     def _forget_old_configurations(self) -> None:
-        """Keeps the newest committed configuration, to which a truncation may lead back, and those after it."""
+        """Drops the configurations before the newest committed one. No truncation can lead back to them."""
         configurations, commit = self._configurations, self.log.commit
         while len(configurations) > 1 and configurations[1][0] <= commit:
             del configurations[0]
 
     def _leave_joint(self) -> None:
-        """Thesis §4.3: once the joint configuration is committed, the leader appends the incoming half alone. After a
-        change of leader the new one gets here too, with its first commit, as that covers the joint entry."""
+        """Appends the final configuration once the joint one is committed (thesis §4.3). A new leader does this too, at
+        its first commit, which covers the joint entry.
+        """
         configuration = leave_joint(self.configuration)
         self._append_own(EntryKind.CONFIGURATION, encode_configuration(configuration), configuration)
 
@@ -1397,7 +1547,7 @@ class Raft:
         self._transfer_elapsed = 0
 
     def _maybe_send_timeout_now(self) -> None:
-        """Thesis §3.10: as soon as the target's log is complete, it campaigns without waiting."""
+        """Tells the target of a leader transfer to campaign at once, if its log is complete (thesis §3.10)."""
         progress = self.progress.get(self.lead_transferee)
         if progress is not None and progress.match == self.log.last_index:
             self._timeout_now_sent = True
@@ -1406,19 +1556,21 @@ class Raft:
     def _on_timeout_now(self, message: TimeoutNow) -> None:
         self._follow(message.from_)
         if self.promotable():
-            # Also where it was asking for votes already: this campaign passes the lease, and that one does not.
+            # Even during a campaign: a transfer campaign passes the vote embargo, and an ordinary one does not.
             self._become_candidate(transfer=True)
         elif self.log.state_lost:
-            # Says that it cannot lead: the leader goes on at once, and not after an election timeout.
+            # Tell the leader that this replica cannot lead, so that it ends the transfer now and not after a timeout.
             self._snapshot_request_pause = 0
             self._maybe_request_snapshot()
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def _send_snapshot(self, peer: ReplicaId, progress: Progress) -> None:
-        """What the follower needs next is compacted."""
+        """Sends the newest checkpoint to a follower whose next entry is compacted. If no checkpoint is recent enough,
+        it sets `checkpoint_wanted` instead.
+        """
         if not progress.recent_active:
-            return  # nobody there to receive it; its first sign of life brings us back here
+            return  # the follower seems to be down; its next message brings us back here
         meta = self.log.reader.snapshot()
         if meta is None or meta.index + 1 < self.log.first_index():
             self.checkpoint_wanted = max(self.checkpoint_wanted, Index(self.log.first_index() - 1))
@@ -1432,7 +1584,9 @@ class Raft:
             self.checkpoint_wanted = Index(0)
 
     def _on_snapshot_request(self, message: SnapshotRequest) -> None:
-        """A follower has lost its state. Replication to it goes on: its log is intact, its acknowledgements count."""
+        """Sends a snapshot to a follower that lost its state machine, or asks for a checkpoint first. Replication to
+        the follower continues, because its log is intact.
+        """
         progress = self.progress.get(message.from_)
         if progress is None or self.role is not Role.LEADER:
             return
@@ -1452,7 +1606,9 @@ class Raft:
         self._output.messages.append(InstallSnapshot(message.from_, self.id, self.term, meta))
 
     def _maybe_request_snapshot(self) -> None:
-        """Asks at once, and again with every election timeout: the request may be lost, or the leader too poor."""
+        """Asks the leader for a snapshot, at most once per election timeout. It is repeated because the request may be
+        lost, or the leader may have no suitable checkpoint yet.
+        """
         if self.role is not Role.FOLLOWER or self.leader == NO_REPLICA or self.log.restoring:
             return
         if self._snapshot_request_pause > 0:

@@ -1,22 +1,22 @@
-"""The log as the core sees it: what storage holds, the recent entries on top of it, and the cursors over both.
+"""The log as the Raft core sees it: the entries in storage, the recent entries in memory, and the indexes into both.
 
 Rules of this file:
-- no roles, no peers, no messages: indexes, terms and entries only;
-- a truncation never reaches a committed entry; an assertion with both numbers stands where it would;
-- storage is asked only for what lies below `offset`; above it, the recent entries are the log, whatever storage says.
+- It knows only indexes, terms and entries, not roles, peers or messages.
+- A truncation never reaches a committed entry, and an assertion checks that.
+- Storage is read only below `offset`. From there on the entries in memory are the log, whatever storage holds.
 
-    applied <= applying <= min(commit, durable)            commit <= last_index            durable <= handed <= last_index
+    applied <= applying <= min(commit, durable)        commit <= last_index        durable <= writing <= last_index
 
-Recent entries stay in memory until they are both durable *and* handed out for apply, so that the common path (append,
-replicate, persist, apply) never reads back from storage what it has just written.
+Recent entries stay in memory until they are both durable *and* handed out for apply. So the common path (append,
+replicate, persist, apply) never reads back what it has just written.
 
-**Durability is exact.** Each write handed out (one per `Ready` that needs the disk) remembers how far it reaches; a
-truncation shortens every write still in flight. When a write is reported done, the log is durable through what was
-left of it. So an entry that was truncated, or truncated and then appended again with the very same term (the ABA case),
-is never counted for a write that carried its former self.
+**The durable index is exact.** Each write in flight (one per `Ready` that needs the disk) remembers its last index, and
+a truncation lowers that index. When the write completes, the log is durable through what is left of it. So an entry
+that was truncated and appended again, even with the same term (the ABA case), never counts as durable because of the
+earlier write.
 
-Caveat: commit is volatile. After a restart it is what was applied, or what the shell remembers of it, and the leader tells
-the rest.
+Caveat: the commit index is volatile. After a restart it is the applied index, or a hint that the caller stored, until
+the leader sends the real one.
 """
 
 from collections import deque
@@ -27,49 +27,59 @@ from raftcache.ids import Index, Term
 from raftcache.raft.messages import LogEntry, SnapshotMeta, data_bytes_of
 
 RECENT_BYTES_MAX = 16 << 20
-"""Entries that are durable but not yet handed out for apply stay in memory up to twice the in-flight window of a leader
-(8 MiB); beyond that, or while nothing can be applied, they are read back from storage when their turn comes."""
+"""The most bytes of entries to keep in memory when they are durable but not yet handed out for apply. Beyond it they
+are read back from storage when needed. It is twice a leader's in-flight window of 8 MiB.
+"""
 PAGE_ENTRIES_MAX = 64
-"""Entries handed out for apply at once: a few milliseconds. A bound on bytes alone admits tens of thousands of small entries, and a
-node that replays them is silent for longer than an election timeout."""
+"""The maximum number of entries handed out for apply at once, which is a few milliseconds of work. A limit on bytes
+alone would admit tens of thousands of small entries, and a node that replays them would be silent for longer than an
+election timeout.
+"""
 
 
 class LogReader(Protocol):
-    """What the core reads of the durable log."""
+    """The read-only interface through which the Raft core sees the log in storage."""
 
     def first_index(self) -> Index:
-        """The first entry held; `snapshot.index + 1` for an empty log."""
+        """Returns the index of the first stored entry. For an empty log it is the snapshot's index plus one."""
         ...
 
     def last_index(self) -> Index:
-        """The last entry appended."""
+        """Returns the index of the last entry appended to storage."""
         ...
 
     def term(self, index: Index) -> Term | None:
-        """None: compacted (below `first_index - 1`), or not there."""
+        """Returns the term of the entry at `index`, or None if the index is beyond the log or compacted (below
+        `first_index - 1`).
+        """
         ...
 
     def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
-        """`[lo, hi)`: at least one entry, then up to `bytes_max` payload bytes."""
+        """Returns the first entries of `[lo, hi)` that fit into `bytes_max` payload bytes, but at least one."""
         ...
 
     def snapshot(self) -> SnapshotMeta | None:
-        """The newest checkpoint that can be sent to a follower."""
+        """Returns the index, term and membership of the newest checkpoint that can be sent to a follower, or None if
+        there is none.
+        """
         ...
 
 
 @dataclass(slots=True)
 class _PendingWrite:
-    """One write in flight. `last_index` is the last index that will be durable once it is done, given later truncations."""
+    """One write of log entries, hard state or a snapshot that was handed to the disk and is not durable yet."""
 
     number: int
     last_index: Index
+    """The last log index that will be durable when this write completes. A later truncation lowers it."""
     snapshot: SnapshotMeta | None
     keeps_log: bool
 
 
 class RaftLog:
-    """See the module's docstring."""
+    """One replica's Raft log: the entries in storage plus the recent ones in memory, and how far they are durable,
+    committed and applied.
+    """
 
     __slots__ = (
         "_recent",
@@ -100,49 +110,56 @@ class RaftLog:
         self.last_index: Index = last
         self.last_term: Term = last_term
         self.offset: Index = Index(last + 1)
-        """Index of `_recent[0]`; below it, storage is the log."""
+        """The index of the first entry that is kept in memory. Earlier entries are read from storage."""
         self._recent: list[LogEntry] = []
         self._recent_bytes = 0
         self.writing: Index = last
-        """The last entry handed out to be written."""
+        """The index of the last entry that was handed to the caller to be written. It may not be durable yet."""
         self.durable: Index = last
-        """The last entry that is durable here, with all before it."""
+        """The index through which all entries are durable on this replica."""
         self.commit: Index = Index(max(applied, first - 1))
-        """The last entry known to be committed. What is compacted was applied somewhere, hence committed."""
+        """The index of the last entry known to be committed. Compacted entries count, because they were applied
+        somewhere.
+        """
         self.applying: Index = applied
-        """The last entry handed out for apply."""
+        """The index of the last entry that was handed to the caller to be applied."""
         self.applied: Index = applied
-        """The last entry reported applied."""
+        """The index of the last entry that the caller reported as applied."""
         self.state_lost = applied + 1 < first
-        """The state machine's state is missing or condemned: nothing is handed out for apply until a snapshot brings it."""
+        """Whether the state machine's data is missing or damaged. No entry is handed out for apply until a snapshot
+        replaces it.
+        """
         if not self.state_lost:
             assert committed <= last, f"committed {committed} beyond the log's last index {last}"
             self.commit = max(self.commit, committed)
         self.write_stalled = False
-        """Set by the shell while a write does not return. A candidate's own vote would not either: such a replica does not
-        campaign, and disturbs nobody with a term that it cannot promise."""
+        """Whether a write to the disk is stalled; the caller sets it. Such a replica does not campaign: it could not
+        persist its own vote, and would only disrupt the group.
+        """
         self._writes: deque[_PendingWrite] = deque()
         self._restoring: SnapshotMeta | None = None
-        """A received snapshot that is not installed yet."""
+        """The snapshot that was received and is not installed yet, or None."""
         self._restoring_keeps_log = False
         self._restoring_taken = False
-        """The restoring snapshot has been handed out in a `Ready`."""
+        """Whether the received snapshot has been handed out in a `Ready` to be installed."""
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
     @property
     def restoring(self) -> bool:
-        """Whether a received snapshot is not installed yet."""
+        """Whether a snapshot was received and is not installed yet."""
         return self._restoring is not None
 
     def first_index(self) -> Index:
-        """The first entry that can be read."""
+        """Returns the index of the first entry that can be read."""
         if self._restoring is not None and not self._restoring_keeps_log:
             return Index(self._restoring.index + 1)
         return self.reader.first_index()
 
     def term(self, index: Index) -> Term | None:
-        """The term of the entry at `index`; None where it is compacted or not there. Index 0 has term 0."""
+        """Returns the term of the entry at `index`, or None if it is compacted or beyond the log. Index 0 has term
+        0.
+        """
         if index >= self.offset:
             if index > self.last_index:
                 return None
@@ -156,7 +173,9 @@ class RaftLog:
         return self.reader.term(index)
 
     def entries(self, lo: Index, hi: Index, bytes_max: int) -> list[LogEntry]:
-        """`[lo, hi)`: at least one entry, then up to `bytes_max` payload bytes; may stop early where storage ends."""
+        """Returns the first entries of `[lo, hi)` that fit into `bytes_max` payload bytes, but at least one. The list
+        may also end early, where the entries in storage end and those in memory begin.
+        """
         assert lo < hi <= self.last_index + 1, f"[{lo}, {hi}) of a log that ends at {self.last_index}"
         offset = self.offset
         if lo < offset:
@@ -173,14 +192,15 @@ class RaftLog:
         return chosen
 
     def is_up_to_date(self, *, last_term: Term, last_index: Index) -> bool:
-        """Raft §5.4.1: whether a log that ends so is at least as up to date as ours."""
+        """Returns whether a log with this last term and index is at least as up to date as this one (Raft §5.4.1)."""
         return last_term > self.last_term or (last_term == self.last_term and last_index >= self.last_index)
 
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
-        """The largest index at or below `index` whose term is at most `term`, and its term (0 where it is not known).
+        """Returns the largest index at or below `index` whose term is at most `term`, and that entry's term (0 if it is
+        not known).
 
-        Raft §5.3, the optimisation at its end: whatever lies between cannot match a log whose entry at `index` has
-        `term`, as terms never decrease along a log. Both sides use it, so that one probe per term is enough.
+        This is the optimisation at the end of Raft §5.3. Terms never decrease along a log, so the skipped entries
+        cannot match a log that has `term` at `index`. Leader and follower both use it, so one probe per term is enough.
         """
         while index > 0:
             ours = self.term(index)
@@ -194,7 +214,9 @@ class RaftLog:
     # --- appending --------------------------------------------------------------------------------------------------
 
     def append(self, entries: list[LogEntry]) -> None:
-        """Adds entries right after the last one."""
+        """Appends entries that directly follow the last one. They are in memory only, until `take_unwritten` hands them
+        out.
+        """
         first, last = entries[0], entries[-1]
         assert first.index == self.last_index + 1, f"append at {first.index} to a log that ends at {self.last_index}"
         assert last.index == self.last_index + len(entries), f"a gap in [{first.index}, {last.index}]"
@@ -205,7 +227,7 @@ class RaftLog:
         self.last_term = last.term
 
     def truncate(self, index: Index) -> None:
-        """Removes the entries at `index` and above: they conflict with the leader's."""
+        """Removes the entries at `index` and above, because they conflict with the leader's."""
         # Raft §5.3, Leader Append-Only and State Machine Safety: what is committed stands.
         assert index > self.commit, f"truncate at {index} what is committed through {self.commit}"
         assert index <= self.last_index, f"truncate at {index} a log that ends at {self.last_index}"
@@ -222,13 +244,16 @@ class RaftLog:
         self._cut_durability(keep)
 
     def _cut_durability(self, keep: Index) -> None:
+        """Makes sure that no entry after index `keep` counts as written or durable, also when the writes in flight
+        complete.
+        """
         self.writing = min(self.writing, keep)
         self.durable = min(self.durable, keep)
         for write in self._writes:
             write.last_index = min(write.last_index, keep)
 
     def commit_to(self, index: Index) -> None:
-        """Everything through `index` is committed."""
+        """Advances the commit index to `index`."""
         assert index >= self.commit, f"commit goes back from {self.commit} to {index}"
         assert index <= self.last_index, f"commit {index} beyond the last index {self.last_index}"
         self.commit = index
@@ -236,7 +261,7 @@ class RaftLog:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """A snapshot takes the log's place; what storage holds is void from now on."""
+        """Replaces the whole log by a received snapshot. The entries in storage are ignored from now on."""
         assert meta.index > self.commit, f"snapshot {meta.index} is not news: commit is {self.commit}"
         # What was committed is a prefix of the snapshot and stays durable until the snapshot itself is.
         self._cut_durability(min(self.commit, meta.index))
@@ -249,7 +274,7 @@ class RaftLog:
         self._restoring, self._restoring_keeps_log, self._restoring_taken = meta, False, False
 
     def restore_state(self, meta: SnapshotMeta) -> None:
-        """A snapshot brings back a lost state; the log agrees with it, and stays as it is."""
+        """Accepts a snapshot that only replaces a lost state machine. The log agrees with the snapshot and is kept."""
         assert self.state_lost, "a state that is not lost needs no snapshot"
         assert meta.index >= self.first_index() - 1, (
             f"snapshot {meta.index}, but the log begins at {self.first_index()}"
@@ -261,13 +286,14 @@ class RaftLog:
     # --- writing ----------------------------------------------------------------------------------------------------
 
     def has_unwritten(self) -> bool:
-        """Whether entries or a snapshot wait to be handed out."""
+        """Returns whether there are entries or a snapshot that have not been handed out to be persisted."""
         return self.writing < self.last_index or (self._restoring is not None and not self._restoring_taken)
 
     def take_unwritten(self, number: int, *, has_hard_state: bool) -> tuple[list[LogEntry], SnapshotMeta | None, bool]:
-        """Hands out what storage does not have yet, as write `number`: entries, snapshot, whether it keeps the log.
+        """Returns what storage lacks as `(entries, snapshot, whether the snapshot keeps the log)`, and records it as
+        the write `number` in flight.
 
-        `has_hard_state` says that the write carries something else (the hard state), so that it is one even without entries.
+        With `has_hard_state`, the write is recorded even if it has neither entries nor a snapshot.
         """
         entries: list[LogEntry] = []
         if self.writing < self.last_index:
@@ -288,15 +314,15 @@ class RaftLog:
 
     @property
     def writes_in_flight(self) -> int:
-        """Writes handed out and not reported done."""
+        """The number of writes that were handed out and not yet reported as durable."""
         return len(self._writes)
 
     def oldest_write(self) -> int:
-        """The number of the oldest write in flight; 0 if there is none."""
+        """Returns the `Ready` number of the oldest write in flight, or 0 if there is none."""
         return self._writes[0].number if self._writes else 0
 
     def written(self, number: int) -> None:
-        """Write `number`, the oldest in flight, is durable."""
+        """Records that the write `number`, which must be the oldest in flight, is durable."""
         write = self._writes.popleft()
         assert write.number == number, f"write {number} is done before write {write.number}"
         if write.snapshot is not None:
@@ -316,7 +342,7 @@ class RaftLog:
     # --- applying ---------------------------------------------------------------------------------------------------
 
     def can_apply(self) -> bool:
-        """Whether entries can be handed out for apply."""
+        """Returns whether there are committed, durable entries that can be handed out for apply now."""
         return (
             self.applying < self.commit
             and self.applying < self.durable
@@ -325,7 +351,9 @@ class RaftLog:
         )
 
     def take_committed(self, bytes_max: int) -> list[LogEntry]:
-        """Hands out committed entries in order, never above what is durable here (etcd #14370), in bounded pages."""
+        """Returns the next committed entries to apply, up to `bytes_max` payload bytes and `PAGE_ENTRIES_MAX` entries.
+        It returns only entries that are durable on this replica (etcd #14370).
+        """
         if not self.can_apply():
             return []
         hi = Index(min(self.commit, self.durable, self.applying + PAGE_ENTRIES_MAX) + 1)
@@ -335,13 +363,15 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: Index) -> None:
-        """The state machine has applied everything through `index`."""
+        """Records that the state machine has applied all entries through `index`."""
         assert self.applied <= index, f"applied goes back from {self.applied} to {index}"
         assert index <= self.applying, f"applied {index}, but only {self.applying} was handed out"
         self.applied = index
 
     def _trim(self) -> None:
-        """Recent entries that are durable and handed out for apply can be read from storage, should anybody need them."""
+        """Drops entries from memory that are durable and handed out for apply. If too many are held, or none can be
+        applied, it drops all durable ones.
+        """
         through = min(self.durable, self.applying)
         if self._recent_bytes > RECENT_BYTES_MAX or self.state_lost:
             through = self.durable

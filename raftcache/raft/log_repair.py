@@ -1,19 +1,19 @@
-"""Mending a damaged log without a leader: which entries to take next, and from whom.
+"""Repair of a damaged log while the group has no leader: which entries to fetch next, and from which replica.
 
-Index and term name an entry *and all before it* (Raft §5.3, Log Matching). So the entries of a group form a tree, and each path
-from its root is a log that some leader had. Replicas tell each other which parts of the tree they hold, as `TermSpan`s, and each
-follows the path to the most up-to-date entry that all of them together can reach:
+An index and a term identify an entry *and all before it* (Raft §5.3, Log Matching). So the entries of a group form a
+tree, and each path from its root is a log that some leader had. Replicas tell each other which parts of the tree they
+hold, as `TermSpan`s. Each follows the path to the most up-to-date entry that all of them together can reach:
 
-    A   1 2 . 4 5        A takes 3 from B, and 4 and 5 from its own remnants. B takes 4 from A.
-    B   1 2 3 . 5        Both reach their floor, 5, and an ordinary election follows.
+    A   1 2 . 4 5        A takes 3 from B, and 4 and 5 from what is left of its own log. B takes 4 from A.
+    B   1 2 3 . 5        Both reach their vote floor, 5, and an ordinary election follows.
     C   1 2
 
-Why that is safe. Elections need two things: a candidate's log is such a path, and a voter refuses logs that end before what it
-acknowledged (Raft §5.4.1). Where damage has shortened a log, its *floor* stands for that end. Mending builds only paths,
-acknowledges nothing, and never lowers the larger of floor and last entry.
+Why that is safe: elections need a candidate's log to be such a path, and a voter to refuse logs that end before what it
+acknowledged (Raft §5.4.1). If damage has shortened a log, its *vote floor* records where it really ended. Repair builds
+only paths, acknowledges nothing, and never lowers the larger of floor and last entry.
 
-Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). Its "have it" is a span here. Its
-"never had it" and "damaged" are votes: granted to a log without the entry, or refused because of the floor.
+Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). Its "have it" is a span
+here. Its "never had it" and "damaged" are votes: granted to a log without the entry, or refused because of the floor.
 """
 
 from collections.abc import Callable
@@ -23,26 +23,30 @@ from typing import Final
 from raftcache.ids import Index, ReplicaId, Term
 
 LogEnd = tuple[Term, Index]
-"""The last entry of a log. The larger one is more up to date."""
+"""The term and index of a log's last entry. Of two such pairs, the larger belongs to the more up-to-date log."""
 
 OPEN_END: Final = Index(1 << 60)
-"""The index of a floor where nobody knows how long the log was: only a log with a later term reaches it."""
+"""The index that stands for the end of a damaged log whose true length is unknown. Only a log with a later term counts
+as reaching it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class TermSpan:
-    """The entries from `first` to `last`, all of one term."""
+    """A run of consecutive log entries of one term, from index `first` to `last` inclusive."""
 
     term: Term
     first: Index
     last: Index
     previous_term: Term
-    """Of the entry before `first`."""
+    """The term of the entry just before index `first`."""
 
 
 @dataclass(frozen=True, slots=True)
 class RepairFetch:
-    """Entries that continue the own log, and who has them."""
+    """One step of a log repair: the entries (`span`) that continue this replica's log, and the replica (`holder`) to
+    fetch them from.
+    """
 
     holder: ReplicaId
     span: TermSpan
@@ -50,15 +54,19 @@ class RepairFetch:
 
 @dataclass(slots=True)
 class _Reachable:
-    """The entries of one term to which a path leads."""
+    """The entries of one term, from `first` to `last`, that a log under repair has or could get by a chain of
+    fetches.
+    """
 
     first: Index
     last: Index
     fetch: RepairFetch | None
-    """The first step towards `last`; None if the own log has it."""
+    """The first fetch of the chain that leads to the entry `last`, or None if the local log already has that entry."""
 
     def towards(self, index: Index) -> RepairFetch | None:
-        """The first step towards `index`."""
+        """Returns the first fetch that is needed to get the entry at `index`, cut off after that entry. Returns None if
+        the local log already has it.
+        """
         if self.fetch is None or self.fetch.span.first > index:
             return None
         span = self.fetch.span
@@ -68,7 +76,7 @@ class _Reachable:
 
 
 def spans_of(term_at: Callable[[Index], Term | None], *, after: Index, last: Index) -> list[TermSpan]:
-    """The entries `(after, last]` of a log, term by term."""
+    """Splits the log entries `(after, last]` into runs of one term each. `term_at` returns the term of an index."""
     spans = []
     while after < last:
         first = Index(after + 1)
@@ -89,9 +97,12 @@ def spans_of(term_at: Callable[[Index], Term | None], *, after: Index, last: Ind
 def next_fetch(
     committed: LogEnd, own: list[TermSpan], offers: dict[ReplicaId, list[TermSpan]], floor: LogEnd | None
 ) -> RepairFetch | None:
-    """The next step for a log that has `own` after its `committed` entry; None if no offer leads further.
+    """Returns the entries that a damaged log should fetch next and from whom, or None if no replica's offer makes it
+    more up to date.
 
-    A step replaces own entries only on the way up to the `floor`: they may be the last copy.
+    `own` is the local log after its last committed entry `committed`, and `offers` is what each replica holds. `floor`
+    is where the local log ended before the damage. A fetch replaces local entries only on a path that reaches the
+    floor, because they may be the last copy.
     """
     reached = {committed[0]: _Reachable(committed[1], committed[1], None)}
     for span in own:
@@ -115,5 +126,6 @@ def next_fetch(
 
 
 def _most_up_to_date(reached: dict[Term, _Reachable]) -> LogEnd:
+    """Returns the term and index of the most up-to-date entry that can be reached."""
     term = max(reached)
     return term, reached[term].last

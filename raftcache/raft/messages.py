@@ -1,11 +1,11 @@
-"""What goes into and comes out of the Raft core: entries, configurations, messages, and the one output, `Ready`.
+"""The inputs and outputs of the Raft core: entries, configurations, messages, and `Ready`.
 
 Rules of this file:
-- plain slotted dataclasses, no behaviour beyond construction; nothing here knows bytes on a wire;
-- a replica addresses peers by `ReplicaId`; the shard is the shell's business;
-- ranges are half-open `[lo, hi)` unless a name says `last`.
+- The classes are plain slotted dataclasses without behaviour. Their wire format is defined elsewhere.
+- A replica addresses its peers by `ReplicaId`. The caller keeps track of the shard.
+- Ranges are half-open, `[lo, hi)`, unless a name says `last`.
 
-Sources: Raft (Ongaro & Ousterhout, extended version) Figure 2; Ongaro's thesis sections 3 to 6.
+Sources: the extended Raft paper, Figure 2; Ongaro's thesis, chapters 3 to 6.
 """
 
 from collections.abc import Sequence
@@ -16,19 +16,21 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 
 
 class EntryKind(IntEnum):
-    """What an entry's `data` means. The values are part of the log format."""
+    """The type of a log entry, which says how to read its `data`. The values are part of the log format."""
 
     COMMANDS = 0
-    """Opaque to the core: a batch of commands for the state machine."""
+    """The entry holds a batch of commands for the state machine, which Raft does not look into."""
     CONFIGURATION = 1
-    """An encoded `Configuration` (see `configuration.py`), in force from the moment it is appended."""
+    """The entry holds an encoded `Configuration`, which is in force from the moment it is appended."""
     EMPTY = 2
-    """A leader's first entry of its term. Thesis §6.4: until it commits, no read index is served."""
+    """The entry is a no-op, such as a leader's first entry of its term. No read index is served until that one commits
+    (thesis §6.4).
+    """
 
 
 @dataclass(slots=True)
 class LogEntry:
-    """One log entry. `data` is opaque to the core and usually carries many commands."""
+    """One entry of the Raft log. Its `data` usually holds many commands."""
 
     term: Term
     index: Index
@@ -37,7 +39,10 @@ class LogEntry:
 
 
 def data_bytes_of(entries: Sequence[LogEntry]) -> int:
-    """A plain loop: mostly there is one entry, and `sum` over a list costs several times as much."""
+    """Returns the total payload bytes of `entries`.
+
+    It is a plain loop because there is usually one entry, and `sum` over a list costs several times as much.
+    """
     size = 0
     for at in range(len(entries)):
         size += len(entries[at].data)
@@ -61,7 +66,9 @@ class Configuration:
 
 @dataclass(slots=True, frozen=True)
 class HardState:
-    """What a replica must remember across a crash, apart from its log (commit is deliberately not here)."""
+    """The term and vote that a replica must persist across a crash. Unlike in etcd, the commit index is not part of
+    it.
+    """
 
     term: Term = Term(0)
     vote: ReplicaId = NO_REPLICA
@@ -69,7 +76,9 @@ class HardState:
 
 @dataclass(slots=True, frozen=True)
 class SnapshotMeta:
-    """Names a snapshot: the state after applying `index` (of `term`), under `configuration`."""
+    """Identifies a snapshot: the index and term of the last entry applied to it, and the group's membership at that
+    point.
+    """
 
     index: Index
     term: Term
@@ -81,9 +90,11 @@ class SnapshotMeta:
 
 @dataclass(slots=True)
 class Append:
-    """Leader to follower: the entries after (`previous_index`, `previous_term`), and the leader's commit index.
+    """Raft's AppendEntries request: the leader sends a follower the entries after (`previous_index`, `previous_term`),
+    and its commit index.
 
-    May carry no entries (a probe, or news of a commit index). `commit` 0: the leader was paused, and does not say.
+    It has no entries if it is a probe or only announces a commit index. A `commit` of 0 means that the leader was
+    paused and withholds its commit index.
     """
 
     to: ReplicaId
@@ -97,11 +108,11 @@ class Append:
 
 @dataclass(slots=True)
 class AppendReply:
-    """Follower to leader. Leaves only when the entries it speaks of are durable.
+    """A follower's response to AppendEntries. It is sent only when the entries that it acknowledges are durable.
 
-    Accepted: `index` is the last index known to match *and be durable*. Rejected: `index` is the refused
-    `previous_index`; `hint_index` / `hint_term` name the largest entry at or below it whose term is at most
-    the refused `previous_term`.
+    If accepted, `index` is the last index known to match the leader's log *and be durable*. If rejected, `index` is the
+    rejected `previous_index`, and `hint_index` and `hint_term` name the last entry at or below it whose term is at most
+    the rejected `previous_term`.
     """
 
     to: ReplicaId
@@ -115,11 +126,12 @@ class AppendReply:
 
 @dataclass(slots=True)
 class Heartbeat:
-    """Leader to every other member, each heartbeat interval. `commit` is clamped to what the follower has.
+    """The leader's periodic message to every other member. `commit` is clamped to the entries that the follower is
+    known to have.
 
-    `read_position` is the position of the newest pending read (0 = none): thesis §6.4. `caught_up` says that `commit` is not
-    clamped but the leader's own: who has applied it lacks nothing. (Without it a follower that receives heartbeats and
-    nothing else could not tell, and would take itself for level for ever.)
+    `read_position` identifies this round of heartbeats; a majority that echoes it confirms the pending reads (thesis
+    §6.4). `caught_up` says that `commit` is the leader's own commit index, so a follower that has applied it lacks
+    nothing. Without the flag, a follower that receives only heartbeats would consider itself up to date for ever.
     """
 
     to: ReplicaId
@@ -132,7 +144,9 @@ class Heartbeat:
 
 @dataclass(slots=True)
 class HeartbeatReply:
-    """Echoes `read_position`. A stale-term reply makes an old leader step down."""
+    """A follower's response to a heartbeat, which echoes its `read_position`. A higher term in it makes an old leader
+    step down.
+    """
 
     to: ReplicaId
     from_: ReplicaId
@@ -142,9 +156,11 @@ class HeartbeatReply:
 
 @dataclass(slots=True)
 class RequestVote:
-    """Candidate to voters. With `pre`, `term` is the term that the sender *would* campaign in (thesis §9.6).
+    """A candidate's request for a vote. With `pre` it is a pre-vote, and `term` is the term that the sender *would*
+    campaign in (thesis §9.6).
 
-    `transfer` marks a campaign that the leader itself asked for; it passes the lease check (thesis §4.2.3).
+    `transfer` marks a campaign that the leader asked for. Voters then respond even if they have just heard from that
+    leader (thesis §4.2.3).
     """
 
     to: ReplicaId
@@ -158,7 +174,7 @@ class RequestVote:
 
 @dataclass(slots=True)
 class VoteReply:
-    """Answers `RequestVote`; leaves only when the vote is durable. `pre` echoes the request's."""
+    """A voter's response to `RequestVote`, which is sent only when the vote is durable. `pre` echoes the request."""
 
     to: ReplicaId
     from_: ReplicaId
@@ -169,8 +185,12 @@ class VoteReply:
 
 @dataclass(slots=True)
 class InstallSnapshot:
-    """Leader to a follower whose next entry is compacted. The shell ships the checkpoint file that `meta` names
-    (or a newer one, and then says so in `meta`) and steps this message at the receiver once the file is there and verified."""
+    """The leader's message that brings a follower a snapshot, because the entries it needs are compacted or its state
+    is lost.
+
+    The caller ships the checkpoint file that `meta` names, or a newer one with `meta` updated. It steps this message on
+    the receiver once the file is there and verified.
+    """
 
     to: ReplicaId
     from_: ReplicaId
@@ -180,7 +200,7 @@ class InstallSnapshot:
 
 @dataclass(slots=True)
 class TimeoutNow:
-    """Leader to its chosen successor: campaign at once (thesis §3.10)."""
+    """The leader's order to the target of a leader transfer to campaign at once (thesis §3.10)."""
 
     to: ReplicaId
     from_: ReplicaId
@@ -189,7 +209,9 @@ class TimeoutNow:
 
 @dataclass(slots=True)
 class ReadIndexRequest:
-    """Follower to leader: a read index for the follower's own reads. `context` is the follower's, echoed."""
+    """A follower's request to the leader for a read index, to serve linearizable reads locally. The response echoes
+    `context`.
+    """
 
     to: ReplicaId
     from_: ReplicaId
@@ -199,7 +221,9 @@ class ReadIndexRequest:
 
 @dataclass(slots=True)
 class ReadIndexReply:
-    """Leader to follower: everything committed when the request arrived is at or below `index`."""
+    """The leader's response to a `ReadIndexRequest`. Every entry that was committed when the request arrived is at or
+    below `index`.
+    """
 
     to: ReplicaId
     from_: ReplicaId
@@ -210,7 +234,9 @@ class ReadIndexReply:
 
 @dataclass(slots=True)
 class SnapshotRequest:
-    """Follower to leader: my state is lost though my log is not; send a snapshot of at least `min_index`."""
+    """A follower's request for a snapshot of at least `min_index`, because it lost its state machine although its log
+    is intact.
+    """
 
     to: ReplicaId
     from_: ReplicaId
@@ -235,14 +261,16 @@ Message = (
 
 @dataclass(slots=True)
 class ReadState:
-    """A read that may be served once `index` is applied locally. `context` is what `read_index` was given."""
+    """A linearizable read that may be served once the entry at `index` is applied locally. `context` is the value given
+    to `Raft.read_index`.
+    """
 
     context: int
     index: Index
 
 
 class Role(IntEnum):
-    """What a replica is doing now. The values appear in metrics."""
+    """The Raft role of a replica. The values appear in metrics."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1
@@ -252,32 +280,46 @@ class Role(IntEnum):
 
 @dataclass(slots=True)
 class Ready:
-    """All that the shell owes the core since the last one.
+    """The output of the Raft core since the previous `Ready`: what its caller must persist, send, apply and serve.
 
-    The shell (1) sends `messages` at once; (2) makes `hard_state`, `entries` and `snapshot` durable *together or in
-    that order*, then calls `Raft.persisted(ready)`, which counts the own vote / own acknowledgement; only then (3)
-    sends `messages_after_persist`; (4) applies `committed` in order and calls `Raft.applied_to(index)`. Several `Ready`s
-    may be in flight; they are persisted in the order in which they were taken.
+    The caller must:
+
+    1. send `messages` at once;
+    2. make `hard_state`, `entries` and `snapshot` durable, *together or in that order*, and then call
+       `Raft.persisted(ready)`;
+    3. send `messages_after_persist` only after that;
+    4. apply `committed` in order, and call `Raft.applied_to(index)`.
+
+    Several `Ready`s may be in flight. They must be persisted in the order in which they were taken.
     """
 
     number: int
-    """1, 2, 3 ... per replica and life of the process."""
+    """The sequence number of this `Ready`. It counts from 1 for each replica, and starts again when the process
+    restarts.
+    """
     hard_state: HardState | None = None
-    """Set when term or vote changed."""
+    """The term and vote to persist, or None if neither has changed."""
     entries: list[LogEntry] = field(default_factory=list)
-    """To append. Where `entries[0].index` is at or below the log's last index, the log is cut there first."""
+    """The entries to append to the log in storage. If the first one is at or below the last stored index, the log is
+    truncated there first.
+    """
     snapshot: SnapshotMeta | None = None
-    """A snapshot that the shell has received and must now install, atomically, before `entries`."""
+    """A received snapshot that the caller must now install atomically, before it writes `entries`."""
     snapshot_keeps_log: bool = False
-    """The `snapshot` only brings back a lost state: the log, which agrees with it, must *not* be reset, as entries beyond
-    the snapshot may have been acknowledged. The log may be compacted up to it."""
+    """Whether `snapshot` only replaces a lost state machine. The log must then *not* be reset, because entries after
+    the snapshot may have been acknowledged. It may be compacted up to the snapshot.
+    """
     committed: list[LogEntry] = field(default_factory=list)
-    """To apply, in order. Never above what is durable here."""
+    """The committed entries to apply, in order. All of them are already durable on this replica."""
     messages: list[Message] = field(default_factory=list)
     messages_after_persist: list[Message] = field(default_factory=list)
-    """Promises of durability (votes, acknowledgements): they leave only after the fsync."""
+    """The messages that must be sent only after the fsync, because they vouch for durable state: votes, vote requests
+    and acknowledgements.
+    """
     read_states: list[ReadState] = field(default_factory=list)
     reads_dropped: list[int] = field(default_factory=list)
-    """Contexts of reads that will never be answered (the leader changed, or did not answer); they may be asked again."""
+    """The contexts of reads that will never get a read index, because the leader changed or did not respond. They may
+    be retried.
+    """
     must_sync: bool = False
-    """True where `hard_state`, `entries` or `snapshot` needs a durable write before `persisted`."""
+    """Whether `hard_state`, `entries` or `snapshot` needs a durable write before `Raft.persisted` is called."""

@@ -1,15 +1,16 @@
-"""What a leader knows of one follower, and how much it may send it.
+"""The leader's replication state for one follower, and the flow control of what it sends there.
 
 Rules of this file:
-- plain state and its legal transitions; nothing here builds a message or reads a log;
-- `match` is what the follower has proved (durable there), `next` what will be sent next: `match < next` always;
-- `match` only grows, but for `regress`: a follower that proves to have *lost* what it acknowledged.
+- It holds plain state and its legal transitions. Nothing here builds a message or reads a log.
+- `match` is the last index that the follower has acknowledged as durable, and `next` the next to send. Always `match <
+  next`.
+- `match` only grows, except in `regress`, when a follower turns out to have *lost* acknowledged entries.
 
-Three states, after etcd-io/raft's tracker:
+There are three states, as in etcd-io/raft's tracker:
 
-    PROBE      where the logs agree is not known: one message, then silence until an answer or a heartbeat's answer
-    REPLICATE  it is known: messages are pipelined, bounded by `Inflights`, and `next` runs ahead optimistically
-    SNAPSHOT   what it needs is compacted away: silence until the snapshot is reported or an acknowledgement reconnects it
+    PROBE      it is not known where the logs agree: send one append, then wait for any response
+    REPLICATE  it is known: appends are pipelined within `Inflights`, and `next` runs ahead optimistically
+    SNAPSHOT   the entries it needs are compacted: wait until the snapshot is reported or acknowledged
 """
 
 from collections import deque
@@ -18,11 +19,15 @@ from enum import IntEnum
 from raftcache.ids import Index
 
 TIMEOUTS_WITHOUT_REQUEST_MAX = 3
-"""Allows for one lost request, and for timeouts that are out of step."""
+"""The number of election timeouts without a snapshot request after which the leader assumes that a follower has its
+state back. It allows for one lost request, and for timers that are out of step.
+"""
 
 
 class ProgressState(IntEnum):
-    """How entries flow to a follower. The values appear in metrics."""
+    """How the leader currently replicates to a follower: by probing, by pipelining, or by a snapshot. The values appear
+    in metrics.
+    """
 
     PROBE = 0
     REPLICATE = 1
@@ -30,10 +35,11 @@ class ProgressState(IntEnum):
 
 
 class Inflights:
-    """The window of messages with entries that are sent and not acknowledged, bounded by count and by bytes.
+    """The sliding window of append messages that were sent to one follower and not yet acknowledged, bounded by count
+    and by bytes.
 
-    Invariant: the last indexes in the window ascend. The byte limit is soft by one message, so that an entry larger
-    than the whole window can still pass when the window is empty.
+    Invariant: the last indexes in the window ascend. The byte limit may be exceeded by one message, so that an entry
+    larger than the whole window can still be sent.
     """
 
     __slots__ = ("_bytes", "_bytes_max", "_messages_max", "_window")
@@ -51,34 +57,36 @@ class Inflights:
 
     @property
     def bytes_in_flight(self) -> int:
-        """The payload bytes of the window."""
+        """The payload bytes of all unacknowledged append messages."""
         return self._bytes
 
     def full(self) -> bool:
-        """Whether no further message with entries may be sent."""
+        """Returns whether the window is full, so that no further entries may be sent."""
         return len(self._window) >= self._messages_max or self._bytes >= self._bytes_max
 
     def add(self, last: Index, size: int) -> None:
-        """Notes a message whose last entry is `last`, with `size` payload bytes."""
+        """Records a sent append message whose last entry has index `last`, with `size` payload bytes."""
         assert not self.full(), f"window full: {len(self._window)} messages, {self._bytes} bytes"
         assert not self._window or self._window[-1][0] < last, f"{last} after {self._window[-1][0]}"
         self._window.append((last, size))
         self._bytes += size
 
     def free_to(self, index: Index) -> None:
-        """Slides the window past all messages whose last entry is at or below `index`; never backwards."""
+        """Removes the messages whose entries are all acknowledged, that is, at or below `index`."""
         window = self._window
         while window and window[0][0] <= index:
             self._bytes -= window.popleft()[1]
 
     def clear(self) -> None:
-        """Forgets everything in flight (it is no longer known what arrived)."""
+        """Empties the window, because it is no longer known which messages arrived."""
         self._window.clear()
         self._bytes = 0
 
 
 class Progress:
-    """One follower as its leader sees it."""
+    """The leader's replication state for one follower: its match and next index, flow control, and whether it is
+    responsive.
+    """
 
     __slots__ = (
         "inflights",
@@ -100,44 +108,66 @@ class Progress:
     def __init__(self, *, match: Index, next_: Index, inflights: Inflights) -> None:
         assert match < next_, f"match {match} must stay below next {next_}"
         self.match: Index = match
-        """The last entry proved to be the same as ours *and* durable there."""
+        """The last index at which the follower's log is known to match the leader's *and* to be durable (Raft's
+        matchIndex).
+        """
         self.next: Index = next_
-        """The first entry of the next message. Invariant: `match < next`."""
+        """The index of the next entry to send to the follower (Raft's nextIndex). Invariant: `match < next`."""
         self.state = ProgressState.PROBE
         self.inflights = inflights
         self.paused = False
-        """PROBE only: a probe is out; wait for its answer, or for a heartbeat's (it may be lost)."""
+        """In the PROBE state, whether a probe is outstanding. The next one waits for its response, or for a heartbeat
+        response in case it was lost.
+        """
         self.probe_due = False
-        """REPLICATE only: a heartbeat was answered while acknowledgements are missing. An empty message is due, whatever
-        the window says: if something was lost, its refusal will tell."""
+        """In the REPLICATE state, whether an empty append must be sent even if the window is full. It is set when a
+        follower responds to a heartbeat while acknowledgements are missing. If messages were lost, the follower rejects
+        that append.
+        """
         self.pending_snapshot: Index = Index(0)
-        """SNAPSHOT only: the index of the snapshot on its way."""
+        """In the SNAPSHOT state, the index of the snapshot that is being sent to the follower. Otherwise it is 0."""
         self.snapshot_requested = False
-        """A snapshot that the follower asked for (its state is lost, its log is not) is on its way; replication goes on."""
+        """Whether a snapshot is being sent because the follower lost its state machine and asked for one. Its log is
+        intact, so replication continues.
+        """
         self.state_lost = False
-        """It asked for a snapshot because its state is lost, and none has arrived: it votes, and cannot lead."""
+        """Whether the follower reported its state machine lost and has not received a snapshot yet. It still votes, but
+        cannot lead.
+        """
         self.timeouts_without_request = 0
-        """While `state_lost`: election timeouts since its last request in which it has answered."""
+        """While `state_lost` is set, the number of election timeouts in which the follower was responsive but did not
+        ask for a snapshot.
+        """
         self.recent_active = True
-        """Something was heard from it since the last quorum check. True at first, so that a newcomer gets its time."""
+        """Whether the follower was heard from since the last quorum check. It starts as True, so that a new member has
+        time to respond.
+        """
         self.silent = False
-        """Nothing was heard from it between the last two quorum checks."""
+        """Whether nothing was heard from the follower between the last two quorum checks."""
         self.sent_commit: Index = Index(0)
-        """The commit index in the last message to it; a larger one is pushed at once."""
+        """The commit index in the last append message sent to the follower."""
         self.read_position = 0
-        """The newest read position it has confirmed (thesis §6.4)."""
+        """The position (send time) of the newest round of heartbeats that the follower has acknowledged (thesis
+        §6.4).
+        """
 
     # --- transitions ------------------------------------------------------------------------------------------------
 
     def age_snapshot_request(self) -> None:
-        """An election timeout has passed. A follower without a state asks once in each. One that answers and asks no more has a
-        state: its last request crossed the snapshot."""
+        """Clears `state_lost` once a responsive follower has stopped asking for a snapshot. The leader calls it every
+        election timeout.
+
+        A follower without a state asks once per election timeout. If it stops, it has its state back, and its last
+        request crossed the snapshot.
+        """
         if self.state_lost and self.recent_active and not self.snapshot_requested:
             self.timeouts_without_request += 1
             self.state_lost = self.timeouts_without_request <= TIMEOUTS_WITHOUT_REQUEST_MAX
 
     def become_probe(self) -> None:
-        """It is no longer known where the logs agree. After a snapshot, what it brought is taken for the best guess."""
+        """Enters the PROBE state, because it is no longer known where the logs agree. Probing starts after the match
+        index, or after the snapshot that was just sent.
+        """
         if self.state is ProgressState.SNAPSHOT:
             self.next = Index(max(self.match, self.pending_snapshot) + 1)
         else:
@@ -145,12 +175,12 @@ class Progress:
         self._reset(ProgressState.PROBE)
 
     def become_replicate(self) -> None:
-        """The logs agree through `match`: pipeline from there."""
+        """Enters the REPLICATE state: the logs agree through `match`, so appends are pipelined from there."""
         self.next = Index(self.match + 1)
         self._reset(ProgressState.REPLICATE)
 
     def become_snapshot(self, index: Index) -> None:
-        """A snapshot at `index` is on its way."""
+        """Enters the SNAPSHOT state: appends pause while the snapshot at `index` is being sent."""
         self._reset(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
 
@@ -165,13 +195,15 @@ class Progress:
 
     @property
     def responsive(self) -> bool:
-        """Whether it was heard in the last election timeout or two. (`recent_active` alone is False after each quorum check.)"""
+        """Whether the follower was heard from in the last one or two election timeouts. Unlike `recent_active`, it does
+        not turn False at each quorum check.
+        """
         return self.recent_active or not self.silent
 
     # --- sending ----------------------------------------------------------------------------------------------------
 
     def is_paused(self) -> bool:
-        """Whether no message with entries may go out now."""
+        """Returns whether flow control forbids sending entries to the follower now."""
         if self.state is ProgressState.PROBE:
             return self.paused
         if self.state is ProgressState.REPLICATE:
@@ -179,7 +211,9 @@ class Progress:
         return True
 
     def sent(self, count: int, size: int, commit: Index) -> None:
-        """Notes a message with `count` entries of `size` bytes and the commit index `commit`."""
+        """Records that an append with `count` entries, `size` payload bytes and the commit index `commit` was sent to
+        the follower.
+        """
         if self.state is ProgressState.REPLICATE:
             if count:
                 self.next = Index(self.next + count)
@@ -190,10 +224,12 @@ class Progress:
         self.probe_due = False
         self.sent_commit = commit
 
-    # --- answers ----------------------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------------
 
     def maybe_update(self, index: Index) -> bool:
-        """An acknowledgement of `index`. Returns whether it is news; reordered old ones change nothing."""
+        """Records the follower's acknowledgement of `index`, and returns whether the match index advanced. A reordered
+        old acknowledgement changes nothing.
+        """
         if index <= self.match:
             return False
         self.match = index
@@ -202,24 +238,27 @@ class Progress:
         return True
 
     def maybe_decrease(self, *, rejected: Index, hint: Index) -> bool:
-        """A refusal of `rejected`, with the largest index at which the logs may agree. Returns whether it is news."""
+        """Moves the next index back after the follower rejected an append with the previous index `rejected`. `hint` is
+        the largest index at which the logs may agree. Returns False, and changes nothing, if the rejection is stale.
+        """
         if self.state is ProgressState.REPLICATE:
-            # Messages may overtake each other: what is proved cannot be refused.
+            # Messages may be reordered: a rejection at or below the match index is stale.
             if rejected <= self.match:
                 return False
             self.next = Index(self.match + 1)
             return True
         if self.next - 1 != rejected:
-            return False  # an answer to another probe than the last
+            return False  # the response to an earlier probe
         self.next = Index(max(min(rejected, hint + 1), self.match + 1))
         self.paused = False
         return True
 
     def regress(self, *, rejected: Index, hint: Index) -> bool:
-        """Whether the follower refuses exactly what it once acknowledged: it has lost entries. Then `match` goes back.
+        """Lowers the match index to `hint` and returns True if a rejection shows that the follower has lost entries
+        that it acknowledged.
 
-        Only a refused *probe at `match`* proves this. A duplicate of an old refusal can imitate it; that costs a few
-        entries sent twice, nothing more, as a smaller `match` is always safe.
+        Only a rejected *probe at `match`* shows this. A duplicate of an old rejection can look the same. That costs a
+        few entries sent twice and nothing more, because a smaller match index is always safe.
         """
         if self.state is not ProgressState.PROBE or rejected != self.match or self.next - 1 != rejected:
             return False

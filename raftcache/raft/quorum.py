@@ -1,12 +1,13 @@
-"""What a majority has acknowledged, and whether a majority has voted: arithmetic, with no knowledge of the core.
+"""Majority arithmetic: which index a quorum has acknowledged, and whether a quorum has voted.
 
 Rules of this file:
-- pure functions; the joint rule (thesis §4.3) is always "both halves", and a half without members agrees to everything,
-  so a configuration that is not joint is the joint one whose outgoing half is empty;
-- because an empty half agrees to everything, a configuration with no voters at all must never be asked: the callers see
-  to that (a replica with an empty configuration neither campaigns nor leads).
+- The functions are pure, and know nothing of the Raft core.
+- A joint configuration (thesis §4.3) needs a majority of both its incoming and its outgoing voters. An empty set of
+  voters agrees to everything, so a simple configuration is a joint one without outgoing voters.
+- For that reason a configuration without any voters must never be passed in. A replica with one neither campaigns nor
+  leads.
 
-Tested against a naive twin that counts, for each candidate index, how many have reached it.
+The tests compare it with a naive implementation that counts, for each index, how many voters have reached it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,11 +16,13 @@ from enum import IntEnum
 from raftcache.ids import ReplicaId
 
 UNBOUNDED = (1 << 63) - 1
-"""What a half without members has acknowledged: more than any index or read position."""
+"""The index that an empty set of voters counts as having acknowledged. It is larger than any log index or read
+position.
+"""
 
 
 class VoteResult(IntEnum):
-    """Where an election stands."""
+    """The state of an election: still pending, won or lost."""
 
     PENDING = 0
     WON = 1
@@ -27,14 +30,13 @@ class VoteResult(IntEnum):
 
 
 def majority_of(count: int) -> int:
-    """The smallest number of `count` voters such that any two such sets overlap."""
+    """Returns the size of a majority of `count` voters."""
     return count // 2 + 1
 
 
 def majority_index(acknowledged: Sequence[int]) -> int:
-    """The largest index that a majority has reached, given each voter's (in any order).
-
-    Raft §5.3: sorted ascending, the value with a majority of voters at or above it.
+    """Returns the largest index that a majority has reached, given the index of each voter in any order (Raft §5.3).
+    Without voters it is `UNBOUNDED`.
     """
     count = len(acknowledged)
     if count == 0:
@@ -48,13 +50,17 @@ def majority_index(acknowledged: Sequence[int]) -> int:
 
 
 def joint_index(incoming: Sequence[int], outgoing: Sequence[int]) -> int:
-    """Thesis §4.3: agreement needs a majority of each half."""
+    """Returns the largest index that majorities of both the incoming and the outgoing voters have reached, given the
+    index of each voter (thesis §4.3). `outgoing` is empty outside a joint configuration.
+    """
     index = majority_index(incoming)
     return min(index, majority_index(outgoing)) if outgoing else index
 
 
 def majority_vote(voters: Sequence[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteResult:
-    """Raft §5.2: won with a majority of grants, lost once refusals make a majority impossible."""
+    """Returns WON if a majority of `voters` has granted its vote, LOST if the refusals make that impossible, and else
+    PENDING (Raft §5.2).
+    """
     if not voters:
         return VoteResult.WON
     granted = refused = 0
@@ -75,7 +81,9 @@ def majority_vote(voters: Sequence[ReplicaId], votes: Mapping[ReplicaId, bool]) 
 def joint_vote(
     incoming: Sequence[ReplicaId], outgoing: Sequence[ReplicaId], votes: Mapping[ReplicaId, bool]
 ) -> VoteResult:
-    """Thesis §4.3: an election is won in both halves, and lost as soon as it is lost in either."""
+    """Returns the state of an election in a joint configuration: won if both sets of voters have a majority for it, and
+    lost as soon as either set rejects it (thesis §4.3).
+    """
     one = majority_vote(incoming, votes)
     other = majority_vote(outgoing, votes)
     if one == other:

@@ -1,14 +1,15 @@
-"""Linearizable reads without the log: the queues behind ReadIndex (thesis §6.4).
+"""The queues behind ReadIndex, which serves linearizable reads without a log entry (thesis §6.4).
 
 Rules of this file:
-- reads that arrive in one turn share one *round* of heartbeats; a round has a **position**, a number that is never used
-  twice in the life of the process. Followers echo positions, never what users passed in, so a retried read cannot be
-  confused with its first attempt (etcd #20418);
-- a position is the time at which its round left, or a little earlier. So an echo also says since when its sender has
-  promised not to vote (`Raft.lease_ends_ns`);
-- the read index of a round is the commit index when the round opens, which is at or after the arrival of its reads;
-- a round is confirmed by a quorum that echoed its position *or a later one*: each echo was sent after the round opened;
-- both queues are bounded, and everything in them ends as a read state or as dropped.
+- Reads that arrive in one event-loop iteration share one *round* of heartbeats. A round has a **position**, a number
+  that the process never uses twice. Followers echo positions, never the callers' contexts, so a retried read cannot be
+  confused with its first attempt (etcd #20418).
+- A position is the time at which its round was sent, or a little earlier. So an echo also says since when its sender
+  refuses to vote, which leader leases rely on (`Raft.lease_ends_ns`).
+- The read index of a round is the commit index when the round opens, which is at or after the arrival of its reads.
+- A round is confirmed when a quorum has echoed its position *or a later one*, because each such echo was sent after the
+  round opened.
+- Both queues are bounded, and every read in them is eventually confirmed or reported as dropped.
 """
 
 from collections import deque
@@ -19,7 +20,9 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId
 
 @dataclass(slots=True)
 class PendingRead:
-    """One read that waits at the leader. `origin` 0 is the leader itself, else the follower that asked."""
+    """One linearizable read that waits at the leader for its read index. `origin` is the follower that asked, or 0 for
+    the leader's own read.
+    """
 
     origin: ReplicaId
     context: int
@@ -27,16 +30,20 @@ class PendingRead:
 
 @dataclass(slots=True)
 class ReadRound:
-    """The reads that one exchange of heartbeats confirms."""
+    """The linearizable reads that one round of heartbeats confirms. `position` identifies the round, and followers echo
+    it.
+    """
 
     position: int
     index: Index
-    """The commit index when the round opened."""
+    """The read index of the round's reads, which is the commit index when the round opened."""
     reads: list[PendingRead] = field(default_factory=list)
 
 
 class ReadQueue:
-    """The leader's reads: waiting for the next round, then in rounds that wait for their quorum."""
+    """The leader's queue of linearizable reads. A read first waits for the next round of heartbeats, and then for a
+    majority to acknowledge that round.
+    """
 
     __slots__ = ("_count", "_position", "_rounds", "_waiting")
 
@@ -47,43 +54,53 @@ class ReadQueue:
         self._count = 0
 
     def __len__(self) -> int:
-        """Reads that are not answered yet."""
+        """Returns the number of reads that have no read index yet."""
         return self._count
 
     @property
     def waiting(self) -> bool:
-        """Whether reads wait for a round to open."""
+        """Whether some reads wait for a round of heartbeats to be sent."""
         return bool(self._waiting)
 
     @property
     def position(self) -> int:
-        """The position of the newest round of heartbeats, with reads or without."""
+        """The number that identifies the newest round of heartbeats, whether or not it carried reads. It is about the
+        round's send time.
+        """
         return self._position
 
     @property
     def pending(self) -> bool:
-        """Whether reads wait for their round to be confirmed."""
+        """Whether some reads wait for a majority to acknowledge their round of heartbeats."""
         return bool(self._rounds)
 
     def add(self, origin: ReplicaId, context: int) -> None:
-        """Queues a read for the next round."""
+        """Queues a read for the next round of heartbeats. `origin` is the follower that asked, or 0 for the leader
+        itself.
+        """
         self._waiting.append(PendingRead(origin, context))
         self._count += 1
 
     def next_position(self, now_ns: int) -> int:
-        """The position of a round that leaves now."""
+        """Allocates and returns the number that identifies a round of heartbeats sent now: `now_ns`, or more if that is
+        needed to keep the numbers increasing.
+        """
         self._position = max(self._position + 1, now_ns)
         return self._position
 
     def open_round(self, *, index: Index, now_ns: int) -> int:
-        """Puts all waiting reads into a round that leaves now; its position."""
+        """Assigns all waiting reads to a new round of heartbeats with the read index `index`, and returns the round's
+        position (its identifying number).
+        """
         position = self.next_position(now_ns)
         self._rounds.append(ReadRound(position, index, self._waiting))
         self._waiting = []
         return position
 
     def confirm(self, position: int) -> list[ReadRound]:
-        """A quorum has echoed `position` or more: all rounds up to it, oldest first, which leave the queue."""
+        """Removes and returns the rounds of reads up to `position`, oldest first, because a majority has acknowledged
+        the heartbeats with that position.
+        """
         confirmed: list[ReadRound] = []
         while self._rounds and self._rounds[0].position <= position:
             read_round = self._rounds.popleft()
@@ -92,7 +109,9 @@ class ReadQueue:
         return confirmed
 
     def drop(self) -> list[int]:
-        """Gives everything up (the leader is none any more); the contexts of the own reads, oldest first."""
+        """Empties the queue when leadership is lost, and returns the contexts of the leader's own reads, oldest
+        first.
+        """
         reads = [read for read_round in self._rounds for read in read_round.reads] + self._waiting
         self._rounds.clear()
         self._waiting = []
@@ -102,16 +121,22 @@ class ReadQueue:
 
 @dataclass(slots=True)
 class _ForwardedBatch:
+    """The reads of a follower that share one ReadIndex request, with the request's id (`position`) and the tick at
+    which it was sent.
+    """
+
     position: int
     tick: int
     contexts: list[int]
 
 
 class ForwardedReads:
-    """A follower's reads: one request to the leader for all reads of a turn.
+    """A follower's queue of linearizable reads. All reads of one event-loop iteration share one ReadIndex request to
+    the leader.
 
-    Positions start at a random number, so that an answer to a request of this process's previous life matches nothing.
-    An unanswered request is given up after `expire` says so; the caller retries under a new position.
+    Each request has an id, its *position*. Positions start at a random number, so that a response to a request from
+    before a restart matches nothing. A request without a response is dropped by `expire`, and the caller retries its
+    reads.
     """
 
     __slots__ = ("_batches", "_count", "_position", "_waiting")
@@ -123,21 +148,23 @@ class ForwardedReads:
         self._count = 0
 
     def __len__(self) -> int:
-        """Reads that are not answered yet."""
+        """Returns the number of reads that have no read index yet."""
         return self._count
 
     @property
     def waiting(self) -> bool:
-        """Whether reads wait for a request to be sent."""
+        """Whether some reads wait for their ReadIndex request to be sent."""
         return bool(self._waiting)
 
     def add(self, context: int) -> None:
-        """Queues a read for the next request."""
+        """Queues a read for the next ReadIndex request to the leader."""
         self._waiting.append(context)
         self._count += 1
 
     def open_batch(self, *, tick: int) -> int:
-        """Puts the waiting reads into one request; its position, which the request carries."""
+        """Assigns all waiting reads to one ReadIndex request that is sent at `tick`, and returns the id that the
+        request must carry.
+        """
         assert self._waiting, "no read waits"
         self._position += 1
         self._batches.append(_ForwardedBatch(self._position, tick, self._waiting))
@@ -145,7 +172,9 @@ class ForwardedReads:
         return self._position
 
     def on_reply(self, position: int) -> list[int]:
-        """The leader has answered the request at `position`; the contexts that it carried (none if it is unknown)."""
+        """Removes the ReadIndex request with the id `position`, to which the leader has responded, and returns the
+        contexts of its reads. The list is empty for an unknown id.
+        """
         for at, batch in enumerate(self._batches):
             if batch.position == position:
                 del self._batches[at]
@@ -154,7 +183,9 @@ class ForwardedReads:
         return []
 
     def expire(self, *, sent_before: int) -> list[int]:
-        """Gives up all requests sent before that tick; their contexts."""
+        """Removes the ReadIndex requests that were sent before the tick `sent_before`, and returns the contexts of
+        their reads.
+        """
         expired: list[int] = []
         while self._batches and self._batches[0].tick < sent_before:
             contexts = self._batches.popleft().contexts
@@ -163,7 +194,9 @@ class ForwardedReads:
         return expired
 
     def drop(self) -> list[int]:
-        """Gives everything up (the leader is another or none); the contexts, oldest first."""
+        """Empties the queue when the leader changes or is lost, and returns the contexts of all its reads, oldest
+        first.
+        """
         contexts = [context for batch in self._batches for context in batch.contexts] + self._waiting
         self._batches.clear()
         self._waiting = []

@@ -1,1 +1,7 @@
-"""The gRPC gateway: the server, and the key-value and admin services behind it."""
+"""The gRPC gateway: the server on the client port, and the services behind it. Their schema is in `proto/`.
+
+- `server`: accepts gRPC calls and passes them to the services as bytes. It includes health and reflection.
+- `kv`: the key-value service, which applications use.
+- `admin`: the admin service, which the command line uses.
+- `services`: assembles all services into one table of methods.
+"""

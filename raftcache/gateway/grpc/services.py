@@ -1,4 +1,4 @@
-"""Everything that a node offers to clients that speak gRPC."""
+"""Assembles all gRPC services of a node into the one `Handlers` table that a gRPC server dispatches to."""
 
 from collections.abc import Callable
 from typing import Final
@@ -23,7 +23,9 @@ SERVICES: Final = (convert.SERVICE, service.SERVICE)
 def build_handlers(
     gateway: Gateway, administration: Administration, health: HealthService, watches: Callable[[], WatchHub]
 ) -> Handlers:
-    """The key-value and the admin service, health and reflection."""
+    """Returns the table of all gRPC methods that a node serves: the key-value, admin, health and reflection
+    services.
+    """
     kv = KvService(gateway)
     return Handlers(
         error_status=error_status_of,

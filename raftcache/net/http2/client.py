@@ -1,17 +1,17 @@
-"""The client's end of an HTTP/2 connection: `connection`, and what only a client does.
+"""The client's end of an HTTP/2 connection.
 
-    room, open ─► sender.request ─► ... ─► HeadersReceived, DataReceived, TrailersReceived
-                                       └─► StreamReset, StreamRefused
+    open ─► sender.request ─► ... ─► HeadersReceived, DataReceived, TrailersReceived
+                                 └─► StreamReset, StreamRefused
 
-It sends the preface and opens no more streams than the server allows. Streams that a GOAWAY says were not processed are reported as
-*refused*, not as reset: they had no effect and may be repeated (RFC 9113 §6.8, §8.7). A stream is over when the response is
-complete, even if a part of the request was not sent (§8.1).
+It sends the preface, and opens no more streams than the server allows. Streams that a GOAWAY declares unprocessed are
+reported as *refused*, not as reset: they had no effect and may be retried (§6.8, §8.7). A stream ends when the response
+is complete, even if part of the request is unsent (§8.1).
 
-Successful answers look alike: the same head, one DATA frame, the same trailers. After one was read frame by frame, the next ones are
-compared with it as a whole (`_ResponsePattern`), and read frame by frame only where they differ.
+Successful responses look alike: the same headers, one DATA frame, the same trailers. After one was parsed frame by
+frame, later ones are compared with it as a whole (`_ResponsePattern`), and parsed only if they differ.
 
-What a server may send is bounded as what a client may: header lists, frames, windows, and by allowances what is no response.
-Section numbers are those of RFC 9113.
+A server is held to the same limits as a client: on header lists, frames, windows and floods. Section numbers refer to
+RFC 9113.
 """
 
 from dataclasses import dataclass
@@ -33,32 +33,36 @@ from raftcache.net.http2.stream import (
 )
 
 STREAM_ID_MAX: Final = WINDOW_MAX
-"""§5.1.1: then a new connection is due."""
+"""The highest stream id. A connection that has used it must be replaced (RFC 9113 §5.1.1)."""
 
 
 @dataclass(frozen=True, slots=True)
 class _ResponsePattern:
-    """How answers look on the wire; valid while the decoder's table does not change."""
+    """The bytes of the header and trailer frames of a typical response, by which later responses are recognised without
+    parsing. It is valid while the HPACK decoder's table does not change.
+    """
 
     table_version: int
-    """The decoder's."""
+    """The version of the HPACK decoder's table for which this pattern is valid."""
     before: bytes
-    """The head's frame up to its stream id ..."""
+    """The first five bytes of the response's HEADERS frame, which precede the stream id."""
     block: bytes
-    """... and what comes behind that."""
+    """The encoded header block of the response's HEADERS frame."""
     before_last: bytes
     block_last: bytes
-    """The trailers' frame, in the same way."""
+    """The encoded header block of the trailers. `before_last` is the first five bytes of their frame."""
     head: HeaderList
     trailers: HeaderList
 
 
 class Http2ClientConnection(Http2Connection):
-    """The client's end."""
+    """The client's end of an HTTP/2 connection, as a state machine without I/O."""
 
     _enable_push_max = 0
     _recently_reset_max = 4_000
-    """Who gives up on many calls at once still gets their answers."""
+    """How many reset streams are remembered. It is high because a client may cancel many calls at once, and their
+    responses still arrive.
+    """
 
     def __init__(self, limits: Http2Limits, now_ns: int) -> None:
         settings = {
@@ -69,24 +73,26 @@ class Http2ClientConnection(Http2Connection):
         super().__init__(limits, now_ns, [frames.PREFACE, frames.settings(settings)])
         self._pattern: _ResponsePattern | None = None
         self._blocks = (b"", b"")
-        """The last two header blocks that were read."""
+        """The last two encoded header blocks that were received."""
         self.draining = False
-        """No new streams: the server has said goodbye, or ids have come to their end."""
+        """Whether no new stream may be opened, because the server has sent GOAWAY or the stream ids are used up."""
 
     @property
     def streams_available(self) -> int:
-        """How many streams may be opened now."""
+        """The number of further streams that may be opened now."""
         if self.draining or self._ended:
             return 0
         return self.peer_streams_max - len(self.streams)
 
     @property
     def last_stream_id(self) -> int:
-        """The stream that was opened last; 0: none was."""
+        """The id of the stream that was opened last, or 0 if none was."""
         return self._last_stream_id
 
     def open(self) -> Http2Stream:
-        """A new stream; its request is to be sent at once, because ids only grow on the wire."""
+        """Opens and returns a new stream. The caller must send its request at once, because stream ids must ascend on
+        the wire.
+        """
         assert self.streams_available > 0, f"{len(self.streams)} streams are open, leaving: {self.draining}"
         self._last_stream_id = stream_id = self._last_stream_id + 2 if self._last_stream_id else 1
         stream = self.streams[stream_id] = Http2Stream(
@@ -106,7 +112,9 @@ class Http2ClientConnection(Http2Connection):
         return super()._on_frames(data, position)
 
     def _on_matching_responses(self, data: bytes, position: int, pattern: _ResponsePattern) -> int:
-        """Takes the whole answers at `position` that are like the pattern; where the first other thing begins."""
+        """Handles the complete responses at `position` that match `pattern`, without parsing their headers. Returns the
+        position of the first byte that does not match.
+        """
         before, block, before_last, block_last = pattern.before, pattern.block, pattern.before_last, pattern.block_last
         head_bytes, last_bytes = FRAME_HEADER_BYTES + len(block), FRAME_HEADER_BYTES + len(block_last)
         end, streams, events, unpack = len(data), self.streams, self._events, FRAME_HEADER.unpack_from
@@ -145,11 +153,13 @@ class Http2ClientConnection(Http2Connection):
         super()._on_header_block(stream_id, block, ended)
 
     def _learn_pattern(self, head: HeaderList, trailers: HeaderList) -> None:
-        """An answer came in one piece: others may be like it."""
+        """Remembers the header and trailer frames of a response that arrived in one piece, so that similar responses
+        can skip parsing.
+        """
         block, block_last = self._blocks
         if head.content_length is not None:
-            return  # its DATA is to be counted
-        # Both blocks must still mean what they meant: one that changes the table is remembered by nobody.
+            return  # the fast path does not check content-length
+        # Both blocks must still decode to the same lists. A block that changes the table is never cached.
         if self._decoder.cached(block) is head and self._decoder.cached(block_last) is trailers:
             before = frames.headers(0, block, end_stream=False, frame_bytes_max=frames.FRAME_BYTES_DEFAULT)[:5]
             last = frames.headers(0, block_last, end_stream=True, frame_bytes_max=frames.FRAME_BYTES_DEFAULT)[:5]
@@ -165,7 +175,7 @@ class Http2ClientConnection(Http2Connection):
         if stream is None:
             if self._is_idle(stream_id):
                 raise ConnectionViolation(PROTOCOL_ERROR, f"HEADERS on stream {stream_id}, which is idle")
-            # §5.1: an answer may have been under way when we gave the stream up.
+            # §5.1: the response may have been in flight when this end reset the stream.
             if stream_id not in self._recently_reset:
                 self._control.spend(self._now_ns, self.sender.finished)
             return
@@ -202,14 +212,16 @@ class Http2ClientConnection(Http2Connection):
         self._on_remote_ended(stream)
 
     def _on_remote_ended(self, stream: Http2Stream) -> None:
-        """The answer is complete, and so is the call: who answers early does not want the rest."""
+        """Closes a stream whose response is complete. If the request is not, the rest is discarded and the stream is
+        reset.
+        """
         del self.streams[stream.id]
         if not stream.local_ended:
             self.sender.discard(stream)
             self._write_reset(stream.id, NO_ERROR)
 
     def _on_local_ended(self, stream: Http2Stream) -> None:
-        """The stream stays open for its answer."""
+        """Does nothing: after the request is sent, the stream stays open for the response."""
 
     def _on_reset(self, stream: Http2Stream, code: int) -> None:
         if code == REFUSED_STREAM and not stream.headers_received:
@@ -218,11 +230,13 @@ class Http2ClientConnection(Http2Connection):
             self._events.append(StreamReset(stream, code))
 
     def _on_peer_goaway(self, last_stream_id: int, code: int, reason: bytes) -> None:
-        """§6.8: what is above the last id was not looked at, and may be asked again elsewhere; the rest is still answered."""
+        """Handles the server's GOAWAY. Streams above `last_stream_id` were not processed, and are reported as refused
+        so that they can be retried. The others still get their responses (RFC 9113 §6.8).
+        """
         self.draining = True
         for stream in [stream for stream_id, stream in self.streams.items() if stream_id > last_stream_id]:
             del self.streams[stream.id]
             self.sender.discard(stream)
-            # One that was answered in part contradicts itself: better not to believe it.
+            # A stream with a partial response was processed after all, so it must not be retried.
             self._events.append(StreamReset(stream, code) if stream.headers_received else StreamRefused(stream))
         self._events.append(GoawayReceived(code, reason))

@@ -1,21 +1,22 @@
-"""An HTTP/2 connection without I/O (RFC 9113): bytes in, events out; calls in, bytes out.
+"""The HTTP/2 connection state machine (RFC 9113), without I/O: received bytes become events, and method calls become
+bytes to send.
 
-    bytes ─► receive ─► [Event]            (streams, what comes on them, and how they end)
-    bytes ◄─ sender.out ◄─ request, respond, send_headers, send_data, end, reset, allow, ping, go_away
+    bytes ─► receive ─► [Http2Event]       (new streams, their data, and how they end)
+    bytes ◄─ sender.out ◄─ request, respond, send_headers, send_data, end, reset, open_window, ping
 
 Rules of this file:
-- no sockets, no clock, no tasks: time is handed in. What a peer may do wrong is a `ConnectionViolation` or a
-  `StreamViolation` here, and for the layer above an event; what the layer above does wrong is an assertion;
-- it knows nothing of gRPC. `HeadersReceived`, `DataReceived`... carry the `Http2Stream`, on which the layer above keeps its own;
-- everything is bounded: streams, header blocks, frames, and, by `flood_limits`, what is not work;
-- the peer's DATA is given back to the connection's window when it arrives: memory is bounded by the streams' windows, which
-  only `open_window` opens. So one stream whose reader is slow holds up no other.
+- There are no sockets, clocks or tasks; the caller passes the time. A peer's mistake is a `ConnectionViolation` or
+  `StreamViolation` inside, and an event for the caller. A caller's mistake fails an assertion.
+- It knows nothing of gRPC. Events carry their `Http2Stream`, on which the layer above keeps its call.
+- Streams, header blocks and frames are all bounded, and `flood_limits` bounds the frames that carry no useful work.
+- Received DATA is credited back to the connection's window at once. Memory is bounded by the streams' windows, which
+  only `open_window` opens. So a stream with a slow reader blocks no other.
 
-Both roles share all of this. What they differ in, who opens streams, what a header list must look like, when a stream is over
-and what saying goodbye means, stands in `server` and `client`.
+Both ends share this module. `server` and `client` add what differs: who opens streams, which headers are valid, when a
+stream ends, and how GOAWAY is handled.
 
-Caveats: priorities are read past (deprecated by RFC 9113 §5.3.2); CONNECT is no method here, and has a malformed head; nobody
-here asks with HEAD or for a 304, whose `content-length` would be another's. Section numbers are those of RFC 9113.
+Caveats: priorities are ignored (§5.3.2 deprecates them). CONNECT is rejected as malformed. HEAD requests and 304
+responses, whose `content-length` describes another message, are not supported. Section numbers refer to RFC 9113.
 """
 
 from collections.abc import Callable
@@ -51,62 +52,80 @@ from raftcache.net.http2.stream import (
 
 _FRAME_MAX: Final = frames.FRAME_BYTES_DEFAULT + FRAME_HEADER_BYTES
 PEER_STREAMS_DEFAULT: Final = 100
-"""The least that a peer should accept at once (§6.5.2)."""
+"""The number of concurrent streams that the peer is assumed to accept until its SETTINGS arrive. It is the minimum that
+RFC 9113 §6.5.2 recommends.
+"""
 CONTINUATIONS_MAX: Final = 16
-"""Frames of one header block, be they as small as they like."""
+"""The maximum number of CONTINUATION frames in one header block, however small they are."""
 
 
 @dataclass(frozen=True, slots=True)
 class Http2Limits:
-    """What one end of a connection accepts."""
+    """The limits that one end of an HTTP/2 connection imposes on its peer."""
 
     streams_max: int = 1_000
-    """SETTINGS_MAX_CONCURRENT_STREAMS."""
+    """The maximum number of concurrent streams that the peer may open (SETTINGS_MAX_CONCURRENT_STREAMS)."""
     stream_window: int = 64 << 10
-    """SETTINGS_INITIAL_WINDOW_SIZE: what a stream may send before anybody looked at it. `open_window` raises it for a large message."""
+    """The bytes that the peer may send on a new stream (SETTINGS_INITIAL_WINDOW_SIZE). `open_window` raises it for a
+    large message.
+    """
     connection_window: int = 8 << 20
-    """Given back as data arrives. 8 MiB are what a gigabit link holds in 60 ms."""
+    """The flow-control window of the whole connection, in bytes, which is refilled as data arrives. A gigabit link
+    carries 8 MiB in about 60 ms.
+    """
     header_list_bytes_max: int = 16 << 10
-    """SETTINGS_MAX_HEADER_LIST_SIZE (gRPC's default: 16 KiB), and a block's encoded size."""
+    """The maximum size of a header list, both decoded (SETTINGS_MAX_HEADER_LIST_SIZE) and encoded. gRPC's default is 16
+    KiB.
+    """
 
 
 class Http2Connection:
-    """One end, as far as both are alike."""
+    """The state machine of one end of an HTTP/2 connection, without I/O. It is the base class of the server's and the
+    client's end.
+    """
 
     _peer_preface = b""
-    """What the peer must send before its first frame."""
+    """The bytes that the peer must send before its first frame: the connection preface if it is a client, and else
+    nothing.
+    """
     _enable_push_max = 1
-    """What SETTINGS_ENABLE_PUSH may be (§6.5.2)."""
+    """The largest value of SETTINGS_ENABLE_PUSH that the peer may send (RFC 9113 §6.5.2)."""
     _recently_reset_max = 200
-    """Streams that we reset and whose peer may not know yet. Frames on older ones cost the peer an allowance."""
+    """How many streams that this end reset are remembered, so that frames still in flight on them are ignored. Frames
+    on older ones count against a flood limit.
+    """
 
     def __init__(self, limits: Http2Limits, now_ns: int, preface: list[bytes]) -> None:
-        """`preface`: what this end sends first, its SETTINGS included."""
+        """Creates the connection, and queues `preface`, the first bytes that this end sends, which include its
+        SETTINGS.
+        """
         self._limits = limits
         self._now_ns = now_ns
         self.sender = Http2Sender(self._on_local_ended)
         self.streams: dict[int, Http2Stream] = {}
-        """The open ones, by id."""
+        """The open streams, by id."""
         self._decoder = HpackDecoder(limits.header_list_bytes_max)
         self._partial_frame = b""
-        """The incomplete frame at the end of what was received: less than one frame."""
+        """The received bytes of a frame that is not complete yet."""
         self._events: list[Http2Event] = []
-        """Of the `receive` that is under way."""
+        """The events that the current call of `receive` has produced so far."""
         self._preface_due = len(self._peer_preface) > 0
         self._required_frame: int | None = frames.SETTINGS
-        """The one kind of frame that may come now: SETTINGS at first (§3.4), CONTINUATION inside of a header block (§6.10)."""
+        """The only frame type that may come next, or None for any: SETTINGS at first (RFC 9113 §3.4), and CONTINUATION
+        inside a header block (§6.10).
+        """
         self._ended = False
         self._block: _HeaderBlock | None = None
-        """A header block whose END_HEADERS has not come."""
+        """The header block that is being received and still lacks its END_HEADERS, or None."""
         self._last_stream_id = 0
-        """The highest that was opened, by the client of course."""
+        """The highest stream id that the client has opened on this connection."""
         self._window = WINDOW_DEFAULT
-        """Bytes of DATA that the peer may send on the connection."""
+        """The bytes of DATA that the peer may still send on the connection."""
         self._window_full = max(limits.connection_window, WINDOW_DEFAULT)
         self.peer_streams_max = PEER_STREAMS_DEFAULT
-        """The peer's SETTINGS_MAX_CONCURRENT_STREAMS."""
+        """The number of concurrent streams that the peer accepts (its SETTINGS_MAX_CONCURRENT_STREAMS)."""
         self._recently_reset: dict[int, None] = {}
-        """Ids, oldest first."""
+        """The ids of the streams that this end reset recently, oldest first."""
         self._resets = floods.TokenBucket(floods.RESETS, now_ns)
         self._control = floods.TokenBucket(floods.CONTROL, now_ns)
         self._settings = floods.TokenBucket(floods.SETTINGS, now_ns)
@@ -123,21 +142,23 @@ class Http2Connection:
             self._on_window_update,
             self._on_continuation,
         )
-        """By the frame's kind."""
+        """The method that handles each frame type, indexed by the type's number."""
         self.sender.out += preface
         self._refill_window()
 
     @property
     def settings_received(self) -> bool:
-        """Whether the peer's first SETTINGS have arrived."""
+        """Whether the peer's first SETTINGS frame has arrived."""
         return self._required_frame != frames.SETTINGS
 
-    # --- What the layer above does ------------------------------------------------------------------------------------
+    # --- The interface for the layer above ----------------------------------------------------------------------------
 
     def receive(self, data: bytes, now_ns: int) -> list[Http2Event]:
-        """Takes what has arrived. Raises nothing for what the peer did wrong.
+        """Parses received bytes, and returns the events that they cause. A peer's protocol violation becomes an event
+        too, not an exception.
 
-        A stream may begin and be over in one piece: at its first events it is in `streams` no more, and nothing may be sent on it.
+        A stream may begin and end within one call. It is then no longer in `streams` when its events are handled, and
+        nothing may be sent on it.
         """
         events: list[Http2Event] = []
         if self._ended:
@@ -159,15 +180,16 @@ class Http2Connection:
         return events
 
     def reset(self, stream: Http2Stream, code: int) -> None:
-        """Ends a stream at once."""
+        """Ends a stream at once with RST_STREAM and the error `code`, and discards its unsent data."""
         if self.streams.pop(stream.id, None) is not None:
             self.sender.discard(stream)
             self._write_reset(stream.id, code)
 
     def open_window(self, stream: Http2Stream, wanted: int, *, at_once: bool = False) -> None:
-        """Lets the peer have `wanted` more bytes of DATA under way on the stream.
+        """Raises the stream's receive window to `wanted` bytes, by a WINDOW_UPDATE.
 
-        Told in steps of at least half of that, by who says it with all DATA that comes; `at_once` by who says it only once.
+        To save frames, nothing is sent until the window has fallen to half of `wanted`. A caller that will not call
+        again passes `at_once`.
         """
         if stream.remote_ended or stream.id not in self.streams:
             return
@@ -176,11 +198,13 @@ class Http2Connection:
             stream.receive_window = wanted
 
     def ping(self, data: bytes) -> None:
-        """Asks the peer for a sign of life, which comes as `PingAcknowledged`."""
+        """Sends a PING with the eight bytes `data`. The peer's response arrives as a `PingAcknowledged` event."""
         self.sender.out.append(frames.frame(frames.PING, 0, 0, data))
 
     def end(self, code: int, reason: str) -> list[Http2Event]:
-        """Ends the connection: a GOAWAY, and nothing is read any more. For limits of the layer above."""
+        """Ends the connection with a GOAWAY that carries `code` and `reason`, and returns the events that end its
+        streams. Later input is ignored.
+        """
         self._events = []
         if not self._ended:
             self._end(code, reason)
@@ -189,6 +213,9 @@ class Http2Connection:
     # --- Frames -------------------------------------------------------------------------------------------------------
 
     def _on_preface(self, data: bytes) -> int:
+        """Checks the client's connection preface at the start of `data`, and returns its length, or 0 if it is
+        incomplete. Raises: `ConnectionViolation`.
+        """
         preface = self._peer_preface
         if not data.startswith(preface[: len(data)]):
             raise ConnectionViolation(PROTOCOL_ERROR, "this port speaks HTTP/2 and gRPC; that was something else")
@@ -198,7 +225,9 @@ class Http2Connection:
         return len(preface)
 
     def _on_frames(self, data: bytes, position: int) -> int:
-        """Goes through all whole frames from `position`; where the incomplete one begins."""
+        """Handles all complete frames in `data` from `position` on, and returns the position of the first unhandled
+        byte.
+        """
         if self._preface_due:
             return position
         end, unpack, handlers = len(data), FRAME_HEADER.unpack_from, self._handlers
@@ -244,7 +273,7 @@ class Http2Connection:
         if flags & frames.PADDED:
             payload = _unpadded(payload)
             if not ended:
-                # It counts against the window (RFC 9113 §6.1), and nobody above knows of it.
+                # Padding counts against the window (§6.1), and the layer above never sees it: give it back here.
                 padding = length - len(payload)
                 stream.receive_window += padding
                 self.sender.out.append(frames.window_update(stream_id, padding))
@@ -339,14 +368,15 @@ class Http2Connection:
             elif setting == frames.MAX_FRAME_SIZE:
                 if not frames.FRAME_BYTES_DEFAULT <= value <= frames.FRAME_BYTES_CEILING:
                     raise ConnectionViolation(PROTOCOL_ERROR, f"a largest frame of {value}")
-                # More than the default would only make one stream hold up the others for longer.
+                # The value is not used: larger frames would only let one stream delay the others for longer.
             elif setting == frames.HEADER_TABLE_SIZE:
                 self.sender.on_table_size(value)
             elif setting == frames.ENABLE_PUSH and value > self._enable_push_max:
                 raise ConnectionViolation(PROTOCOL_ERROR, f"ENABLE_PUSH is {value}")
             elif setting == frames.MAX_CONCURRENT_STREAMS:
                 self.peer_streams_max = value
-        # §6.5.3. In front of the DATA for which there is room now: a peer may hold to its old windows until it reads this.
+        # §6.5.3: the ACK goes before the DATA that now fits, because a peer may enforce its old windows until it reads
+        # it.
         self.sender.out.append(frames.frame(frames.SETTINGS, frames.ACK, 0, b""))
         if initial_window != self.sender.initial_window:
             # Once for each frame, however often the frame says it: it touches every stream.
@@ -379,7 +409,7 @@ class Http2Connection:
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "WINDOW_UPDATE has four bytes")
-        # A stream may live for ever, and a call be as large as it likes: DATA counts, by what a full frame holds.
+        # A stream may be endless and a message large, so each full DATA frame sent earns as much as a finished call.
         frames_sent = self.sender.framed_bytes // frames.FRAME_BYTES_DEFAULT
         self._windows.spend(self._now_ns, self.sender.finished + frames_sent)
         increment = int.from_bytes(payload, "big") & WINDOW_MAX
@@ -397,44 +427,52 @@ class Http2Connection:
             raise StreamViolation(stream_id, PROTOCOL_ERROR, "WINDOW_UPDATE by nothing")
         self.sender.on_stream_window_update(stream, increment)
 
-    # --- What the roles differ in -------------------------------------------------------------------------------------
+    # --- Hooks for the server's and the client's end ------------------------------------------------------------------
 
     def _is_idle(self, stream_id: int) -> bool:
-        """§5.1: never opened. 0 is no stream, and even ids are a server's own, which does not push and opens none."""
+        """Returns whether the stream was never opened (RFC 9113 §5.1). That includes id 0 and all even ids, because
+        servers here do not push.
+        """
         return stream_id > self._last_stream_id or not stream_id & 1
 
     def _last_peer_stream_id(self) -> int:
-        """What GOAWAY says: the highest stream that the peer has opened, and that we did not ignore."""
+        """Returns the stream id to send in a GOAWAY: the highest that the peer has opened and this end has not
+        ignored.
+        """
         raise NotImplementedError
 
     def _is_ignored(self, stream_id: int) -> bool:
-        """Whether what comes on a stream that is not open needs no answer."""
+        """Returns whether frames on this stream, which is not open, are dropped silently instead of causing a reset."""
         return False
 
     def _on_header_list(self, stream_id: int, headers: HeaderList, ended: bool) -> None:
-        """A whole header block has come."""
+        """Handles a complete, decoded header block, which is the headers or the trailers of a stream. `ended` is its
+        END_STREAM flag.
+        """
         raise NotImplementedError
 
     def _on_remote_ended(self, stream: Http2Stream) -> None:
-        """The peer has ended its half."""
+        """Handles the peer's END_STREAM on `stream`."""
         raise NotImplementedError
 
     def _on_local_ended(self, stream: Http2Stream) -> None:
-        """We have ended ours."""
+        """Is called when this end has queued its END_STREAM on `stream`."""
         raise NotImplementedError
 
     def _on_reset(self, stream: Http2Stream, code: int) -> None:
-        """The peer has reset a stream, which is open no more."""
+        """Handles the peer's RST_STREAM on a stream, which has already been removed from `streams`."""
         raise NotImplementedError
 
     def _on_peer_goaway(self, last_stream_id: int, code: int, reason: bytes) -> None:
-        """GOAWAY."""
+        """Handles a valid GOAWAY frame from the peer."""
         raise NotImplementedError
 
-    # --- What goes wrong ----------------------------------------------------------------------------------------------
+    # --- Errors -------------------------------------------------------------------------------------------------------
 
     def _on_closed_stream(self, stream_id: int) -> None:
-        """DATA for a stream that is not open."""
+        """Handles DATA for a stream that is not open. It raises a protocol violation, unless the stream was reset
+        recently or is ignored.
+        """
         if self._is_idle(stream_id):
             raise ConnectionViolation(PROTOCOL_ERROR, f"DATA on stream {stream_id}, which is idle")
         if stream_id not in self._recently_reset and not self._is_ignored(stream_id):
@@ -469,7 +507,9 @@ class Http2Connection:
 
 
 def check_content_length(stream: Http2Stream, received: int, ended: bool) -> None:
-    """§8.1.1: what has another length than its `content-length` is malformed. Raises: `StreamViolation`."""
+    """Subtracts `received` bytes from what the stream's `content-length` still announces. Raises: `StreamViolation` if
+    the body is too long, or has ended too short (RFC 9113 §8.1.1).
+    """
     assert stream.length_left is not None, f"stream {stream.id} has no content-length"
     stream.length_left -= received
     if stream.length_left < 0 or (ended and stream.length_left):
@@ -477,14 +517,18 @@ def check_content_length(stream: Http2Stream, received: int, ended: bool) -> Non
 
 
 def expect_content_length(stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
-    """Notes what a head's `content-length` promises, if it has one. Raises: `StreamViolation`."""
+    """Records on the stream the body length that its `content-length` header announces, if there is one. Raises:
+    `StreamViolation` if the stream has already ended without that body.
+    """
     if headers.content_length is not None:
         stream.length_left = headers.content_length
         check_content_length(stream, 0, ended)
 
 
 def accept_trailers(stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
-    """§8.1: trailers end what the peer sends, and nothing else follows a head. Raises: `StreamViolation`."""
+    """Validates a stream's second header block as its trailers, and marks the peer's side as ended (RFC 9113 §8.1).
+    Raises: `StreamViolation` if they are invalid or do not end the stream.
+    """
     problem = "a second header block that does not end the stream" if not ended else validate_trailers(headers.fields)
     if problem:
         raise StreamViolation(stream.id, PROTOCOL_ERROR, problem)
@@ -495,7 +539,7 @@ def accept_trailers(stream: Http2Stream, headers: HeaderList, ended: bool) -> No
 
 @dataclass(slots=True)
 class _HeaderBlock:
-    """A header block that is arriving in pieces."""
+    """A header block that is being reassembled from a HEADERS frame and its CONTINUATION frames."""
 
     stream_id: int
     ended: bool
@@ -504,7 +548,9 @@ class _HeaderBlock:
 
 
 def _unpadded(payload: bytes) -> bytes:
-    """§6.1: a length, what is meant, and as much padding. Raises: `ConnectionViolation`."""
+    """Returns the payload of a padded frame without the padding and its length byte (RFC 9113 §6.1). Raises:
+    `ConnectionViolation` if the padding is malformed.
+    """
     if not payload:
         raise ConnectionViolation(FRAME_SIZE_ERROR, "a padded frame without the padding's length")  # §4.2
     if payload[0] >= len(payload):

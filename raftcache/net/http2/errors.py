@@ -1,7 +1,7 @@
-"""What may be wrong with what a peer sends, by blame and by reach.
+"""HTTP/2 error codes, and the exceptions for a peer's protocol violations.
 
-A `HpackError` is an undecodable header block. The HTTP/2 layer turns it into a `ConnectionViolation`, because after it
-the two ends disagree about the compression state. None of these leaves the connection's `receive`.
+An `HpackError` becomes a `ConnectionViolation`, because the two ends no longer agree on the compression state. None of
+these exceptions escapes from `Http2Connection.receive`.
 """
 
 from typing import Final
@@ -15,15 +15,17 @@ REFUSED_STREAM: Final = 0x7
 CANCEL: Final = 0x8
 COMPRESSION_ERROR: Final = 0x9
 ENHANCE_YOUR_CALM: Final = 0xB
-"""The error codes of RFC 9113 §7 that we send or look at. Plain integers: they are compared in hot code."""
+"""The error code for a peer that causes excessive load. Like the other codes of RFC 9113 §7, it is a plain integer
+because hot code compares it.
+"""
 
 
 class HpackError(Exception):
-    """A header block that cannot be decoded."""
+    """Raised for an HTTP/2 header block that cannot be decoded."""
 
 
 class ConnectionViolation(Exception):
-    """The peer broke the protocol for the whole connection: it ends with a GOAWAY."""
+    """Raised when the peer breaks HTTP/2 in a way that ends the whole connection with a GOAWAY."""
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(reason)
@@ -32,7 +34,9 @@ class ConnectionViolation(Exception):
 
 
 class StreamViolation(Exception):
-    """The peer broke the protocol on one stream: it ends with a RST_STREAM, the connection goes on."""
+    """Raised when the peer breaks HTTP/2 on one stream. That stream is reset with RST_STREAM, and the connection
+    continues.
+    """
 
     def __init__(self, stream_id: int, code: int, reason: str) -> None:
         super().__init__(reason)

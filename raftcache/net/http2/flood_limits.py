@@ -1,15 +1,15 @@
-"""Protection against floods: allowances for frames that cost the peer nothing and this side CPU time.
+"""Protection against floods: rate limits for frames that are free for the peer to send and cost this side CPU time.
 
-HTTP/2 lets a peer open and reset streams, change settings, ping, and send empty frames at next to no cost. Normal clients do all of
-that, too, so each kind of frame has an allowance (a token bucket). It begins full; each such frame spends from it; finished calls
-and time refill it. A peer whose allowance is empty gets ENHANCE_YOUR_CALM, and its connection ends.
+HTTP/2 lets a peer open and reset streams, change settings, ping and send empty frames at almost no cost. Normal clients
+do all of that too, so each group of frames has a token bucket. It starts full, each such frame takes a token, and
+finished calls and time refill it. A peer whose bucket is empty gets ENHANCE_YOUR_CALM, and its connection ends.
 
-    attack                                              allowance, or other limit
-    rapid reset (CVE-2023-44487, CVE-2019-9514)         resets; streams_max
-    made-you-reset (CVE-2025-8671)                      resets: a stream that we must reset for the peer's fault costs the same
-    PING, SETTINGS floods (CVE-2019-9512, -9515)        control, settings
-    empty frames (CVE-2019-9518), PRIORITY (-9513)      control
-    data dribble, window games (CVE-2019-9511, -9517)   windows; the budgets of unsent bytes, in `http2_connection` and `clients`
+    attack                                              bucket, or other limit
+    rapid reset (CVE-2023-44487, CVE-2019-9514)         RESETS; streams_max
+    made-you-reset (CVE-2025-8671)                      RESETS, which also counts resets for the peer's mistakes
+    PING, SETTINGS floods (CVE-2019-9512, -9515)        CONTROL, SETTINGS
+    empty frames (CVE-2019-9518), PRIORITY (-9513)      CONTROL
+    data dribble, window games (CVE-2019-9511, -9517)   WINDOWS; the gRPC server's limits on unsent bytes
     CONTINUATION flood (CVE-2024-27316)                 header_list_bytes_max, CONTINUATIONS_MAX
     HPACK bomb (CVE-2016-6581), empty names (-9516)     header_list_bytes_max, and 32 bytes for each field
 """
@@ -23,28 +23,38 @@ from raftcache.net.http2.errors import ENHANCE_YOUR_CALM, ConnectionViolation
 
 @dataclass(frozen=True, slots=True)
 class FloodLimit:
-    """How much of one kind is allowed."""
+    """The parameters of the token bucket that limits one group of HTTP/2 frames. `what` names the group in error
+    messages.
+    """
 
     what: str
     burst: int
-    """The most that can be saved up."""
+    """The capacity of the token bucket, in frames."""
     per_second: int
     per_finished: int
-    """Earned by each call that is answered."""
+    """The tokens that each completed call adds to the bucket."""
 
 
 RESETS: Final = FloodLimit("cancelled or faulty streams", burst=2_000, per_second=100, per_finished=1)
-"""A client that goes away cancels all it has, at most `streams_max`, and some clients give up on every other call."""
+"""The limit on stream resets. A client that goes away cancels all its streams, at most `streams_max`, and some clients
+cancel every other call.
+"""
 CONTROL: Final = FloodLimit("PING, PRIORITY, empty and unknown frames", burst=1_000, per_second=50, per_finished=2)
-"""grpc-core and grpc-go ping with every other burst of data, to measure the bandwidth."""
+"""The limit on PING, PRIORITY, empty and unknown frames. grpc-core and grpc-go ping with every other burst of data, to
+measure the bandwidth.
+"""
 SETTINGS: Final = FloodLimit("SETTINGS", burst=100, per_second=1, per_finished=0)
-"""Sent once at the beginning, and by some clients again as their window grows. Each may move all streams' windows."""
+"""The limit on SETTINGS frames, each of which may change the windows of all streams. Clients send one at the start, and
+some send more as their window grows.
+"""
 WINDOWS: Final = FloodLimit("WINDOW_UPDATE", burst=10_000, per_second=1_000, per_finished=8)
-"""The most eager clients (Node's) send two for each frame that they get: each 16 KiB of a large message earn as a call does."""
+"""The limit on WINDOW_UPDATE frames. The most eager clients (Node's) send two for each frame they receive, so each 16
+KiB sent earns as many tokens as a call.
+"""
 
 
 class TokenBucket:
-    """What is left of one allowance."""
+    """The tokens that one connection has left under one `FloodLimit`."""
 
     __slots__ = ("_finished", "_left", "_limit", "_since_ns")
 
@@ -55,7 +65,9 @@ class TokenBucket:
         self._finished = 0
 
     def spend(self, now_ns: int, finished: int) -> None:
-        """Takes one; `finished` is the connection's count of answered calls. Raises: `ConnectionViolation` if none is left."""
+        """Refills the bucket and takes one token. `finished` is the connection's total of completed calls. Raises:
+        `ConnectionViolation` if the bucket is empty.
+        """
         limit = self._limit
         earned = (now_ns - self._since_ns) * limit.per_second / NS_PER_SECOND
         earned += float((finished - self._finished) * limit.per_finished)

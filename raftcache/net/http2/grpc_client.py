@@ -1,6 +1,6 @@
-"""The client's half of gRPC over HTTP/2: the head of a request, and what a reply's head and trailers say.
+"""The client's side of gRPC over HTTP/2: builds request headers, and reads response headers and trailers.
 
-Rules of this file: as in `grpc_wire`. Whatever a server or a proxy on the way sends, the outcome is a status.
+The functions are pure. Whatever a server or a proxy sends, the outcome is a gRPC status.
 """
 
 import re
@@ -26,7 +26,7 @@ _MS_PER_SECOND: Final = 1_000
 _COARSE_ABOVE_MS: Final = 1_000
 _COARSE_MS: Final = 10
 _TIMEOUT_MS_MAX: Final = 99_999_999
-"""Eight digits: 27 hours."""
+"""The largest timeout in milliseconds that fits the eight digits of `grpc-timeout`, about 27 hours."""
 
 _CODE_BY_HTTP_STATUS: Final = {
     b"400": INTERNAL,
@@ -38,7 +38,7 @@ _CODE_BY_HTTP_STATUS: Final = {
     b"503": UNAVAILABLE,
     b"504": UNAVAILABLE,
 }
-"""doc/http-grpc-status-mapping.md of the gRPC project."""
+"""The gRPC status code for each HTTP error status, from doc/http-grpc-status-mapping.md of the gRPC project."""
 
 _escapes: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
 
@@ -46,7 +46,9 @@ _escapes: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
 def build_request_headers(
     path: str, timeout_ms: int | None, *, authority: str, scheme: str, agent: str, metadata: Fields = ()
 ) -> Fields:
-    """A request's header list."""
+    """Returns the HTTP/2 headers of a gRPC request for the method `path`. With `timeout_ms` None, the call has no
+    deadline.
+    """
     timeout = () if timeout_ms is None else ((b"grpc-timeout", b"%dm" % timeout_ms),)
     return (
         (b":method", b"POST"),
@@ -62,9 +64,10 @@ def build_request_headers(
 
 
 def timeout_ms(seconds: float) -> int:
-    """What is told to the server: rounded up, and coarse, so that heads of calls with about the same time are the same.
+    """Converts a call's timeout to the milliseconds to send as `grpc-timeout`.
 
-    The caller keeps its own time; the server's is a little longer at most.
+    It rounds up, above one second to 10 ms, so that calls with similar timeouts have identical, cacheable headers. The
+    client enforces the exact deadline itself.
     """
     ms = int(seconds * _MS_PER_SECOND) + 1
     if ms > _COARSE_ABOVE_MS:
@@ -74,15 +77,17 @@ def timeout_ms(seconds: float) -> int:
 
 @dataclass(slots=True, eq=False)
 class ResponseHead:
-    """What a reply's head says. Made once for equal ones."""
+    """The parsed headers of a gRPC response. Identical header lists share one object."""
 
     error_status: ErrorStatus | None
-    """Why there will be no message in it."""
+    """The error with which the call fails because the headers are not those of a readable gRPC response, or None."""
     gzip: bool
 
 
 def parse_response_head(headers: HeaderList) -> ResponseHead:
-    """Reads a header list that HTTP/2 has found valid. Of a reply that has nothing else, see `status_of` as well."""
+    """Parses the headers of a gRPC response, which the HTTP/2 layer has validated. For a response without a body, the
+    caller must also pass them to `status_of`.
+    """
     status = headers.fields[0][1]
     content_type = encoding = b""
     for name, value in headers.fields:
@@ -104,7 +109,9 @@ def parse_response_head(headers: HeaderList) -> ResponseHead:
 
 
 def status_of(fields: Fields, head: ResponseHead) -> ErrorStatus | None:
-    """How a call ended, by its trailers, or by the head of a reply that has nothing else; None: well."""
+    """Returns the error status with which a call ended, or None if it succeeded. `fields` are the trailers, or the
+    headers of a response that has nothing else.
+    """
     status, message, details = b"", b"", b""
     for name, value in fields:
         if name == b"grpc-status":
@@ -122,5 +129,5 @@ def status_of(fields: Fields, head: ResponseHead) -> ErrorStatus | None:
 
 
 def percent_decode(message: bytes) -> str:
-    """The value of `grpc-message`. What is no escape stands for itself."""
+    """Decodes the percent-encoded value of `grpc-message`. An invalid escape is kept as it is."""
     return _escapes.sub(lambda found: bytes((int(found[1], 16),)), message).decode("utf-8", "replace")

@@ -1,11 +1,11 @@
-"""gRPC over HTTP/2 as bytes: request heads, messages, statuses.
+"""gRPC's wire format on top of HTTP/2: request headers, length-prefixed messages and statuses.
 
-The protocol is doc/PROTOCOL-HTTP2.md of the gRPC project, and doc/compression.md.
+The protocol is defined in doc/PROTOCOL-HTTP2.md and doc/compression.md of the gRPC project.
 
 Rules of this file:
-- pure functions and one small state machine, `MessageReader`; no HTTP/2 state, no calls;
-- what a caller did wrong is a `WireError`, which has a gRPC status and becomes the call's;
-- a message is never larger in memory than `message_bytes_max`, compressed or not.
+- It has pure functions and one small state machine, `MessageReader`. It keeps no HTTP/2 state and no calls.
+- A caller's mistake raises `WireError`, whose gRPC status becomes the status of the call.
+- A message never takes more memory than `message_bytes_max`, whether or not it is compressed.
 """
 
 import binascii
@@ -50,19 +50,23 @@ STATUS_NAMES: Final = (
     "DATA_LOSS",
     "UNAUTHENTICATED",
 )
-"""By code."""
+"""The names of the gRPC status codes, indexed by code."""
 
 DETAILS_TRAILER: Final = b"grpc-status-details-bin"
-"""A serialised google.rpc.Status, in base64."""
+"""The name of the trailer that carries an error's details, as a serialised google.rpc.Status in base64."""
 
 CLUSTER_FIELD: Final = b"raftcache-cluster"
-"""Metadata of a request: the cluster that it is meant for, as a decimal number. Another cluster's node refuses it."""
+"""The request metadata key for the id of the cluster that the call is meant for, as a decimal number. A node of another
+cluster refuses the call.
+"""
 
 TRACEPARENT_FIELD: Final = b"traceparent"
-"""Metadata with the W3C trace context of the caller's span."""
+"""The request metadata key for the W3C trace context of the caller's span."""
 
 REPLY_BYTES_FIELD: Final = b"raftcache-reply-bytes-max"
-"""Metadata of a request: the largest answer that its caller takes, as a decimal number of bytes."""
+"""The request metadata key for the size of the largest response that the caller accepts, as a decimal number of
+bytes.
+"""
 
 PREFIX_BYTES: Final = 5
 _PREFIX: Final = struct.Struct(">BL")
@@ -89,23 +93,27 @@ OK_RESPONSE: Final = ResponseTemplate(RESPONSE_HEAD, OK_TRAILERS)
 
 _RESERVED: Final = (b":", b"grpc-")
 _TRANSPORT: Final = frozenset({b"content-type", b"te"})
-"""With those that begin like `_RESERVED`, what is the protocol's and not the caller's."""
+"""The headers that belong to the gRPC protocol and are not the caller's metadata, besides those that begin with a
+prefix in `_RESERVED`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ErrorStatus:
-    """How a call fails: a gRPC status."""
+    """The gRPC status of a failed call: a code, a message and optional details."""
 
     code: int
-    """The gRPC status code; never 0."""
+    """The gRPC status code. It is never 0 (OK)."""
     message: str
-    """For people; any text. It is escaped on its way, as the protocol demands."""
+    """The error text for people. It may hold any characters, and is percent-encoded when it is sent."""
     details: bytes = b""
-    """A serialised google.rpc.Status, for `DETAILS_TRAILER`; empty = none."""
+    """A serialised google.rpc.Status with the error's details, or empty if there are none."""
 
 
 class WireError(Exception):
-    """A call that cannot be understood; `error_status` is its status."""
+    """Raised for a gRPC call whose headers or messages are malformed. `error_status` is the status with which the call
+    must end.
+    """
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -113,7 +121,7 @@ class WireError(Exception):
 
 
 class MessageTooLarge(WireError):
-    """A message beyond `message_bytes_max`, which was not read."""
+    """Raised for a gRPC message that is larger than the receiver's limit. The message is not read."""
 
     def __init__(self, size: int) -> None:
         super().__init__(RESOURCE_EXHAUSTED, f"a message of {size} bytes or more is too large: split it")
@@ -122,23 +130,27 @@ class MessageTooLarge(WireError):
 
 @dataclass(slots=True, eq=False)
 class RequestHead:
-    """What a request's header list says. Made once for equal ones."""
+    """The parsed headers of a gRPC request. Identical header lists share one object."""
 
     method: str
     timeout_ns: int | None
     gzip: bool
-    """Messages that are marked as compressed are so with gzip."""
+    """Whether the request's compressed messages use gzip. If not, it must have no compressed messages."""
     fields: Fields
     http_status: bytes = b"200"
-    """Another one: this is no gRPC request, and the caller gets this and no more."""
+    """The HTTP status to respond with. Any other than 200 means that this is not a gRPC request, and it gets only that
+    status.
+    """
     error: ErrorStatus | None = None
-    """The call cannot be taken."""
+    """The status with which the call must be refused because of its headers, or None if they are acceptable."""
     cluster: str = ""
-    """Which cluster the caller means; empty where it does not say."""
+    """The id of the cluster that the call is meant for, or empty if the caller names none."""
 
 
 def parse_request_head(headers: HeaderList) -> RequestHead:
-    """Reads a header list that HTTP/2 has found valid."""
+    """Parses the headers of a gRPC request, which the HTTP/2 layer has validated. Problems are reported in the result's
+    `http_status` and `error`, not raised.
+    """
     path = content_type = timeout = b""
     method = cluster = b""
     encoding = b"identity"
@@ -182,13 +194,13 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
 
 
 def is_grpc(content_type: bytes) -> bool:
-    """Whether a content type is gRPC's."""
+    """Returns whether `content_type` is one of gRPC's content types."""
     # gRPC-Web ("application/grpc-web") is another protocol.
     return content_type == b"application/grpc" or content_type.startswith((b"application/grpc+", b"application/grpc;"))
 
 
 def parse_timeout_ns(text: bytes) -> int:
-    """The value of `grpc-timeout`. Raises: `WireError`."""
+    """Converts the value of a `grpc-timeout` header to nanoseconds. Raises: `WireError` if it is malformed."""
     digits, unit_ns = text[:-1], _TIMEOUT_UNITS_NS.get(text[-1:])
     if unit_ns is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
         raise WireError(INTERNAL, f"grpc-timeout is {text!r}: up to eight digits and one of H M S m u n are expected")
@@ -196,7 +208,9 @@ def parse_timeout_ns(text: bytes) -> int:
 
 
 def metadata_of(fields: Fields) -> dict[str, str | bytes]:
-    """The caller's own metadata: bytes under keys that end in `-bin`. What is no base64 there is left out."""
+    """Returns the caller's custom metadata from a request's headers. Values of keys that end in `-bin` are decoded to
+    bytes, and left out if they are not base64.
+    """
     metadata: dict[str, str | bytes] = {}
     for name, value in fields:
         if name.startswith(_RESERVED) or name in _TRANSPORT:
@@ -212,7 +226,7 @@ def metadata_of(fields: Fields) -> dict[str, str | bytes]:
 
 
 def decode_binary_header(value: bytes) -> bytes | None:
-    """The value of a field whose name ends in `-bin`; None if it is no base64."""
+    """Decodes the base64 value of a header whose name ends in `-bin`. Returns None if it is not valid base64."""
     # Several values may be joined by commas, and padding may be missing.
     last = value.rpartition(b",")[2].strip()
     try:
@@ -222,7 +236,7 @@ def decode_binary_header(value: bytes) -> bytes | None:
 
 
 def trailers_of(error_status: ErrorStatus) -> Fields:
-    """How a call fails."""
+    """Returns the HTTP/2 trailers that end a gRPC call with this error status."""
     trailers = [(b"grpc-status", b"%d" % error_status.code), (b"grpc-message", percent_encode(error_status.message))]
     if error_status.details:
         trailers.append((DETAILS_TRAILER, b64encode(error_status.details).rstrip(b"=")))
@@ -230,9 +244,10 @@ def trailers_of(error_status: ErrorStatus) -> Fields:
 
 
 def percent_encode(message: str) -> bytes:
-    """As `grpc-message` wants it: UTF-8, and all but printable ASCII, and the percent sign, as %XX.
+    """Encodes a text as the value of `grpc-message`: UTF-8, with the percent sign and all bytes outside printable ASCII
+    as %XX.
 
-    So is a space at either end, which gRPC would leave as it is: RFC 9113 §8.2.1 forbids it there.
+    A space at either end is escaped too. gRPC would allow it there, but RFC 9113 §8.2.1 does not.
     """
     data = message.encode("utf-8", "backslashreplace")
     encoded = b"".join([_PERCENT_ENCODED[byte] for byte in data])
@@ -252,19 +267,21 @@ def prefix_of(message: bytes) -> bytes:
 
 
 def frame_message(message: bytes) -> bytes:
-    """A message with its prefix, not compressed."""
+    """Returns `message` behind gRPC's five-byte length prefix, marked as not compressed."""
     return _PREFIX.pack(0, len(message)) + message
 
 
 def whole_message(data: bytes) -> bytes | None:
-    """The message, where `data` is exactly one that is not compressed: the usual case, which needs no `MessageReader`."""
+    """Returns the message if `data` is exactly one uncompressed gRPC message with its prefix, and else None. This
+    common case needs no `MessageReader`.
+    """
     if len(data) >= PREFIX_BYTES and _PREFIX.unpack_from(data) == (0, len(data) - PREFIX_BYTES):
         return data[PREFIX_BYTES:]
     return None
 
 
 class MessageReader:
-    """Takes messages out of a stream's DATA."""
+    """Reassembles the length-prefixed gRPC messages of one stream from its DATA frames, and decompresses them."""
 
     __slots__ = ("_buffer", "_gzip", "_message_bytes_max", "_next_bytes")
 
@@ -273,25 +290,33 @@ class MessageReader:
         self._gzip = gzip
         self._buffer = bytearray()
         self._next_bytes = PREFIX_BYTES
-        """What the buffer must hold for a step: a prefix, or the message that its prefix told of."""
+        """How many bytes the buffer must hold before reading can continue: a prefix, or a prefix and the message that
+        it announced.
+        """
 
     @property
     def buffered(self) -> int:
-        """Bytes that are held."""
+        """The number of received bytes that have not been returned as messages yet."""
         return len(self._buffer)
 
     @property
     def missing(self) -> int:
-        """Bytes until the next message is complete, as far as is known; 0 if it is."""
+        """The number of bytes still needed to complete the next message, or its prefix if the length is not known yet.
+        It is 0 if the message is complete.
+        """
         return max(self._next_bytes - len(self._buffer), 0)
 
     def feed(self, data: bytes) -> None:
-        """Takes DATA. Raises: `WireError` when the next message is too large."""
+        """Buffers the payload of a DATA frame. Raises: `WireError` if the next message is too large or its compression
+        is not declared.
+        """
         self._buffer += data
         self._read_prefix()
 
     def next(self) -> bytes | None:
-        """The next message, or None if it is not complete. Raises: `WireError`."""
+        """Removes and returns the next message, or returns None if it is not complete. Raises: `WireError` if it is
+        malformed or too large.
+        """
         buffer = self._buffer
         self._read_prefix()
         if len(buffer) < self._next_bytes:
@@ -299,9 +324,9 @@ class MessageReader:
         compressed, length = _PREFIX.unpack_from(buffer)
         message = bytes(memoryview(buffer)[PREFIX_BYTES : PREFIX_BYTES + length])
         if compressed:
-            message = self._decompressed(message)  # in front of the next line: what fails to unpack stays counted
+            message = self._decompressed(message)  # before the `del`: the bytes of a message that fails stay counted
         del buffer[: PREFIX_BYTES + length]
-        self._next_bytes = PREFIX_BYTES  # what is wrong with the next message must not lose this one
+        self._next_bytes = PREFIX_BYTES  # the next prefix is read later, so its error cannot lose this message
         return message
 
     def _read_prefix(self) -> None:
@@ -326,6 +351,7 @@ class MessageReader:
         if not unpacker.eof:
             raise WireError(INTERNAL, "a message ends inside of its gzip data")
         if unpacker.unused_data:
-            # A second member, say. gRPC's own libraries refuse it, too; to drop it would be to lose a part of the message.
+            # For example a second gzip member. gRPC's libraries refuse it too, and ignoring it would lose part of the
+            # message.
             raise WireError(INTERNAL, "a message has more behind its gzip data")
         return data

@@ -1,9 +1,9 @@
-"""What a header list must look like (RFC 9113 §8.2 and §8.3).
+"""Validation of HTTP/2 header lists (RFC 9113 §8.2 and §8.3).
 
 Rules of this file:
-- a function returns "" for a good list, else what is wrong with it: one such list ends its stream, not the connection;
-- what a head says of its body's length is noted in its list; to count is `connection`'s;
-- fields repeat from call to call. Those that were found good are remembered, up to a bound.
+- A function returns "" for a valid list, and else what is wrong. An invalid list ends its stream, not the connection.
+- A `content-length` is recorded in the list. `connection` checks the body against it.
+- Headers repeat from call to call, so a bounded number of valid ones is cached.
 """
 
 import re
@@ -12,7 +12,7 @@ from typing import Final
 from raftcache.net.http2.hpack import Field, Fields, HeaderList
 
 _bad_name: Final = re.compile(rb"[^!#$%&'*+\-.^_`|~0-9a-z]").search
-"""Token characters, without upper case (§8.2.1)."""
+"""Finds a character that a header name must not contain: anything but lower-case token characters (RFC 9113 §8.2.1)."""
 _bad_value: Final = re.compile(rb"[\x00\r\n]|^[ \t]|[ \t]\Z").search
 _length: Final = re.compile(rb"[0-9]{1,18}").fullmatch
 
@@ -21,7 +21,7 @@ _is_status: Final = re.compile(rb"[1-9][0-9]{2}").fullmatch
 _CONNECTION_SPECIFIC: Final = frozenset(
     {b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"}
 )
-"""§8.2.2."""
+"""The HTTP/1 connection headers, which HTTP/2 forbids (RFC 9113 §8.2.2)."""
 _REQUEST_PSEUDO: Final = frozenset({b":method", b":scheme", b":path", b":authority"})
 
 _valid_fields: set[Field] = set()
@@ -30,7 +30,9 @@ _VALID_FIELD_BYTES_MAX: Final = 256
 
 
 def validate_request(headers: HeaderList) -> str:
-    """Of a request's header list, whose `content_length` it sets."""
+    """Returns what is wrong with a request's headers, or "" if they are valid. It also sets
+    `headers.content_length`.
+    """
     fields = headers.fields
     pseudo: dict[bytes, bytes] = {}
     count = 0
@@ -52,7 +54,9 @@ def validate_request(headers: HeaderList) -> str:
 
 
 def validate_response(headers: HeaderList) -> str:
-    """Of a response's header list, whose `content_length` it sets: its first field is the only pseudo-header."""
+    """Returns what is wrong with a response's headers, or "" if they are valid. It also sets
+    `headers.content_length`.
+    """
     fields = headers.fields
     if not fields or fields[0][0] != b":status" or not _is_status(fields[0][1]):
         return "a response begins with a :status of three digits"
@@ -60,11 +64,16 @@ def validate_response(headers: HeaderList) -> str:
 
 
 def validate_trailers(fields: Fields) -> str:
-    """Of trailers, a request's or a response's: no pseudo-headers (§8.1)."""
+    """Returns what is wrong with the trailers of a request or response, or "" if they are valid. They must have no
+    pseudo-headers (RFC 9113 §8.1).
+    """
     return _validate_regular_fields(fields, None)
 
 
 def _validate_regular_fields(fields: Fields, head: HeaderList | None) -> str:
+    """Returns what is wrong with headers that must not be pseudo-headers, or "" if they are valid. A `content-length`
+    is stored in `head`.
+    """
     for field in fields:
         # A good pseudo-header is good only in its place.
         if field in _valid_fields and field[0][:1] != b":":
@@ -88,6 +97,9 @@ def _validate_regular_fields(fields: Fields, head: HeaderList | None) -> str:
 
 
 def _remember(field: Field) -> None:
+    """Adds a header that passed validation to the cache of valid ones, unless it is large. A full cache is cleared
+    first.
+    """
     if len(field[0]) + len(field[1]) <= _VALID_FIELD_BYTES_MAX:
         if len(_valid_fields) >= _VALID_FIELDS_MAX:
             _valid_fields.clear()

@@ -1,14 +1,14 @@
-"""HPACK, the compression of header lists (RFC 7541): a decoder and an encoder, each with its dynamic table.
+"""HPACK, the header compression of HTTP/2 (RFC 7541): a decoder and an encoder, each with its dynamic table.
 
 Rules of this file:
-- a decoder and an encoder belong to one connection and see every header block of it, in order;
-- names and values are bytes. What they may contain is not checked here: that is `headers`;
-- whatever the input, the work is linear in the size of the block, and what is kept is bounded: by the table's size, and
-  by `fields_bytes_max` for a decoded list.
+- A decoder or encoder belongs to one connection, and must see every header block of its direction, in order.
+- Names and values are bytes. The module `headers` checks what they may contain.
+- For any input, the work is linear in the size of the block. Memory is bounded by the table's size, and by
+  `fields_bytes_max` for a decoded list.
 
-A client sends the same few header blocks again and again. A block that changes nothing in the dynamic table always means
-the same list while the table stays as it is; the decoder keeps a few of those, and returns the same `HeaderList` object,
-on which the layers above keep what they made of it.
+A client sends the same few header blocks again and again. A block that does not change the dynamic table decodes to the
+same list until the table changes. The decoder caches a few such blocks and returns the same `HeaderList` object, on
+which the layers above cache their own results.
 """
 
 from typing import Any, Final
@@ -18,49 +18,65 @@ from raftcache.net.http2.errors import HpackError
 from raftcache.net.http2.hpack_static import STATIC_INDEX, STATIC_NAME_INDEX, STATIC_TABLE
 
 Field = tuple[bytes, bytes]
-"""Name and value."""
+"""One header, as its name and value."""
 Fields = tuple[Field, ...]
 
 TABLE_BYTES_DEFAULT: Final = 4096
-"""SETTINGS_HEADER_TABLE_SIZE before anybody says otherwise. We keep it: gRPC's repeated fields take some 500 bytes."""
+"""The default size of HPACK's dynamic table (SETTINGS_HEADER_TABLE_SIZE). It is never raised: gRPC's repeated headers
+take about 500 bytes.
+"""
 ENTRY_OVERHEAD_BYTES: Final = 32
-"""What an entry counts beside its name and value (§4.1)."""
+"""The bytes that each entry of the dynamic table counts in addition to its name and value (RFC 7541 §4.1)."""
 
 _STATIC_COUNT: Final = 61
 _INTEGER_BYTES_MAX: Final = 4
-"""Continuation bytes of an integer: 28 bits, more than any length or index here can be."""
+"""The maximum number of continuation bytes of an HPACK integer. They hold 28 bits, more than any valid length or
+index.
+"""
 
 _CACHED_BLOCKS_MAX: Final = 8
-"""Per connection: a method or two with and without a timeout. Beyond, the cache starts anew."""
+"""The number of decoded header blocks cached per connection, enough for a few methods with and without a timeout. A
+full cache is cleared.
+"""
 _CACHED_BLOCK_BYTES_MAX: Final = 512
 
 NEVER_INDEXED: Final = frozenset({b"authorization", b"cookie", b"set-cookie", b"proxy-authorization"})
-"""Secrets: neither we nor any intermediary may put them into a table, where compression could betray them (§7.1.3)."""
+"""The headers that hold secrets. Neither this encoder nor an intermediary may put them into a table, where compression
+could reveal them (RFC 7541 §7.1.3).
+"""
 _NOT_INDEXED: Final = frozenset(
     {b"grpc-timeout", b"grpc-message", b"grpc-status-details-bin", b"content-length", b"traceparent"}
 )
-"""Differ from call to call: in the table they would only push out what repeats."""
+"""The headers whose values differ from call to call. They are kept out of the dynamic table, where they would evict
+those that repeat.
+"""
 
 
 class HeaderList:
-    """A decoded header block. One object may stand for many equal blocks; see the module."""
+    """A decoded HTTP/2 header block. The decoder returns the same object for repeated blocks, so validation and parsing
+    results are cached on it.
+    """
 
     __slots__ = ("content_length", "error", "fields", "parsed", "too_large")
 
     def __init__(self, fields: Fields, too_large: bool) -> None:
         self.fields = fields
         self.too_large = too_large
-        """The list exceeded the limit; `fields` is what fitted."""
+        """Whether the list exceeded the size limit. `fields` then holds only the headers that fitted."""
         self.error: str | None = None
-        """Why it is no valid head, None while nobody looked and "" if it is one. Kept by the HTTP/2 layer."""
+        """The cached result of validation: None before it, "" for valid headers, and else what is wrong. The HTTP/2
+        connection sets it.
+        """
         self.content_length: int | None = None
-        """How much DATA a head says that comes; set with `error`."""
+        """The value of the `content-length` header, or None if there is none. Validation sets it."""
         self.parsed: Any = None
-        """What the layer above HTTP/2 made of it; not looked at here."""
+        """A slot in which the gRPC layer caches what it parsed from these headers. The HTTP/2 layer does not use it."""
 
 
 class DynamicTable:
-    """The entries, oldest first, and their size."""
+    """HPACK's dynamic table: the recently indexed headers of one direction of a connection, oldest first, bounded in
+    size.
+    """
 
     __slots__ = ("_bytes", "bytes_max", "entries")
 
@@ -68,17 +84,19 @@ class DynamicTable:
         self.entries: list[Field] = []
         self._bytes = 0
         self.bytes_max = TABLE_BYTES_DEFAULT
-        """Invariant: the sizes of all entries sum up to at most this."""
+        """The capacity of the table. Invariant: the sizes of all entries add up to at most this."""
 
     def add(self, field: Field) -> None:
-        """Adds the newest entry, and evicts the oldest as needed. One that is too large empties the table (§4.4)."""
+        """Adds a header as the newest entry, and evicts the oldest ones as needed. An entry larger than the table
+        empties it (RFC 7541 §4.4).
+        """
         self.entries.append(field)
         self._bytes += len(field[0]) + len(field[1]) + ENTRY_OVERHEAD_BYTES
         if self._bytes > self.bytes_max:
             self._evict()
 
     def resize(self, bytes_max: int) -> None:
-        """Sets the most that the entries may take."""
+        """Sets the capacity of the table, and evicts the oldest entries until the rest fits."""
         self.bytes_max = bytes_max
         self._evict()
 
@@ -92,24 +110,28 @@ class DynamicTable:
 
 
 class HpackDecoder:
-    """Decodes the header blocks of one direction of a connection."""
+    """Decodes the HPACK header blocks that one connection receives."""
 
     def __init__(self, fields_bytes_max: int, table_bytes_max: int = TABLE_BYTES_DEFAULT) -> None:
         self._fields_bytes_max = fields_bytes_max
         self._table_bytes_max = table_bytes_max
-        """What we allow the peer, by our settings."""
+        """The largest dynamic table that the peer may ask for, according to this end's settings."""
         self._table = DynamicTable()
         self._cache: dict[bytes, HeaderList] = {}
         self.table_version = 0
-        """Grows when the table changes: blocks that were decoded before may mean something else now."""
+        """A counter that grows whenever the dynamic table changes. A block that was decoded under another version may
+        mean something else now.
+        """
 
     def decode(self, block: bytes) -> HeaderList:
-        """The header list of one whole block. Raises: `HpackError`."""
+        """Returns the header list that a complete header block encodes. Raises: `HpackError` if it is malformed."""
         cached = self._cache.get(block)
         return self._decode(block) if cached is None else cached
 
     def cached(self, block: bytes) -> HeaderList | None:
-        """What a block means as long as the table does not change; None if that is not known, or the block changes it."""
+        """Returns the cached header list for `block`, or None if it is not cached. Blocks that change the dynamic table
+        never are.
+        """
         return self._cache.get(block)
 
     def _decode(self, block: bytes) -> HeaderList:
@@ -172,17 +194,23 @@ class HpackDecoder:
 
 
 class HpackEncoder:
-    """Encodes the header lists of one direction of a connection."""
+    """Encodes the header lists that one connection sends as HPACK blocks."""
 
     def __init__(self) -> None:
         self._table = DynamicTable()
         self._resized_to: list[int] = []
-        """Sizes to announce at the start of the next block: the smallest since the last one, and the present one (§4.2)."""
+        """The table sizes to announce at the start of the next block: the smallest since the previous block, and the
+        current one (RFC 7541 §4.2).
+        """
         self.table_version = 0
-        """Grows when the table changes: blocks that were encoded before may mean something else now."""
+        """A counter that grows whenever the dynamic table changes. A block that was encoded under another version must
+        not be sent again.
+        """
 
     def resize(self, table_bytes_max: int) -> None:
-        """The peer's SETTINGS_HEADER_TABLE_SIZE. We never use more than the default."""
+        """Applies the peer's SETTINGS_HEADER_TABLE_SIZE to the dynamic table, which never grows beyond the default
+        size.
+        """
         size = min(table_bytes_max, TABLE_BYTES_DEFAULT)
         if size == self._table.bytes_max and not self._resized_to:
             return
@@ -191,7 +219,9 @@ class HpackEncoder:
         self.table_version += 1
 
     def encode(self, fields: Fields) -> bytes:
-        """One header block. Fields that repeat go into the table, secrets never."""
+        """Returns `fields` as one header block. Headers that are likely to repeat are added to the dynamic table, but
+        secrets never are.
+        """
         parts: list[bytes] = []
         if self._resized_to:
             parts += [_encode_integer(size, 5, 0x20) for size in dict.fromkeys(self._resized_to)]
@@ -225,7 +255,9 @@ class HpackEncoder:
 
 
 def _decode_integer(block: bytes, position: int, prefix_bits: int) -> tuple[int, int]:
-    """An integer (§5.1) and where it ends. Raises: `HpackError`."""
+    """Decodes the HPACK integer at `position` (RFC 7541 §5.1), and returns it with the position after it. Raises:
+    `HpackError`.
+    """
     full = (1 << prefix_bits) - 1
     try:
         value = block[position] & full
@@ -244,7 +276,9 @@ def _decode_integer(block: bytes, position: int, prefix_bits: int) -> tuple[int,
 
 
 def _decode_string(block: bytes, position: int) -> tuple[bytes, int]:
-    """A string (§5.2) and where it ends. Raises: `HpackError`."""
+    """Decodes the HPACK string at `position` (RFC 7541 §5.2), and returns it with the position after it. Raises:
+    `HpackError`.
+    """
     if position >= len(block):
         raise HpackError("a header block ends where a string should begin")
     is_huffman = block[position] & 0x80

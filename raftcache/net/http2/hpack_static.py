@@ -73,9 +73,9 @@ def _fields() -> tuple[tuple[bytes, bytes], ...]:
 
 
 STATIC_TABLE: Final = _fields()
-"""Index 1 is the first."""
+"""The name and value of each entry of HPACK's static table. HPACK's index 1 is element 0."""
 
 
 STATIC_INDEX: Final = {field: index for index, field in enumerate(STATIC_TABLE, 1)}
 STATIC_NAME_INDEX: Final = {field[0]: index for index, field in reversed(list(enumerate(STATIC_TABLE, 1)))}
-"""By name alone: the first of several."""
+"""The lowest index in HPACK's static table for each header name."""

@@ -1,13 +1,13 @@
 """The Huffman code of HPACK (RFC 7541 §5.2 and appendix B).
 
 Rules of this file:
-- the code is canonical: codes of one length are consecutive, in the order of their symbols. So the lengths alone
-  define it, and the codes are computed;
-- decoding goes byte by byte through the code's tree. What one byte does at one node is worked out when it is first met
-  and then kept, so a string costs one look-up per byte.
+- The code is canonical: codes of one length are consecutive, in the order of their symbols. So the codes are computed
+  from their lengths.
+- Decoding walks the code's tree byte by byte. The effect of a byte at a node is computed on first use and cached, so a
+  string costs one lookup per byte.
 
-Caveat: the kept steps are bounded by 256 nodes times 256 bytes, some 15 MB for the whole process, if somebody cares to
-send all of them. Ordinary traffic meets a few hundred.
+Caveat: the cache is bounded by 256 nodes times 256 bytes, about 15 MB for the whole process if somebody sends all
+combinations. Ordinary traffic uses a few hundred.
 """
 
 from typing import Final
@@ -25,13 +25,13 @@ _LENGTHS: Final = bytes.fromhex(
     "14181415161515171616191918181a171a1b1a1a1b1b1b1b1b1c1b1b1b1b1b1a"
     "1e"
 )
-"""Length of each symbol's code in bits; the last symbol is EOS."""
+"""The length in bits of each symbol's Huffman code. The last symbol is EOS (end of string)."""
 _EOS: Final = 256
 _PADDING_BITS_MAX: Final = 7
 
 
 def _codes() -> list[str]:
-    """The code of each symbol, as text of 0 and 1."""
+    """Returns the Huffman code of each symbol, as a string of 0s and 1s."""
     codes = [""] * len(_LENGTHS)
     code, previous = 0, 0
     for symbol in sorted(range(len(_LENGTHS)), key=lambda symbol: (_LENGTHS[symbol], symbol)):
@@ -46,7 +46,9 @@ _CODES: Final = _codes()
 
 
 def _tree() -> list[list[int]]:
-    """The inner nodes, root first. A branch is the number of the next node, or ~symbol."""
+    """Returns the inner nodes of the Huffman tree, root first. Each has two branches, which are the number of the next
+    node or `~symbol`.
+    """
     nodes: list[list[int]] = [[0, 0]]
     for symbol, code in enumerate(_CODES):
         node = 0
@@ -65,7 +67,9 @@ _TREE: Final = _tree()
 
 
 def _padding_nodes() -> frozenset[int]:
-    """Where a string may end: at the root, or after at most seven bits of EOS, which is all ones (§5.2)."""
+    """Returns the tree nodes at which a string may end: the root, and those after up to seven one-bits of padding (RFC
+    7541 §5.2).
+    """
     nodes, node = [0], 0
     for _ in range(_PADDING_BITS_MAX):
         node = _TREE[node][1]
@@ -76,10 +80,15 @@ def _padding_nodes() -> frozenset[int]:
 _PADDING_NODES: Final = _padding_nodes()
 
 _steps: dict[int, tuple[int, bytes]] = {}
-"""node << 8 | byte -> the next node << 8, and the symbols that the byte completed."""
+"""The cache of decoding steps. It maps `node << 8 | byte` to the next node (shifted left by 8) and the symbols that the
+byte completes.
+"""
 
 
 def _step(key: int) -> tuple[int, bytes]:
+    """Computes and caches the decoding step for `node << 8 | byte`: the next tree node (shifted left by 8) and the
+    completed symbols. Raises: `HpackError` for EOS.
+    """
     node, byte = key >> 8, key & 0xFF
     symbols = bytearray()
     for shift in range(7, -1, -1):
@@ -97,13 +106,13 @@ def _step(key: int) -> tuple[int, bytes]:
 
 
 _strings: dict[bytes, bytes] = {}
-"""Short strings that were met lately: timeouts and the like come again and again."""
+"""The cache of recently decoded short strings, by their encoding. Values such as timeouts repeat often."""
 _STRINGS_MAX: Final = 1_024
 _STRING_BYTES_MAX: Final = 32
 
 
 def decode(data: bytes) -> bytes:
-    """The string that `data` encodes. Raises: `HpackError`."""
+    """Returns the string that the Huffman-coded `data` stands for. Raises: `HpackError` if it is malformed."""
     known = _strings.get(data)
     if known is not None:
         return known
@@ -124,7 +133,7 @@ def decode(data: bytes) -> bytes:
 
 
 def encode(data: bytes) -> bytes:
-    """`data` in the Huffman code, padded with ones."""
+    """Returns `data` in HPACK's Huffman code, padded with one-bits to whole bytes."""
     bits = "".join([_CODES[byte] for byte in data])
     if not bits:
         return b""

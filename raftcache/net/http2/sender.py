@@ -1,17 +1,17 @@
-"""The sending half of an HTTP/2 connection: frames, flow control, and what waits for a window.
+"""The sending half of an HTTP/2 connection: outgoing frames, flow control, and the data that waits for a window.
 
     respond, request ─── fits ──────────────────► out ─► one write
-       └ does not fit, or send_data ─► queue of the stream ─► round of the streams that may send ─► out
+       └ does not fit, or send_data ─► queue of the stream ─► round robin over the streams ─► out
 
 Rules of this file:
-- whole responses that fit the windows, which is nearly all, leave as one piece and touch no queue;
-- streams with something queued and an open window of their own take turns, one frame each, so that a large reply holds
-  up nobody else's (§5.2.1). A stream whose own window is closed leaves the round until its WINDOW_UPDATE;
-- `writable` is the transport's back-pressure, and works like a closed connection window. Control frames pass: their number is
-  bounded by what the receiving half allows the peer;
-- what is queued is counted in `unsent`, for whoever bounds memory.
+- A complete response that fits the windows, as nearly all do, is sent in one piece and touches no queue.
+- Streams that have queued data and an open window take turns, one frame each, so that a large response delays no other
+  (§5.2.1). A stream whose window is closed is skipped until its WINDOW_UPDATE.
+- `writable` is the transport's back-pressure, and acts like a closed connection window. Control frames still pass; the
+  flood limits of the receiving half bound their number.
+- Queued bytes are counted in `unsent`, so that the owner can bound memory.
 
-Section numbers are those of RFC 9113.
+Section numbers refer to RFC 9113.
 """
 
 import struct
@@ -27,19 +27,23 @@ from raftcache.net.http2.hpack import Fields, HpackEncoder
 from raftcache.net.http2.stream import Http2Stream
 
 _DATA_PREFIX: Final = struct.Struct(">HBH").pack
-"""A frame header without its stream id: length (upper 16 bits, lower 8), kind and flags."""
+"""Packs the five bytes of a frame header before the stream id: the length (upper 16 bits, lower 8 bits), and type and
+flags.
+"""
 _HEADERS_ON: Final = HEADERS << 8 | END_HEADERS
 _HEADERS_LAST: Final = HEADERS << 8 | END_HEADERS | END_STREAM
 _DATA_ON: Final = DATA << 8
 _DATA_LAST: Final = DATA << 8 | END_STREAM
 
 OUT_BYTES_MAX: Final = 1 << 20
-"""Of DATA in one write. It is only after a write that the transport can say that it has enough."""
+"""The most bytes of DATA in one write to the transport. The transport can signal back-pressure only after a write."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResponseTemplate:
-    """What responses have in common beside their body. There are few; a connection keeps how each looks as frames."""
+    """The headers and trailers that many responses share. A connection caches their encoded frames for each
+    template.
+    """
 
     head: Fields
     trailers: Fields
@@ -47,53 +51,66 @@ class ResponseTemplate:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RequestTemplate:
-    """What requests have in common beside their body."""
+    """The headers that many requests share. A connection caches their encoded frame for each template."""
 
     head: Fields
 
 
 TEMPLATES_KEPT_MAX: Final = 256
-"""Of requests: methods, each with the few timeouts that are usual. Beyond, the cache starts anew."""
+"""The number of request templates whose frames a connection caches, enough for all methods with their usual timeouts. A
+full cache is cleared.
+"""
 
 
 class Http2Sender:
-    """What one end of a connection sends."""
+    """The sending half of an HTTP/2 connection. It encodes frames into `out`, and queues the data that flow control
+    does not allow yet.
+    """
 
     def __init__(self, on_end: Callable[[Http2Stream], None]) -> None:
-        """`on_end` is told of each stream that we have ended, behind its last frame."""
+        """Creates the sender. It calls `on_end(stream)` after it has produced the last frame of a stream."""
         self._on_end = on_end
         self.out: list[bytes] = []
-        """Frames on their way to the transport, in order."""
+        """The encoded frames that wait to be written to the transport, in order."""
         self._out_free_bytes = OUT_BYTES_MAX
-        """Bytes of DATA that `out` still takes before it is written."""
+        """The bytes of DATA that may still be added to `out` before it must be written."""
         self.window = WINDOW_DEFAULT
-        """Bytes of DATA that we may send on the connection."""
+        """The bytes of DATA that this end may still send on the connection."""
         self.initial_window = WINDOW_DEFAULT
-        """Where the windows of new streams begin: the peer's SETTINGS_INITIAL_WINDOW_SIZE."""
+        """The send window with which new streams begin, which is the peer's SETTINGS_INITIAL_WINDOW_SIZE."""
         self.writable = True
         self.unsent = 0
-        """Bytes in all queues."""
+        """The bytes of DATA that wait in the queues of all streams."""
         self.finished = 0
-        """Streams that we have ended: the work by which floods are measured."""
+        """The number of streams that this end has completed. The flood limits use it as their measure of useful
+        work.
+        """
         self.framed_bytes = 0
-        """Of DATA that went by the queues, which is all that is large: what WINDOW_UPDATEs are owed to."""
+        """The total bytes of DATA sent through the streams' queues, which includes all large messages. The peer may
+        send WINDOW_UPDATEs in proportion to it.
+        """
         self.taken: list[Http2Stream] = []
-        """Streams whose `chunks_taken` has grown since whoever reads this last emptied it."""
+        """The streams whose `chunks_taken` has grown since the owner last emptied this list."""
         self._encoder = HpackEncoder()
         self._sendable: deque[Http2Stream] = deque()
-        """Streams with something queued and an open window of their own."""
+        """The streams that have queued data and an open window, in round-robin order."""
         self._response_frames: dict[ResponseTemplate, tuple[bytes, bytes, bytes, bytes]] = {}
-        """Both header frames of a response, each cut where its stream id belongs; valid while the encoder's table does not
-        change."""
+        """The encoded header and trailer frames of each response template, split where the stream id belongs. They are
+        valid while the HPACK encoder's table does not change.
+        """
         self._response_frames_version = 0
         self._request_frames: dict[RequestTemplate, tuple[bytes, bytes]] = {}
-        """As `_response_frames`, of requests."""
+        """The encoded header frame of each request template, split where the stream id belongs. It is valid while the
+        HPACK encoder's table does not change.
+        """
         self._request_frames_version = 0
 
-    # --- What the layer above sends -----------------------------------------------------------------------------------
+    # --- The interface for the layer above ----------------------------------------------------------------------------
 
     def respond(self, stream: Http2Stream, template: ResponseTemplate, body: bytes) -> None:
-        """A whole response."""
+        """Sends a complete response: the template's headers, `body`, and the template's trailers. What flow control
+        does not allow yet is queued.
+        """
         length = len(body)
         if not self._can_send_now(stream, length):
             self.respond_in_chunks(stream, template, [body])
@@ -125,7 +142,9 @@ class Http2Sender:
         self.end(stream, template.trailers)
 
     def request(self, stream: Http2Stream, template: RequestTemplate, body: bytes) -> None:
-        """A whole request."""
+        """Sends a complete request: the template's headers and `body`, which ends the stream. What flow control does
+        not allow yet is queued.
+        """
         length = len(body)
         if not self._can_send_now(stream, length):
             self.send_headers(stream, template.head)
@@ -146,7 +165,9 @@ class Http2Sender:
         self._on_end(stream)
 
     def _can_send_now(self, stream: Http2Stream, length: int) -> bool:
-        """Whether a body of `length` bytes fits one frame and all windows, and nothing waits that came before it."""
+        """Returns whether a body of `length` bytes can bypass the queues: it fits one frame and all windows, and no
+        other data is waiting.
+        """
         return (
             length <= self.window
             and length <= self._out_free_bytes
@@ -157,14 +178,16 @@ class Http2Sender:
         )
 
     def send_headers(self, stream: Http2Stream, fields: Fields, *, end: bool = False) -> None:
-        """The head of a message; with `end`, all of it."""
+        """Sends a header block on the stream. With `end`, it also ends this side of the stream."""
         block = self._encoder.encode(fields)
         self.out.append(frames.headers(stream.id, block, end_stream=end, frame_bytes_max=frames.FRAME_BYTES_DEFAULT))
         if end:
             self._finish(stream)
 
     def send_data(self, stream: Http2Stream, chunks: list[bytes]) -> None:
-        """Sends or queues `chunks`; each is counted in `taken` when all of it has left."""
+        """Sends `chunks` as DATA, and queues what flow control does not allow yet. Each chunk is counted in
+        `stream.chunks_taken` once all of it is sent.
+        """
         assert stream.trailers is None, f"DATA behind the trailers of stream {stream.id}"
         assert not stream.local_ended, f"DATA after the end of stream {stream.id}"
         if stream.queue is None:
@@ -175,7 +198,9 @@ class Http2Sender:
         self._send_queued()
 
     def end(self, stream: Http2Stream, trailers: Fields) -> None:
-        """Ends the stream behind what is queued. Empty `trailers`: with an empty DATA, which is how a request ends."""
+        """Ends the stream after its queued data, with `trailers`. Without trailers it sends an empty DATA frame, which
+        is how a request ends.
+        """
         assert not stream.local_ended, f"stream {stream.id} is ended twice"
         if stream.queue:
             stream.trailers = trailers
@@ -183,7 +208,7 @@ class Http2Sender:
             self._send_end(stream, trailers)
 
     def discard(self, stream: Http2Stream) -> None:
-        """The stream is over: what waits on it never leaves."""
+        """Drops the queued data of a stream that was reset, and marks this side of it as ended."""
         if stream.queue:
             self.unsent -= sum(map(len, stream.queue))
             stream.queue.clear()
@@ -195,14 +220,18 @@ class Http2Sender:
     # --- Windows ------------------------------------------------------------------------------------------------------
 
     def on_window_update(self, increment: int) -> None:
-        """The connection's. Raises: `ConnectionViolation`."""
+        """Widens the connection's send window by `increment`, and sends the data that now fits. Raises:
+        `ConnectionViolation` if the window overflows.
+        """
         self.window += increment
         if self.window > WINDOW_MAX:
             raise ConnectionViolation(FLOW_CONTROL_ERROR, "the connection's window has grown beyond 2**31-1")
         self._send_queued()
 
     def on_stream_window_update(self, stream: Http2Stream, increment: int) -> None:
-        """One stream's. Raises: `StreamViolation`."""
+        """Widens one stream's send window by `increment`, and sends the data that now fits. Raises: `StreamViolation`
+        if the window overflows.
+        """
         stream.send_window += increment
         if stream.send_window > WINDOW_MAX:
             raise StreamViolation(stream.id, FLOW_CONTROL_ERROR, "the stream's window has grown beyond 2**31-1")
@@ -211,7 +240,9 @@ class Http2Sender:
             self._send_queued()
 
     def on_initial_window(self, size: int, streams: list[Http2Stream]) -> None:
-        """The peer's SETTINGS_INITIAL_WINDOW_SIZE changed; it moves all windows (§6.9.2). Raises: `ConnectionViolation`."""
+        """Applies the peer's new SETTINGS_INITIAL_WINDOW_SIZE to the send windows of all `streams` (RFC 9113 §6.9.2).
+        Raises: `ConnectionViolation` if one overflows.
+        """
         difference, self.initial_window = size - self.initial_window, size
         for stream in streams:
             stream.send_window += difference
@@ -222,17 +253,19 @@ class Http2Sender:
         self._send_queued()
 
     def on_table_size(self, size: int) -> None:
-        """The peer's SETTINGS_HEADER_TABLE_SIZE."""
+        """Applies the peer's SETTINGS_HEADER_TABLE_SIZE to the HPACK encoder."""
         self._encoder.resize(size)
 
     def set_writable(self, writable: bool) -> None:
-        """The transport takes more, or does not."""
+        """Pauses or resumes the sending of DATA, according to whether the transport's write buffer has space."""
         self.writable = writable
         if writable:
             self._send_queued()
 
     def data_to_send(self) -> bytes:
-        """What is to be written now; empty if there is nothing. There may be more as soon as that is written."""
+        """Removes and returns the bytes to write to the transport now, which may be none. The caller repeats it until
+        the result is empty.
+        """
         if self._sendable:
             self._send_queued()
         out = self.out
@@ -241,7 +274,7 @@ class Http2Sender:
         self._out_free_bytes = OUT_BYTES_MAX
         return data
 
-    # --- The round ----------------------------------------------------------------------------------------------------
+    # --- Round robin over the queues ----------------------------------------------------------------------------------
 
     def _schedule(self, stream: Http2Stream) -> None:
         if not stream.scheduled and stream.send_window > 0:
@@ -249,6 +282,7 @@ class Http2Sender:
             self._sendable.append(stream)
 
     def _send_queued(self) -> None:
+        """Sends queued DATA, one frame per stream in turn, until the queues are empty or flow control stops it."""
         while self._sendable and self.window > 0 and self._out_free_bytes > 0 and self.writable:
             stream = self._sendable.popleft()
             if stream.send_window > 0:
@@ -261,7 +295,9 @@ class Http2Sender:
                 self._send_end(stream, stream.trailers)
 
     def _send_frame(self, stream: Http2Stream) -> None:
-        """One DATA frame from the stream's queue: as many chunks as fit, the last one perhaps in part."""
+        """Sends one DATA frame from the stream's queue, with as many chunks as fit. The last chunk may be sent in
+        part.
+        """
         queue = stream.queue
         assert queue, f"stream {stream.id} is in the round with nothing to send"
         size_max = min(self.window, stream.send_window, frames.FRAME_BYTES_DEFAULT)
@@ -301,7 +337,9 @@ class Http2Sender:
         self._on_end(stream)
 
     def _encode_response_frames(self, template: ResponseTemplate) -> tuple[bytes, bytes, bytes, bytes]:
-        """The header frames of `template`; kept, unless encoding them has just changed the table."""
+        """Encodes a response template as (header frame prefix, header block, trailer frame prefix, trailer block). The
+        result is cached unless encoding changed the HPACK table.
+        """
         before = self._encoder.table_version
         block, block_last = self._encoder.encode(template.head), self._encoder.encode(template.trailers)
         framed = (
@@ -318,7 +356,9 @@ class Http2Sender:
         return framed
 
     def _encode_request_frame(self, template: RequestTemplate) -> tuple[bytes, bytes]:
-        """The header frame of `template`, cut where its stream id belongs; kept as `_encode_response_frames` keeps."""
+        """Encodes a request template as (frame prefix, header block); the stream id goes between them. The result is
+        cached unless encoding changed the HPACK table.
+        """
         before = self._encoder.table_version
         block = self._encoder.encode(template.head)
         assert len(block) <= frames.FRAME_BYTES_DEFAULT, f"a request's head of {len(block)} bytes"

@@ -1,7 +1,7 @@
-"""The server's end of an HTTP/2 connection: `connection`, and what only a server does.
+"""The server's end of an HTTP/2 connection.
 
-It hears the preface, lets the peer open streams, refuses what is too much, and says goodbye in two steps (RFC 9113 §6.8).
-Section numbers are those of RFC 9113.
+It expects the client's preface, accepts streams up to a limit, and shuts down gracefully with two GOAWAY frames (§6.8).
+Section numbers refer to RFC 9113.
 """
 
 from raftcache.net.http2 import frames
@@ -21,7 +21,7 @@ from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Strea
 
 
 class Http2ServerConnection(Http2Connection):
-    """The server's end."""
+    """The server's end of an HTTP/2 connection, as a state machine without I/O."""
 
     _peer_preface = frames.PREFACE
 
@@ -33,19 +33,23 @@ class Http2ServerConnection(Http2Connection):
         }
         super().__init__(limits, now_ns, [frames.settings(settings)])
         self._accepted_max = WINDOW_MAX
-        """Streams above this are ignored: we said goodbye."""
+        """The highest stream id that is accepted. The final GOAWAY lowers it, and later streams are ignored."""
 
     def send_first_goaway(self) -> None:
-        """Asks the peer to open no more streams. Those that it has opened meanwhile are accepted (§6.8)."""
+        """Begins a graceful shutdown with a GOAWAY that asks the client to open no more streams. Streams that are
+        already on their way are still accepted (RFC 9113 §6.8).
+        """
         self.sender.out.append(frames.goaway(WINDOW_MAX, NO_ERROR))
 
     def send_final_goaway(self) -> None:
-        """Streams that come from now on are ignored, and the peer knows that they had no effect."""
+        """Sends the GOAWAY that names the last accepted stream. Later streams are ignored, and the client knows that
+        they had no effect.
+        """
         self._accepted_max = self._last_stream_id
         self.sender.out.append(frames.goaway(self._last_stream_id, NO_ERROR))
 
     def _last_peer_stream_id(self) -> int:
-        # §6.8: never more than was said before. What came after that the client may have sent to somebody else.
+        # §6.8: never above an earlier GOAWAY. The client may have retried the later streams elsewhere.
         return min(self._last_stream_id, self._accepted_max)
 
     def _is_ignored(self, stream_id: int) -> bool:
@@ -88,10 +92,12 @@ class Http2ServerConnection(Http2Connection):
         self._events.append(DataReceived(stream, b"", ended=True))
 
     def _on_remote_ended(self, stream: Http2Stream) -> None:
-        """The stream stays open for our answer."""
+        """Does nothing: after the request is complete, the stream stays open for the response."""
 
     def _on_local_ended(self, stream: Http2Stream) -> None:
-        """The answer is complete. If the request is not, the client is told to send no more (§8.1)."""
+        """Closes a stream whose response is complete. If the request is not, RST_STREAM tells the client to stop
+        sending (RFC 9113 §8.1).
+        """
         if self.streams.pop(stream.id, None) is not None and not stream.remote_ended:
             self._write_reset(stream.id, NO_ERROR)
 
@@ -99,4 +105,6 @@ class Http2ServerConnection(Http2Connection):
         self._events.append(StreamReset(stream, code))
 
     def _on_peer_goaway(self, last_stream_id: int, code: int, reason: bytes) -> None:
-        """The client opens no more streams, and hangs up when those that it has are answered."""
+        """Ignores the client's GOAWAY: the client opens no more streams, and closes the connection when it has its
+        responses.
+        """

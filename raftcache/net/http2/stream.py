@@ -1,4 +1,4 @@
-"""One HTTP/2 stream, and what a connection reports of its streams."""
+"""The state of one HTTP/2 stream, and the events that a connection reports."""
 
 from collections import deque
 from dataclasses import dataclass
@@ -8,7 +8,9 @@ from raftcache.net.http2.hpack import Fields, HeaderList
 
 
 class Http2Stream:
-    """The state of one stream. It is in its connection's `streams` until both sides have ended it, or one has reset it."""
+    """The state of one HTTP/2 stream. It stays in its connection's `streams` until both sides have ended it, or one has
+    reset it.
+    """
 
     __slots__ = (
         "call",
@@ -28,43 +30,53 @@ class Http2Stream:
     def __init__(self, stream_id: int, send_window: int, receive_window: int, remote_ended: bool) -> None:
         self.id = stream_id
         self.send_window = send_window
-        """Bytes of DATA that we may send; negative after the peer has shrunk its initial window (RFC 9113 §6.9.2)."""
+        """The bytes of DATA that this end may still send. It can be negative after the peer shrinks its initial window
+        (RFC 9113 §6.9.2).
+        """
         self.receive_window = receive_window
-        """Bytes of DATA that the peer may send."""
+        """The bytes of DATA that the peer may still send on this stream."""
         self.remote_ended = remote_ended
         self.headers_received = False
-        """The peer has sent its head: a request's, of course, or that of its response."""
+        """Whether the peer has sent the headers that begin its request or response."""
         self.length_left: int | None = None
-        """Bytes of DATA that the head's `content-length` still promises; None: it has none, as gRPC's have not."""
+        """The bytes of DATA that the peer's `content-length` still announces, or None without that header, as is usual
+        in gRPC.
+        """
         self.local_ended = False
         self.queue: deque[bytes | memoryview] | None = None
-        """What waits for a window, or for the transport. None: nothing ever did."""
+        """The data that waits for flow control or for the transport, or None if nothing was ever queued."""
         self.trailers: Fields | None = None
-        """What ends the stream behind the queue."""
+        """The trailers to send once the queued data has left, or None if the end of the stream is not queued."""
         self.scheduled = False
-        """Invariant: true exactly while the stream is in the sender's round."""
+        """Whether the stream is in the sender's round-robin list of streams that can send."""
         self.chunks_taken = 0
-        """Of those given to `send_data`, how many have left since the layer above last looked."""
+        """How many of the chunks given to `send_data` were sent completely since the layer above last reset this
+        count.
+        """
         self.call: Any = None
-        """The layer above's own; not looked at here."""
+        """A slot for the gRPC call that uses this stream. The HTTP/2 layer does not look at it."""
 
 
 @dataclass(slots=True)
 class HeadersReceived:
-    """A request or response has begun, and often that is all of it: DATA that follow at once come with the head."""
+    """The event for the headers that begin a request or response. DATA and trailers that arrive directly after them are
+    merged into it, so it often holds the whole message.
+    """
 
     stream: Http2Stream
     headers: HeaderList
     data: bytes
     ended: bool
-    """The peer sends nothing more on it."""
+    """Whether the peer has ended its side of the stream."""
     trailers: HeaderList | None = None
-    """Of a response that came whole."""
+    """The trailers, if this is a response that arrived completely in one piece."""
 
 
 @dataclass(slots=True)
 class DataReceived:
-    """DATA; with `ended`, and no bytes, also what trailers look like from above: gRPC requests have none to speak of."""
+    """The event for a DATA frame. A request's trailers, which gRPC does not use, are reported as empty data with
+    `ended` set.
+    """
 
     stream: Http2Stream
     data: bytes
@@ -73,7 +85,7 @@ class DataReceived:
 
 @dataclass(slots=True)
 class TrailersReceived:
-    """A response that did not come whole is complete now."""
+    """The event for the trailers that complete a response, if they did not arrive together with its headers."""
 
     stream: Http2Stream
     trailers: HeaderList
@@ -81,7 +93,9 @@ class TrailersReceived:
 
 @dataclass(slots=True)
 class StreamReset:
-    """The stream is over: the peer reset it, or broke the protocol on it."""
+    """The event for a stream that has ended abnormally: the peer reset it or broke the protocol on it, or the
+    connection ended.
+    """
 
     stream: Http2Stream
     code: int
@@ -89,14 +103,16 @@ class StreamReset:
 
 @dataclass(slots=True)
 class StreamRefused:
-    """The stream is over, and the server has not looked at it (RFC 9113 §8.7): what it asked for had no effect."""
+    """The event for a stream that the server has not processed (RFC 9113 §8.7). Its request had no effect, and may be
+    retried.
+    """
 
     stream: Http2Stream
 
 
 @dataclass(slots=True)
 class GoawayReceived:
-    """The server takes no new streams on this connection."""
+    """The event for a server's GOAWAY: it accepts no new streams on this connection."""
 
     code: int
     reason: bytes
@@ -104,14 +120,16 @@ class GoawayReceived:
 
 @dataclass(slots=True)
 class PingAcknowledged:
-    """The answer to one of our pings."""
+    """The event for the peer's acknowledgement of a PING, with the bytes that the PING carried."""
 
     data: bytes
 
 
 @dataclass(slots=True)
 class ConnectionEnded:
-    """The peer broke the protocol or an abuse limit, or `end` was called, or the transport is gone: nothing more will be read."""
+    """The event after which a connection reads nothing more: the peer broke the protocol or a flood limit, or the owner
+    called `end`.
+    """
 
     code: int
     reason: str

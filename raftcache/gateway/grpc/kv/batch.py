@@ -1,12 +1,12 @@
-"""Batches: many operations in one message, each with a result of its own. Serves `Batch` and `Pipeline`.
+"""Runs batches: many operations in one message, each with its own result. Both `Batch` and `Pipeline` use it.
 
 Rules of this file:
-- an operation that is refused here gets its error in its place and does not hold up the others;
-- the node gets one list of requests per turn, from however many batches;
-- operations are parsed and checked in order, within the gateway's time budget, and only a part of `limits.in_flight_bytes_max` ahead
-  of their results. A parsed operation takes up to forty times its bytes on the wire;
-- answers are bounded. A result beyond the bound is replaced by an error, never cut off;
-- a batch is complete when every operation has its result. Only then is its owner told.
+- A refused operation gets its error as its result, and does not delay the others.
+- The node gets one list of requests per event-loop iteration, from however many batches.
+- Operations are parsed and checked in order, within the gateway's time budget. Parsing runs ahead of the results by
+  only a part of `limits.in_flight_bytes_max`, because a parsed operation takes up to forty times its size on the wire.
+- Responses are bounded. A result beyond the bound is replaced by an error, never truncated.
+- A batch is reported to its owner only when every operation has its result.
 """
 
 from collections import deque
@@ -33,7 +33,7 @@ number."""
 
 
 class Batch:
-    """One batch in flight."""
+    """The state of one batch of operations in progress: its response so far, and how many results are missing."""
 
     __slots__ = (
         "operation_count",
@@ -53,19 +53,21 @@ class Batch:
         reply_bytes_max: int,
     ) -> None:
         self.response = response
-        """Filled as results come; complete when `remaining` is 0."""
+        """The protobuf response, which is filled as results arrive. It is complete when `remaining` is 0."""
         self.serialised: dict[int, bytes] = {}
-        """Results that are serialised already, by position; `response` has only a placeholder for them."""
+        """The results that are already serialised, by position in the batch. `response` has only placeholders for
+        them.
+        """
         self.operation_count = operations
-        """How many it has."""
+        """The number of operations in the batch."""
         self.remaining = 0
-        """Operations without a result."""
+        """The number of operations that have no result yet."""
         self.request_bytes = size
-        """Of the request."""
+        """The size of the batch's request message, in bytes."""
         self.value_bytes = 0
-        """Of the values in `response`."""
+        """The total bytes of the values in the results so far."""
         self.response_bytes_max = reply_bytes_max
-        """The largest answer that the caller receives."""
+        """The size of the largest response that the caller accepts, in bytes."""
 
     def serialise_result(self, position: int, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
         """Serialises the result of the batch's operation number `position`, and stores the bytes in `serialised`.
@@ -79,17 +81,20 @@ class Batch:
             self.response.results[position].get.SetInParent()  # `encode_within_limit` tells reads from writes by it.
 
     def encode(self) -> bytes:
-        """Returns the complete, serialised answer."""
+        """Returns the serialised response of the completed batch. Results that exceed the caller's size limit are
+        replaced by errors.
+        """
         return encode_within_limit(self.response, self.serialised, self.response_bytes_max)
 
 
 _Token = tuple[Batch, int, kv_pb2.OperationResult, Operation, Slot, int]
-"""What a request carries to its reply: its batch, the position and message of its result, its operation and slot, and the bytes
-that it is counted with."""
+"""The token that links a node's reply to its place in a batch: the batch, the result's position and message, the
+operation, its slot, and the bytes counted for it.
+"""
 
 
 class _QueuedBatch:
-    """The operations of a batch that are not checked yet."""
+    """A batch with the operations that still have to be parsed, checked and submitted."""
 
     __slots__ = ("batch", "deadline_ns", "namespace", "operations")
 
@@ -101,7 +106,9 @@ class _QueuedBatch:
 
 
 class BatchRunner:
-    """Runs the batches of one stream, or the one batch of a unary call, in order by slot. Is a `ReplySink`."""
+    """Executes the batches of one `Pipeline` stream, or the batch of one `Batch` call. Operations on the same slot take
+    effect in order. It is the `ReplySink` of their requests, and calls `on_complete` with the finished batches.
+    """
 
     def __init__(self, gateway: Gateway, peer: Peer, on_complete: Callable[[list[Batch]], None]) -> None:
         self._gateway = gateway
@@ -115,7 +122,7 @@ class BatchRunner:
         self._request_bytes = 0
         """The bytes of this runner's operations that were checked and have no result yet."""
         self.unfinished_bytes = 0
-        """Bytes of values in incomplete answers."""
+        """The bytes of the values that this runner holds in the responses of incomplete batches."""
 
     def add(self, batch: Batch, operations: list[LazyOperation], namespace: str, deadline_ns: int) -> None:
         """Queues the operations of a batch, which `flush` then starts. Every operation will get a result.
@@ -141,6 +148,9 @@ class BatchRunner:
         self._advance([])
 
     def _advance(self, complete: list[Batch]) -> None:
+        """Starts queued operations while the time and memory budgets allow, submits those that are ready to the node,
+        and reports the batches in `complete` as finished.
+        """
         gateway = self._gateway
         share_bytes = gateway.settings.in_flight_bytes_max // RUNNER_MEMORY_DIVISOR
         while self._queued and self._request_bytes <= share_bytes and not self._deferred:
@@ -188,7 +198,9 @@ class BatchRunner:
         self._sequencer.admit(request)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Takes the node's replies; tells the owner of batches that are complete by them."""
+        """Stores the node's replies as the results of their operations, starts further operations, and reports the
+        batches that are now complete.
+        """
         if self._stopped:
             return
         complete: list[Batch] = []
@@ -211,7 +223,7 @@ class BatchRunner:
             elif size and unfinished.bytes + size > unfinished_max and not operation.writes():
                 fill_detail(result.error, in_flight_limit_error("key", unfinished_max), reply.shard)
             elif size and unfinished.bytes + size > 2 * unfinished_max:
-                # The result of a write cannot simply be asked for again, so it gets more room.
+                # A write cannot simply be repeated to get its result, so it has twice the limit.
                 dropped = result_too_large(reads=False, bytes_max=unfinished_max, setting="limits.in_flight_bytes_max")
                 fill_detail(result.error, dropped, reply.shard)
             else:
@@ -227,6 +239,9 @@ class BatchRunner:
         self._advance(complete)
 
     def _count_result(self, batch: Batch, complete: list[Batch]) -> None:
+        """Counts one more result of `batch`. If it was the last, it releases the batch's memory accounting and appends
+        the batch to `complete`.
+        """
         batch.remaining -= 1
         if not batch.remaining:
             self._gateway.in_flight.bytes -= batch.value_bytes
@@ -234,7 +249,9 @@ class BatchRunner:
             complete.append(batch)
 
     def stop(self) -> None:
-        """The caller is gone: waiting requests are dropped, and so are late replies."""
+        """Abandons all batches because the caller is gone. Operations that were not submitted are dropped, and later
+        replies are ignored.
+        """
         self._stopped = True
         self._gateway.in_flight.bytes -= self.unfinished_bytes
         self._gateway.in_flight.request_bytes -= self._request_bytes + sum(
@@ -246,6 +263,7 @@ class BatchRunner:
 
 
 def _token_of(reply: Reply) -> _Token:
+    """Returns the batch, result position and accounting data that were stored as the token of the reply's request."""
     token = reply.token
     assert isinstance(token, tuple), f"the token of a batch's request came back as {token!r}"
     return token

@@ -1,11 +1,11 @@
-"""The operations in protobuf: what a call, or an item of a batch, asks for, and how its result is written.
+"""Converts protobuf requests to the state machine's operations, and their results to protobuf responses.
 
 Rules of this file:
-- an operation stands in `CONVERTERS` once. Calls, batches, pipelines and transactions all read it from there;
-- only shapes are translated. Limits, reserved fields and slots are checked by `Operation.check`, for every way in alike;
-- an enum value that this release does not know is refused, never taken for a default;
-- results are written into a message that exists already, so that a call and an item of a batch share the code;
-- a result that does not fit its operation is a bug of the node, and fails an assertion.
+- Each operation is listed once, in `CONVERTERS`. Single calls, batches, pipelines and transactions all use that table.
+- Only the form is converted. `Operation.check` checks limits, reserved fields and slots, for every protocol alike.
+- An enum value that this release does not know is refused, never treated as the default.
+- Results are written into an existing message, so that single calls and the items of a batch share the code.
+- A result of the wrong type for its operation is a bug in the node, and fails an assertion.
 """
 
 from collections.abc import Callable, Sequence
@@ -87,7 +87,9 @@ _TTL_KINDS: Final = {
 
 
 class Converter:
-    """One operation in protobuf. Its messages are found by its name: method `Get`, `GetRequest`, `GetResponse`."""
+    """Converts one type of operation from its protobuf request, and its result to the protobuf response. The gRPC
+    method and messages are found by the operation's class name: `Get`, `GetRequest`, `GetResponse`.
+    """
 
     def __init__(
         self, operation: type[Operation], decode: Callable[[Any], Operation], fill: Callable[[Any, Any, Result], None]
@@ -99,12 +101,16 @@ class Converter:
         self.request = getattr(messages, f"{name}Request")
         self.response = getattr(messages, f"{name}Response")
         self.field = _BATCH_FIELDS.get(f"{name}Request", "")
-        """Its name in `Operation` and `OperationResult`; empty: it cannot stand in a batch."""
+        """The operation's field name in the protobuf messages `Operation` and `OperationResult`, or empty if it is not
+        allowed in a batch.
+        """
         self.has_namespace = "namespace" in self.request.DESCRIPTOR.fields_by_name
         self.decode = decode
-        """From the request to the operation. Raises: `InvalidRequest`."""
+        """The function that builds the operation from its protobuf request. It may raise `InvalidRequest`."""
         self.fill = fill
-        """Writes into the response what the operation (second) was answered (third)."""
+        """The function `fill(response, operation, result)`, which writes the operation's result into its protobuf
+        response.
+        """
 
 
 # --- Requests -------------------------------------------------------------------------------------------------------
@@ -115,7 +121,9 @@ def _get(message: kv_pb2.GetRequest) -> Get:
 
 
 def _ttl(message: Any) -> tuple[int, TtlKind]:
-    """What the `expiry` of a write says."""
+    """Returns the milliseconds and the type of TTL that the `expiry` field of a write request asks for. Raises:
+    `InvalidRequest` for a TTL of 0.
+    """
     name = message.WhichOneof("expiry")
     given = False if name is None else getattr(message, name)
     if isinstance(given, bool):
@@ -179,12 +187,18 @@ def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
 
 
 def _guard(message: Any, key: bytes) -> tuple[Condition, ...]:
+    """Returns the request's `guard` (a lock and its fencing token) as a tuple of one condition, or an empty tuple if it
+    has none.
+    """
     if not message.HasField("guard"):
         return ()
     return (Condition(key, ConditionKind.GUARD, number=message.guard.token, value=message.guard.lock),)
 
 
 def _transaction_operation(message: kv_pb2.Operation, branch: str) -> KeyOperation:
+    """Decodes one operation in the `then` or `otherwise` branch of a transaction. Raises: `InvalidRequest` if it is not
+    allowed there, or has its own namespace, session stamp or consistency.
+    """
     converter, item = converter_of(message)
     operation = converter.decode(item)
     field = f"{branch}.{converter.field}"
@@ -214,6 +228,7 @@ def _conditions(messages: Sequence[types_pb2.Condition], own_key: bytes) -> tupl
 
 
 def _condition(message: types_pb2.Condition, own_key: bytes) -> Condition:
+    """Decodes a protobuf condition. It applies to `own_key` unless it names a key. Raises: `InvalidRequest`."""
     key = message.key or own_key
     comparison = _COMPARISONS.get(message.comparison)
     if comparison is None:
@@ -235,7 +250,7 @@ def _condition(message: types_pb2.Condition, own_key: bytes) -> Condition:
 
 
 def consistency_of(number: types_pb2.Consistency.ValueType) -> Consistency:
-    """The consistency that a client named by its number. Raises: `InvalidRequest`."""
+    """Converts the protobuf enum value of a read's consistency. Raises: `InvalidRequest` if the value is unknown."""
     found = _CONSISTENCIES.get(number)
     if found is None:
         raise InvalidRequest(f"consistency {number} is not known to this release", metadata={"field": "consistency"})
@@ -246,7 +261,7 @@ def consistency_of(number: types_pb2.Consistency.ValueType) -> Consistency:
 
 
 def fill_entry(message: types_pb2.KeyEntry, entry: KeyEntry) -> None:
-    """A key as stored."""
+    """Copies a stored key, with its value, revisions, lease and expiry, into the protobuf `message`."""
     message.key = entry.key
     if entry.value:
         message.value = entry.value
@@ -311,10 +326,10 @@ def _fill_transaction(message: kv_pb2.TransactionResponse, operation: Transactio
 
 
 def add_result(message: kv_pb2.TransactionResponse, operation: Operation, result: Result) -> None:
-    """Appends the result of one operation of a transaction."""
+    """Appends the result of one of a transaction's operations to the transaction's response."""
     converter = _BY_TYPE[type(operation)]
     response = getattr(message.results.add(), converter.field)
-    response.SetInParent()  # An answer may be empty, and yet says which kind it is.
+    response.SetInParent()  # An empty result must still show which type it is.
     converter.fill(response, operation, result)
 
 
@@ -324,7 +339,7 @@ def _fill_open_session(message: kv_pb2.OpenSessionResponse, _: OpenSession, resu
 
 
 def _fill_close_session(message: kv_pb2.CloseSessionResponse, _: CloseSession, result: Result) -> None:
-    """The header says it all."""
+    """Writes nothing, because a `CloseSessionResponse` has only its header."""
 
 
 # --- The table ------------------------------------------------------------------------------------------------------
@@ -344,14 +359,18 @@ CONVERTERS: Final[tuple[Converter, ...]] = (
     Converter(OpenSession, lambda _: OpenSession(), _fill_open_session),
     Converter(CloseSession, lambda message: CloseSession(message.session), _fill_close_session),
 )
-"""Scans are missing: their pages are merged from those of all shards, in scan.py."""
+"""The protobuf converter of every operation that a client can send. Scans are not listed, because `scan` merges their
+pages from all shards.
+"""
 
 _BY_TYPE: Final = {converter.operation: converter for converter in CONVERTERS}
 _BY_FIELD: Final = {converter.field: converter for converter in CONVERTERS if converter.field}
 
 
 def converter_of(message: kv_pb2.Operation) -> tuple[Converter, Any]:
-    """Of one of many operations: how it is translated, and the request that it holds. Raises: `InvalidRequest`."""
+    """Returns the converter for one item of a batch or transaction, and the request message inside it. Raises:
+    `InvalidRequest` if the item is empty or unknown.
+    """
     field = message.WhichOneof("operation")
     if field is None:
         raise InvalidRequest(
@@ -361,10 +380,14 @@ def converter_of(message: kv_pb2.Operation) -> tuple[Converter, Any]:
 
 
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
+"""A decoded request: the operation, its session stamp if it is a write with one, and the consistency if it is a
+read.
+"""
 
 
 def decode(converter: Converter, message: Any, routes: Routes, namespace: str = "") -> Decoded:
-    """A request's operation and what goes beside it: its stamp, or how fresh it wants to read. `namespace` is that of its batch.
+    """Converts a protobuf request to `(operation, session stamp or None, read consistency)`. `namespace` is the
+    enclosing batch's, which applies if the request names none.
 
     Raises: `InvalidRequest`, `NamespaceNotFound`.
     """
@@ -388,7 +411,7 @@ def decode(converter: Converter, message: Any, routes: Routes, namespace: str = 
 
 
 def set_namespace(operation: Any, namespace: int) -> None:
-    """Puts an operation that was just decoded into a namespace."""
+    """Sets the namespace id of a freshly decoded operation and, for a transaction, of all operations in it."""
     operation.namespace = namespace
     if type(operation) is Transaction:
         for inner in operation.then + operation.otherwise:
@@ -396,7 +419,9 @@ def set_namespace(operation: Any, namespace: int) -> None:
 
 
 def fill_header(header: types_pb2.ResponseHeader, reply: Reply, revision: int, hints: LeaderHints) -> None:
-    """Where the reply comes from."""
+    """Fills a response's header with the shard, log index and revision of the reply, the age of a stale read, and the
+    leader's address if that is another node.
+    """
     header.shard = reply.shard
     header.index = reply.index
     header.revision = revision
@@ -408,7 +433,7 @@ def fill_header(header: types_pb2.ResponseHeader, reply: Reply, revision: int, h
 
 
 def fill_result(message: kv_pb2.OperationResult, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
-    """The reply to one operation of a batch: its result with a header, or its error."""
+    """Writes the reply to one operation of a batch into `message`: either its result with a header, or its error."""
     failure = failure_of(reply)
     if failure is not None:
         fill_detail(message.error, failure, reply.shard)
@@ -418,7 +443,7 @@ def fill_result(message: kv_pb2.OperationResult, operation: Operation, reply: Re
 
 
 def encode_response(operation: Operation, reply: Reply, hints: LeaderHints) -> bytes:
-    """The serialised reply of a unary call. The reply is no failure."""
+    """Returns the serialised protobuf response of a unary call. `reply` must not be a failure."""
     plain = fast_encode_response(operation, reply, hints)
     if plain is not None:
         return plain
@@ -437,7 +462,7 @@ def _fill(converter: Converter, message: Any, operation: Operation, reply: Reply
 
 
 def failure_of(reply: Reply) -> RaftCacheError | None:
-    """The reply's error, if it is one."""
+    """Returns the error that a reply carries, or None if its operation succeeded."""
     result = reply.result
     if isinstance(result, RaftCacheError):
         return result

@@ -1,4 +1,4 @@
-"""Leases and locks in protobuf: the rows that `convert.CONVERTERS` has for them."""
+"""Converts the lease and lock operations from protobuf requests, and their results to protobuf responses."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -62,3 +62,6 @@ LEASE_CONVERSIONS: Final[list[tuple[type[Operation], Callable[[Any], Operation],
         _fill_lock,
     ),
 ]
+"""For each lease or lock operation: its class, the function that decodes its request, and the function that fills its
+response. They become part of `convert.CONVERTERS`.
+"""

@@ -1,7 +1,9 @@
-"""The most frequent requests, decoded by hand: a Get of a key, a Put of a key, a value and a fixed TTL, and batches of nothing but such puts.
+"""Decodes the most frequent requests without the protobuf library: a Get with only a key, a simple Put, and a batch of
+simple puts.
 
-protobuf takes a microsecond to make an object for each put and to hand out its fields. What holds anything else, or is encoded in
-another way than the shortest, gives None here and is left to the library; so this file need not know the rest of the messages.
+A *simple* put has a key, a value, and at most a fixed TTL and a session stamp. The library takes a microsecond per put
+to build an object and return its fields. For a message with any other field, or in an unusual encoding, these functions
+return None and the library takes over. So this module need not know the rest of the schema.
 
 Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.proto and types.proto.
 """
@@ -22,28 +24,33 @@ _NAMESPACE: Final = b"\x9a\x02"
 
 
 class PutColumns(NamedTuple):
-    """The puts of a batch, by column. Numbers, not objects: of thousands of objects the garbage collector would want to know."""
+    """The puts of one batch as parallel lists, one per field. That avoids thousands of small objects for the garbage
+    collector to track.
+    """
 
     keys: list[bytes]
     values: list[bytes]
     sessions: list[int]
-    """With the next two columns the stamps: one for each put, or none at all."""
+    """The session id of each put. With `sequences` and `first_unacked` it forms the session stamps; all three are empty
+    if the puts have none.
+    """
     sequences: list[int]
     first_unacked: list[int]
     ttl_ms: int
-    """The same for all."""
+    """The TTL in milliseconds that all puts share, or 0 for none."""
 
     def stamp(self, position: int) -> SessionStamp | None:
-        """Of one put."""
+        """Returns the session stamp of the put at `position`, or None if the puts have no stamps."""
         if not self.sessions:
             return None
         return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position])
 
 
 def split_namespace(data: bytes) -> tuple[bytes, str]:
-    """A request without the `namespace` that it seems to end in, and the name.
+    """Splits a trailing `namespace` field off a serialised request, and returns `(rest, name)`. Without one, it returns
+    `(data, "")`.
 
-    A value may end in such bytes too. Then the rest is cut short, and none of the functions below accepts it.
+    A value may happen to end in the same bytes. The rest is then truncated, and the decoders of this module reject it.
     """
     at = data.rfind(_NAMESPACE, -(NAME_BYTES_MAX + 3))
     name = b"" if at < 0 else data[at + 3 :]
@@ -53,7 +60,7 @@ def split_namespace(data: bytes) -> tuple[bytes, str]:
 
 
 def fast_decode_get(data: bytes) -> bytes | None:
-    """The key of a `GetRequest` that has nothing else."""
+    """Returns the key of a serialised `GetRequest` that has no other field, and else None."""
     try:
         if data[0] == _KEY:
             size, at = _varint(data, 1)
@@ -65,7 +72,9 @@ def fast_decode_get(data: bytes) -> bytes | None:
 
 
 def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | None:
-    """Key, value, TTL and stamp of a `PutRequest` that has nothing else."""
+    """Returns `(key, value, ttl_ms, session stamp)` of a serialised `PutRequest` that has no other fields, and else
+    None.
+    """
     try:
         key_at, key_end, value_at, value_end = _put(data, 0, len(data))
         if key_at < 0:
@@ -116,7 +125,8 @@ def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | 
                 if key_at < 0:
                     return None
                 key_at, key_end, value_at, value_end = key_at - at, key_end - at, value_at - at, value_end - at
-                # Without a value nothing tells a stamp from one that the next put may have in the same place.
+                # After a put without a value, the next one is decoded in full: it might have a value where this one has
+                # its stamp.
                 head = data[at : at + key_at] if value_at < value_end else b""
                 between = data[at + key_end : at + value_at]
             keys.append(data[at + key_at : at + key_end])
@@ -141,8 +151,11 @@ def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | 
 
 
 def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
-    """Where key and value of the `PutRequest` in `data[at:end]` begin and end; -1 where it begins with anything else. What follows
-    the value is for the caller to look at. Raises: `IndexError`."""
+    """Returns the start and end offsets of the key and of the value in the serialised `PutRequest` at `data[at:end]`.
+    All four are -1 if it begins with other fields.
+
+    Fields after the value are left to the caller. Raises: `IndexError` if the data is truncated.
+    """
     if data[at] == _KEY:
         size, key_at = _varint(data, at + 1)
         key_end = key_at + size
@@ -157,7 +170,9 @@ def _put(data: bytes, at: int, end: int) -> tuple[int, int, int, int]:
 
 
 def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
-    """The `ttl_ms` that `data[at:end]` begins with, and where it ends; 0 and `at` where there is no valid one. Raises: `IndexError`."""
+    """Decodes the `ttl_ms` field at the start of `data[at:end]`, and returns it with the offset after it. Without a
+    valid one it returns `(0, at)`. Raises: `IndexError` if the data is truncated.
+    """
     if at < end and data[at] == _TTL:
         ttl_ms, behind = _varint(data, at + 1)
         if 0 < ttl_ms <= TTL_MS_MAX and behind <= end:
@@ -166,7 +181,9 @@ def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
 
 
 def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
-    """The numbers of the `stamp` in `data[at:end]`, tag included; a session of 0 where it is anything else. Raises: `IndexError`."""
+    """Decodes `data[at:end]` as a `stamp` field, and returns `(session, sequence, first_unacked)`. It returns zeros for
+    anything else. Raises: `IndexError` if the data is truncated.
+    """
     if data[at] == _STAMP:
         size, at = _varint(data, at + 1)
         if at + size == end and data[at] == 0x08:
@@ -181,7 +198,9 @@ def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """The number at `at`, and where it ends. Raises: `IndexError` where the data ends before, or the number is none of 64 bits."""
+    """Decodes the protobuf varint at offset `at`, and returns it with the offset after it. Raises: `IndexError` if it
+    is truncated or exceeds 64 bits.
+    """
     number = data[at]
     if number < 0x80:
         return number, at + 1

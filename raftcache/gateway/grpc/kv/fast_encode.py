@@ -1,8 +1,8 @@
-"""The most frequent replies, encoded by hand: of a Get, and of a Put that returns no entry, alone and in a batch.
+"""Encodes the most frequent responses without the protobuf library: those of a Get, and of a Put that returns no entry,
+alone or in a batch.
 
-protobuf takes a fifth of a get's CPU time for this: up to three objects and ten fields. The bytes are the same
-(`tests/gateway/grpc/kv/test_fast_encode.py` compares them): fields in the order of their numbers, each a tag and a number or bytes; zero
-and empty fields are left out.
+The library would take a fifth of a get's CPU time, for up to three objects and ten fields. The bytes are the same, and
+a test compares them: fields are in the order of their numbers, and zero or empty fields are left out.
 
 Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.proto and types.proto.
 """
@@ -20,7 +20,9 @@ _VARINT_CONTINUED: Final = tuple(bytes([number | 0x80]) for number in range(0x80
 
 
 def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints) -> bytes | None:
-    """The serialised reply; None where it is not one of these two."""
+    """Returns the serialised response to a Get, or to a Put that returns no entry, without using the protobuf library.
+    Returns None for any other reply.
+    """
     result = reply.result
     if type(result) is GetResult and type(operation) is Get:
         header = _cached_header(reply.shard, reply.index, result.revision, reply.age_ms, hints(reply.shard))
@@ -32,13 +34,15 @@ def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints)
 
 
 def encode_put_results(reply: Reply, revisions: range, hint: LeaderHint | None) -> list[bytes]:
-    """Of puts that went together, each one's `results` of a `BatchResponse`. They differ by their revision alone."""
+    """Returns one serialised `BatchResponse` result for each of the puts that were applied together. The results differ
+    only in their revision, taken from `revisions`.
+    """
     before = _number_field(b"\x08", reply.shard) + _number_field(b"\x10", reply.index) + b"\x18"
     behind = _number_field(b"\x20", reply.age_ms) + _hint(hint)
     results: list[bytes] = []
     revision, end = revisions.start, revisions.stop
     while revision < end:
-        # All that share the higher bits of the revision have one byte of their own.
+        # Revisions that share their higher bits differ in only one byte of the encoding.
         higher = revision >> 7
         stretch = range(revision, min(end, (higher + 1) << 7))
         rest = varint(higher) if higher else b""
@@ -53,13 +57,13 @@ def encode_put_results(reply: Reply, revisions: range, hint: LeaderHint | None) 
 
 
 def varint(number: int) -> bytes:
-    """An unsigned number, seven bits to a byte, the lowest first."""
+    """Encodes a non-negative number as a protobuf varint: seven bits per byte, the lowest first."""
     assert number >= 0, f"{number} is negative: no field of these is"
     return _VARINT_FINAL[number] if number < 0x80 else _VARINT_CONTINUED[number & 0x7F] + varint(number >> 7)
 
 
 def _header(shard: ShardId, index: Index, revision: Revision, age_ms: int, hint: LeaderHint | None) -> bytes:
-    """The field `header` of either."""
+    """Returns the serialised `header` field of a `GetResponse` or `PutResponse`."""
     fields = (
         _number_field(b"\x08", shard)
         + _number_field(b"\x10", index)
@@ -70,7 +74,9 @@ def _header(shard: ShardId, index: Index, revision: Revision, age_ms: int, hint:
 
 
 def _hint(hint: LeaderHint | None) -> bytes:
-    """The header's last fields."""
+    """Returns the serialised `leader_address` and `epoch` fields of a response header, or nothing if there is no leader
+    hint.
+    """
     if hint is None:
         return b""
     address, epoch = hint
@@ -78,11 +84,11 @@ def _hint(hint: LeaderHint | None) -> bytes:
 
 
 _cached_header = lru_cache(maxsize=64)(_header)
-"""Cached, because reads confirmed by one round have the same index and revision."""
+"""A cached `_header` for reads. Those that one ReadIndex round confirms have the same index and revision."""
 
 
 def _entry(entry: KeyEntry) -> bytes:
-    """A KeyEntry's fields."""
+    """Returns `entry` serialised as a protobuf `KeyEntry`."""
     fields = _bytes_field(b"\x0a", entry.key)
     if entry.value:
         fields += _bytes_field(b"\x12", entry.value)
@@ -102,8 +108,10 @@ def _entry(entry: KeyEntry) -> bytes:
 
 
 def _number_field(tag: bytes, number: int) -> bytes:
+    """Returns a serialised protobuf varint field, or nothing if `number` is 0."""
     return tag + varint(number) if number else b""
 
 
 def _bytes_field(tag: bytes, data: bytes) -> bytes:
+    """Returns a serialised length-delimited protobuf field."""
     return tag + varint(len(data)) + data

@@ -1,13 +1,13 @@
-"""`PipelineStream`: a stream of batches with a bounded window.
+"""The `Pipeline` method: a bidirectional stream of batches with a bounded window.
 
 Rules of this file:
-- the window bounds what is read and not yet answered: batches, operations, bytes of requests, and bytes of answers. While
-  any of them is full the stream is not read. HTTP/2 flow control then slows the client down, whether it sends too fast or
-  does not read its answers;
-- a batch that is refused as a whole (too large, expired, not decodable) gets its error as an answer; the stream lives on.
-  Only a message that is no `PipelineRequest` at all ends it, because there is no id to answer it under;
-- when the server stops, every batch that was read is answered, then the stream ends as UNAVAILABLE. A batch without an
-  answer was never read, and had no effect.
+- The window bounds the work that was read and has no response yet: batches, operations, request bytes and response
+  bytes. While any of them is full, the stream is not read. HTTP/2 flow control then slows the client down, whether it
+  sends too fast or does not read its responses.
+- A batch that is refused as a whole (too large, expired, not decodable) gets its error as a response, and the stream
+  continues. Only a message that is not a `PipelineRequest` ends it, because it has no id to respond under.
+- When the server stops, every batch that was read gets its response, and then the stream ends as UNAVAILABLE. A batch
+  without a response was never read, and had no effect.
 """
 
 from collections import deque
@@ -24,7 +24,9 @@ from raftcache.v1 import kv_pb2
 
 
 class PipelineStream:
-    """One open stream; a `StreamHandler` to its front."""
+    """The server's handler of one `Pipeline` stream. It runs the client's batches concurrently within a bounded window,
+    and sends one response for each. It implements `StreamHandler`.
+    """
 
     def __init__(self, gateway: Gateway, call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
@@ -33,19 +35,19 @@ class PipelineStream:
         self._reply_bytes_max = response_bytes_max(call.peer)
         self._runner = BatchRunner(gateway, call.peer, self._on_complete)
         self._batches = 0
-        """Batches read whose answers the transport has not taken yet."""
+        """The number of batches that were read and whose responses the transport has not taken yet."""
         self._operations = 0
-        """In flight: read and not answered."""
+        """The number of operations in the batches that are still running."""
         self._bytes = 0
-        """Of the requests in flight."""
+        """The request bytes of the batches that are still running."""
         self._unsent_sizes: deque[int] = deque()
-        """Bytes of each answer that the transport has not taken, in order."""
+        """The size of each response that the transport has not taken yet, in order."""
         self._unsent_bytes = 0
         self._running_batches = 0
-        """Batches read and not answered."""
+        """The number of batches that were read and have no response yet."""
         self._final_error: RaftCacheError | None = None
         self._closing = False
-        """No more will be read: the stream ends when all is answered."""
+        """Whether the stream has stopped reading. It ends once every running batch has its response."""
         self._finished = False
         self._was_reading = True
         try:
@@ -56,7 +58,7 @@ class PipelineStream:
 
     @property
     def reading(self) -> bool:
-        """Whether the window has room."""
+        """Whether the stream accepts more batches, which it does while it is open and its window is not full."""
         settings = self._gateway.settings
         return (
             not self._closing
@@ -67,9 +69,10 @@ class PipelineStream:
         )
 
     def receive(self, messages: list[bytes]) -> None:
-        """Takes batches."""
+        """Starts the batches in the client's serialised `PipelineRequest` messages."""
         if self._finished or self._closing:
-            # Read after the end: unanswered, and the stream's status says that what is unanswered had no effect.
+            # Messages after the end get no response. The stream's status tells the client that such batches had no
+            # effect.
             return
         now_ns = self._gateway.clock.monotonic_ns()
         done: list[Batch] = []
@@ -87,12 +90,12 @@ class PipelineStream:
             self._maybe_finish()
 
     def half_close(self) -> None:
-        """The client has sent its last batch."""
+        """Records that the client has sent its last batch. The stream ends once all batches have their responses."""
         self._closing = True
         self._maybe_finish()
 
     def sent(self, count: int) -> None:
-        """The transport has taken answers."""
+        """Frees the window space of `count` responses that the transport has taken, and resumes reading if possible."""
         self._batches -= count
         for _ in range(count):
             self._unsent_bytes -= self._unsent_sizes.popleft()
@@ -102,7 +105,9 @@ class PipelineStream:
         self._maybe_resume()
 
     def drain(self) -> None:
-        """The server is stopping."""
+        """Stops reading because the server is stopping. Running batches get their responses, and then the stream ends
+        as UNAVAILABLE.
+        """
         if not self._closing:
             self._closing = True
             self._final_error = Unavailable(
@@ -111,14 +116,16 @@ class PipelineStream:
             self._maybe_finish()
 
     def cancel(self) -> None:
-        """The client is gone."""
+        """Abandons the stream and its running batches, because the client is gone or the stream has ended."""
         if not self._finished:
             self._finished = True
             self._closing = True
             self._runner.stop()
 
     def _start_batch(self, data: bytes, now_ns: int, done: list[Batch]) -> None:
-        """Starts one batch, or puts it among `done` if nothing of it reaches the node."""
+        """Parses one `PipelineRequest` and queues its operations. A batch that is empty or refused as a whole is
+        appended to `done` instead.
+        """
         operations_max = self._gateway.settings.batch_operations_max
         request, operations = parse_batch(kv_pb2.PipelineRequest.FromString, data, operations_max)
         response = kv_pb2.PipelineResponse(request_id=request.request_id)

@@ -1,15 +1,15 @@
-"""The fast path of `Batch`: a batch of plain puts becomes one request per shard, whatever its size.
+"""The fast path of `Batch`: a batch of simple puts becomes one request per shard, whatever its size.
 
-    Batch of plain puts ── PutMany ──► shard 1          any other batch ──► batches.BatchRunner
-                        └─ PutMany ──► shard 2
+    Batch of simple puts ── PutMany ──► shard 1          any other batch ──► BatchRunner
+                         └─ PutMany ──► shard 2
 
 Rules of this file:
-- a plain put has a key and a value within the limits, and nothing else but a session stamp and a fixed TTL that all share. `try_put_batch` returns None for
-  a batch with anything else in it, and the general path takes it;
-- stamped puts take this path if their shard is led here and their sequence numbers are consecutive. Each keeps its own number. If
-  they have no common result, each is sent again by itself; the session applies none of them twice;
-- each put gets the answer that it would have got as a single request. A put whose slot has moved is sent again as such a
-  request, and the node routes it.
+- A *simple* put has a key and a value within the limits. Besides, it has at most a session stamp and a fixed TTL that
+  all puts share. `try_put_batch` returns None for a batch with anything else, and the general path takes it.
+- Stamped puts take this path if this node leads their shard and their sequence numbers are consecutive. Each keeps its
+  own number. If they have no common result, each is retried alone, and the session applies none of them twice.
+- Each put gets the result that it would have got as a single request. A put whose slot has moved is retried as a single
+  request, which the node routes.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ from raftcache.v1 import kv_pb2
 
 
 def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatch | None:
-    """The call as a batch of plain puts, if it is one."""
+    """Returns a `Batch` call as a `PutBatch` if it holds only simple, valid and authorized puts. Otherwise it returns
+    None, and the caller must use the general path.
+    """
     message, name = split_namespace(call.message)
     puts = fast_decode_put_batch(message, gateway.settings.batch_operations_max)
     if puts is None:
@@ -78,7 +80,9 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
 
 
 def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positions: Sequence[int]) -> bool:
-    """Whether this node leads the shard, and its puts have consecutive sequence numbers of one session."""
+    """Returns whether the session-stamped puts at `positions` can go to `shard` as one request: this node leads the
+    shard, and they have consecutive sequence numbers of one session.
+    """
     sessions, sequences, first_unacked = puts.sessions, puts.sequences, puts.first_unacked
     if len(positions) < len(sessions):
         sessions = [sessions[at] for at in positions]
@@ -94,7 +98,9 @@ def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positio
 
 
 class PutBatch:
-    """One such batch in flight. Whoever submits its requests hands their replies to `on_reply`."""
+    """A batch of simple puts in progress, sent as one request per shard. The caller submits `requests()` to the node,
+    and passes each reply to `on_reply`.
+    """
 
     def __init__(
         self,
@@ -112,16 +118,16 @@ class PutBatch:
         self._gateway = gateway
         self._puts = puts
         self._by_shard = by_shard
-        """Positions of the puts of each shard."""
+        """The positions in the batch of each shard's puts."""
         self._deadline_ns = deadline_ns
         self._results: list[bytes] = [b""] * len(puts.keys)
-        """By position: its field of the `BatchResponse`."""
+        """The serialised result of each put, by position, as a field of the `BatchResponse`."""
         self._remaining = len(puts.keys)
         self._maybe_applied: set[int] = set()
-        """Positions that are sent again, and may have been applied the first time."""
+        """The positions of the puts that are being retried although their first attempt may have been applied."""
 
     def requests(self) -> list[Request]:
-        """What the node is to be asked for first."""
+        """Returns the initial requests for the node: one `PutMany` per shard."""
         keys, values, ttl_ms = self._puts.keys, self._puts.values, self._puts.ttl_ms
         if len(self._by_shard) == 1:
             return [
@@ -152,7 +158,9 @@ class PutBatch:
         )
 
     def on_reply(self, positions: Sequence[int], reply: Reply) -> list[Request]:
-        """Notes the results of one request. Returns requests for the puts that must be sent again."""
+        """Stores the results of the puts at `positions` from the node's reply. Returns new requests for the puts that
+        must be retried one by one.
+        """
         result = reply.result
         again: list[Request] = []
         failure = failure_of(reply)
@@ -186,7 +194,9 @@ class PutBatch:
         return again
 
     def _on_refused(self, positions: list[int], failure: Failure | None, shard: ShardId) -> list[Request]:
-        """Notes a final refusal; without one, returns a request for each put."""
+        """Handles the puts that a shard did not apply. If `failure` is final, it becomes their result. Otherwise a
+        request is returned to retry each of them.
+        """
         if failure is None or failure.reason == Unavailable.reason:
             return self._single_requests(positions)
         refusal = _error_result(error_from_reason(failure.reason, failure.message), shard)
@@ -196,7 +206,9 @@ class PutBatch:
         return []
 
     def _single_requests(self, positions: Sequence[int]) -> list[Request]:
-        """A request for each put, in order by slot: a retry could overtake. Writes that come together never wait."""
+        """Returns one request for each put at `positions`. Those on the same slot are marked as ordered, so that a
+        retry inside the node cannot reorder them.
+        """
         order = SlotSequencer()
         for position in positions:
             order.admit(self._single_request(position))
@@ -215,12 +227,14 @@ class PutBatch:
         )
 
     def response(self) -> bytes | None:
-        """The serialised `BatchResponse`, once every put has its result."""
+        """Returns the serialised `BatchResponse`, or None while some put has no result."""
         return None if self._remaining else b"".join(self._results)
 
 
 class PutBatchToken:
-    """The token of a request: some puts of a batch, by position. A tuple of one stands for a put that is sent again by itself."""
+    """The token that links a node's reply to the puts of a `PutBatch`, by their positions. `positions` is a tuple only
+    for a single put that is being retried.
+    """
 
     def __init__(self, batch: PutBatch, positions: Sequence[int]) -> None:
         self.batch = batch
@@ -228,6 +242,7 @@ class PutBatchToken:
 
 
 def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
+    """Returns `failure` as one serialised result of a `BatchResponse`."""
     message = kv_pb2.BatchResponse()
     fill_detail(message.results.add().error, failure, shard)
     data: bytes = message.SerializeToString()
@@ -235,12 +250,16 @@ def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
 
 
 def _needs_single_retries(failure: RaftCacheError) -> bool:
-    """Whether the puts of a session must be sent again one by one to learn their results."""
+    """Returns whether session-stamped puts that failed together with `failure` must be retried one by one to learn
+    their results.
+    """
     return isinstance(failure, (NotLeader, WrongShard)) or failure.metadata == RETRY_PUTS_SINGLY
 
 
 def _retry_error(failure: RaftCacheError) -> RaftCacheError:
-    """The error of a put whose first attempt is in the log: its outcome is unknown, unless the first attempt was refused alike."""
+    """Returns the error to report when the retry of a put fails although its first attempt is in the log. It is
+    `OutcomeUnknown`, unless `failure` is already indefinite or would have refused the first attempt too.
+    """
     if not failure.definite or isinstance(failure, (InvalidRequest, SessionWindow, QuotaExceeded, NamespaceNotFound)):
         return failure
     return OutcomeUnknown(f"the put may have been applied; its result could not be had: {failure.message}")

@@ -1,12 +1,16 @@
-"""`DeleteRange` and `RandomKey`: calls that ask shards in several rounds.
+"""The `DeleteRange` and `RandomKey` methods, which query shards in several rounds.
 
-Each is a generator: it yields what to ask of which shards, is sent their results, and returns the answer. `FanoutCall` runs it.
+Each is a generator: it yields the operation for each shard, is sent their replies, and returns the serialised response.
+`FanoutCall` runs it.
 
-A range delete is many calls, joined by a token. The first notes the revision of each shard. Each further one lists the next keys of
-one shard, and proposes to remove those that existed at that revision. So a step may be repeated, at any node and however late: it
-never removes a key that was created after the first call.
+A range delete is a series of calls, linked by a token. The first records the revision of each shard. Each later one
+lists the next keys of one shard, and deletes those that existed at that revision. So a step may be repeated, on any
+node and however late: it never removes a key that was created after the first call.
 
-Caveat: as in `scan.py`, the shards are those of this node's shard map.
+One log entry for a whole range would stall every replica for a time that grows with the range. And since the caller
+holds the position, a failover has nothing to recover.
+
+Caveat: as in `scan`, the shards are those in this node's shard map.
 """
 
 from collections.abc import Callable, Generator
@@ -39,19 +43,30 @@ from raftcache.v1 import kv_pb2
 
 STEP_KEYS_MAX: Final = 256
 STEP_BYTES_MAX: Final = 1 << 20
-"""Of one step, and so of one log entry's work. Values count, because each replica verifies a record before it removes it."""
+"""The most bytes that one step of a range delete removes, which bounds the work of one log entry. Values count, because
+each replica verifies a record before it removes it.
+"""
 
 _TOKEN_HEAD = Struct(">BH")
-"""Version, count of unfinished shards. These follow, then the next key of the first."""
+"""The start of a `DeleteRange` token: its version and the number of unfinished shards. These shards follow, and then
+the next key of the first.
+"""
 _TOKEN_SHARD = Struct(">IQ")
-"""Shard, revision."""
+"""One unfinished shard in a `DeleteRange` token: its id, and its revision when the range delete began."""
 _TOKEN_VERSION: Final = 1
 
 Rounds = Generator[dict[ShardId, Operation], dict[ShardId, Reply], bytes]
+"""A generator that implements a call in several rounds. It yields an operation per shard, is sent the replies by shard,
+and returns bytes.
+"""
 
 
 def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
-    """One call of a range delete. Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`."""
+    """Runs one `DeleteRange` call, as a generator for `FanoutCall`. The first call records each shard's revision, and
+    each later one deletes the next keys of one shard.
+
+    Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`.
+    """
     request, limits = parse(kv_pb2.DeleteRangeRequest.FromString, call.message), gateway.kv_limits
     if not request.lo and not request.hi:
         raise InvalidRequest(
@@ -86,7 +101,11 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
 
 
 def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
-    """Any key of the namespace. Raises: as `delete_range`."""
+    """Runs one `RandomKey` call, as a generator for `FanoutCall`. Its response has a random key of the namespace, if
+    there is one.
+
+    Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`.
+    """
     request = parse(kv_pb2.RandomKeyRequest.FromString, call.message)
     random = Random(gateway.clock.monotonic_ns())
     pick = PickKey(random.getrandbits(64), gateway.routes.namespace(request.namespace))
@@ -97,12 +116,14 @@ def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
 
 
 def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
-    """Each shard picks a key; one shard is drawn, weighted by its number of keys. Empty if there is no key."""
+    """Finds a random key among `shards`, as a generator that yields operations per shard. Each shard picks a key, and
+    one shard is drawn, weighted by its number of keys. It returns empty bytes if there is no key.
+    """
     replies = yield dict.fromkeys(shards, pick)
     picks = {shard: page_of(reply) for shard, reply in replies.items() if page_of(reply).count}
     while picks:
         shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
-        # Where the key is expired the next live one stands in for it, and after the last comes the first.
+        # If the picked key has expired, take the next live one, and wrap around after the last.
         for start_key in (picks.pop(shard).next_key, b""):
             more = True
             while more:
@@ -115,7 +136,9 @@ def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
 
 
 class FanoutCall:
-    """Runs the rounds of one call, until it has an answer or a shard fails. Is the `ReplySink` of its own requests."""
+    """Drives a gRPC call that queries shards in several rounds. It submits the operations that the generator `rounds`
+    yields and sends back the replies, until the generator returns the response or a shard fails.
+    """
 
     def __init__(
         self,
@@ -134,11 +157,13 @@ class FanoutCall:
         self._replies: dict[ShardId, Reply] = {}
 
     def start(self) -> None:
-        """Asks the first round. Raises: what the call is refused for."""
+        """Submits the first round of operations. Raises: the `RaftCacheError` with which the generator refuses the
+        call.
+        """
         self._submit_round(next(self._rounds))
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Takes the shards' replies; goes on when all are there."""
+        """Collects the shards' replies. Once all of a round have arrived, it starts the next round or responds."""
         self._replies.update({reply.token: reply for reply in replies})
         if len(self._replies) < self._request_count:
             return
@@ -165,13 +190,16 @@ class FanoutCall:
 
 
 def page_of(reply: Reply) -> ScanResult:
-    """The result of a read of a range that has not failed."""
+    """Returns the `ScanResult` of a reply to a range read. The reply must not be a failure."""
     result = reply.result
     assert isinstance(result, ScanResult), f"a read of a range was answered by {result}"
     return result
 
 
 def _encode_step(deleted: int, shards: list[tuple[ShardId, Revision]], start_key: bytes) -> bytes:
+    """Returns a serialised `DeleteRangeResponse`. If `shards` are left, its token lists them and the key at which the
+    first continues.
+    """
     response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
     if shards:
         listed = [_TOKEN_SHARD.pack(shard, revision) for shard, revision in shards]
@@ -180,7 +208,9 @@ def _encode_step(deleted: int, shards: list[tuple[ShardId, Revision]], start_key
 
 
 def _decode_token(token: bytes) -> tuple[list[tuple[ShardId, Revision]], bytes]:
-    """The unfinished shards, and the next key of the first. Raises: `InvalidRequest`."""
+    """Returns the unfinished shards of a `DeleteRange` token with their revisions, and the key at which the first
+    continues. Raises: `InvalidRequest` if it is malformed.
+    """
     if len(token) >= _TOKEN_HEAD.size:
         version, count = _TOKEN_HEAD.unpack_from(token)
         end = _TOKEN_HEAD.size + count * _TOKEN_SHARD.size

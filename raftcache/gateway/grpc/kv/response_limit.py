@@ -1,8 +1,8 @@
-"""Answers that fit what their caller receives.
+"""Keeps the responses of batches and transactions within the size that their caller accepts.
 
-gRPC clients receive messages of up to 4 MiB by default. A larger one fails in their library with RESOURCE_EXHAUSTED, even if its
-writes took effect. So results that do not fit are replaced by an error each, and the rest arrives. A client that receives more says
-so in its metadata.
+gRPC clients accept messages of up to 4 MiB by default. A larger one fails in their library with RESOURCE_EXHAUSTED,
+even if its writes took effect. So each result that does not fit is replaced by an error, and the others arrive. A
+client that accepts more says so in its metadata.
 """
 
 from io import BytesIO
@@ -19,7 +19,7 @@ from raftcache.statemachine.operations import Transaction, TransactionResult, va
 from raftcache.v1 import kv_pb2
 
 RESPONSE_BYTES_DEFAULT: Final = 4 << 20
-"""What gRPC's libraries receive by default."""
+"""The size of the largest message that gRPC client libraries accept by default."""
 SERIALISED_AT_ONCE_BYTES: Final = RESPONSE_BYTES_DEFAULT // 2
 """Results with up to so many bytes of values are serialised as one message, and further ones each alone. The protobuf
 library copies a message several times to serialise it, and each copy into fresh memory takes a millisecond per MiB."""
@@ -28,7 +28,9 @@ _NO_LIMIT: Final = 1 << 62
 
 
 def response_bytes_max(peer: Peer) -> int:
-    """The largest answer that a caller receives; at least the default of gRPC's libraries."""
+    """Returns the size of the largest response that the caller accepts: the value in its metadata, but at least gRPC's
+    default of 4 MiB.
+    """
     metadata = peer.metadata
     asked = str(metadata.get(_FIELD, ""))
     if asked.isdecimal():
@@ -39,10 +41,11 @@ def response_bytes_max(peer: Peer) -> int:
 def encode_transaction_response(
     transaction: Transaction, reply: Reply, hints: LeaderHints, peer: Peer, *, values_max: int
 ) -> bytes:
-    """Returns the serialised `TransactionResponse`, with an error in place of each result that does not fit what the caller receives.
+    """Returns the serialised `TransactionResponse`, with an error in place of each result that exceeds the size that
+    the caller accepts.
 
-    The values in the answer are also limited to `values_max` bytes, as those of a batch are.
-    Large results are serialised one by one, and those that do not fit are never copied: they may add up to 32 MiB.
+    The values in the response are also limited to `values_max` bytes, like those of a batch. Large results are
+    serialised one by one, and those that do not fit are never copied, because they may add up to 32 MiB.
     """
     result = reply.result
     assert isinstance(result, TransactionResult), f"a Transaction was answered by {result}"
@@ -55,7 +58,7 @@ def encode_transaction_response(
     fill_header(head.header, reply, result.revision, hints)
     # The reads of a transaction belong to its writes: their errors must not claim that nothing took effect.
     fill_detail(error.results.add().error, result_too_large(reads=False, bytes_max=bytes_max, setting=setting))
-    # Protobuf messages one behind the other are one message.
+    # Concatenated protobuf messages parse as one message.
     output, placeholder = BytesIO(), error.SerializeToString()  # Unlike a list of parts, it is not copied at the end.
     free_bytes = bytes_max - output.write(head.SerializeToString()) - len(result.results) * len(placeholder)
     branch = transaction.then if result.succeeded else transaction.otherwise
@@ -97,12 +100,16 @@ def encode_within_limit(
         if (saved := len(parts[at]) - error.ByteSize()) > 0:
             parts[at] = error.SerializeToString()
             excess -= saved
-    # Protobuf messages one behind the other are one message.
+    # Concatenated protobuf messages parse as one message.
     return b"".join([head, *parts])
 
 
 def result_too_large(*, reads: bool, bytes_max: int, setting: str = "") -> RaftCacheError:
-    """The error in place of a result that does not fit: into `setting`, or else into what the caller receives."""
+    """Returns the error that replaces a result which does not fit into a response of `bytes_max` bytes.
+
+    With `reads` it is `Overloaded`, which may be retried. Otherwise it is `OutcomeUnknown`, because the write took
+    effect. `setting` names the server's limit that was hit; if it is empty, the limit is the client's.
+    """
     if setting:
         limit = f"the values in answers are limited by {setting}, {bytes_max} bytes"
     else:

@@ -1,22 +1,22 @@
-"""`Scan`: one page of a key range, from one shard or merged from all.
+"""The `Scan` method: returns one page of a key range, from one shard or merged from all.
 
-Keys lie in slots by their hash, so every shard holds a part of every range. A merged page asks all shards for their next
-entries and takes those below the *horizon*, the least key that some shard has not shown yet:
+Keys are assigned to slots by hash, so every shard holds a part of every range. A merged page asks all shards for their
+next entries. It keeps those below the *horizon*, the lowest key that some shard has not returned yet:
 
     shard 1:  a  d  f | more from g            horizon = g
     shard 2:  b  h    | end                    page    = a b d f, next page from g
 
 Rules of this file:
-- no common snapshot: each shard's part is read at its own moment (the interface says so);
-- progress: a page ends the scan, or moves its start beyond the last entry shown. The shard that sets the horizon has passed at
-  least one key below it;
-- memory is bounded: each shard is asked for twice its share of the page, because keys do not spread evenly, and for no
-  less than a floor;
-- a page token names a place, no state: any node can go on with it. A count's token has one place for each unfinished
-  shard, because a count shows no keys to merge by.
+- There is no common snapshot: each shard is read at its own moment, as the API documents.
+- Every page makes progress: it ends the scan, or the next one starts after its last entry. The shard that sets the
+  horizon has passed at least one key below it.
+- Memory is bounded. Each shard is asked for twice its share of the page, because keys do not spread evenly, but never
+  for less than a minimum.
+- A page token holds a start key and refers to no server state, so any node can continue the scan. The token of a count
+  has one start key per unfinished shard, because a count returns no keys to merge by.
 
-Caveat: which shards there are is this node's shard map's word. A map that is older than a split misses the new shard;
-splits will have to make that shard's refusal known to scans.
+Caveat: the shards are those in this node's shard map. A map that is older than a split would miss the new shard, so
+splits will have to make scans notice that.
 """
 
 import struct
@@ -37,12 +37,14 @@ from raftcache.v1 import kv_pb2
 
 SHARE_ENTRIES_MIN = 16
 SHARE_BYTES_MIN = 64 << 10
-"""Below these a shard's share saves nothing: the round trip costs more."""
+"""The least that a scan asks of one shard, as `SHARE_ENTRIES_MIN` is in entries. With less, the extra round trips would
+cost more than is saved.
+"""
 
 ENTRY_BYTES_MAX = 84
-"""What an entry takes on the page beside its key and value: tags, lengths and seven numbers."""
+"""The most bytes that an entry takes in a response besides its key and value: tags, lengths and seven numbers."""
 TOKEN_BYTES_MAX = 1 << 10
-"""What stands behind the entries: the next page's token, with one key in it, and their count."""
+"""The bytes reserved in a scan response for the entry count and the next page's token, which holds one key."""
 
 _SCAN_TOKEN = 1
 _COUNT_TOKEN = 2
@@ -50,7 +52,9 @@ _TOKEN_ITEM = struct.Struct("<IH")  # shard, key bytes
 
 
 class ScanCall:
-    """One page in the making. Is the `ReplySink` of its own requests."""
+    """One `Scan` call in progress. It asks the shards for their entries, and merges their replies into one page. It is
+    the `ReplySink` of its own requests.
+    """
 
     def __init__(
         self, gateway: Gateway, call: GrpcCall, respond: Callable[[GrpcCall, bytes | ErrorStatus], None]
@@ -62,17 +66,21 @@ class ScanCall:
         self._request_count = 0
         self._replies: list[Reply] = []
         self._buffered_bytes = 0
-        """Bytes of keys and values in pages that wait for other shards' pages."""
+        """The bytes of the keys and values that have arrived, while the replies of other shards are missing."""
         self._dropped = False
-        """The pages were dropped for lack of memory."""
+        """Whether the shards' replies were dropped for lack of memory, so that the scan will fail."""
         self._limit = 0
         self._bytes_max = 0
-        """Of the entries on the page."""
+        """The maximum bytes of the entries on the page."""
         self._response_bytes_max = 0
-        """Of the whole answer: what the caller receives, or has asked for."""
+        """The maximum bytes of the whole response: the larger of what the caller accepts and what the request asks
+        for.
+        """
 
     def start(self, deadline_ns: int) -> None:
-        """Asks the shards. Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`, all before anything was asked."""
+        """Parses the request, and submits a scan to each shard. Raises: `InvalidRequest`, `PermissionDenied` or
+        `Unavailable`, all before anything is submitted.
+        """
         gateway, call = self._gateway, self._call
         request = self._request = parse(kv_pb2.ScanRequest.FromString, call.message)
         limits = gateway.kv_limits
@@ -97,7 +105,7 @@ class ScanCall:
         gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Takes the shards' pages; answers when all are there."""
+        """Collects the shards' replies. Once all have arrived, it responds with the merged page or the first error."""
         self._replies += replies
         if len(self._replies) < self._request_count:
             self._buffer_pages(replies)
@@ -111,7 +119,9 @@ class ScanCall:
         self._respond(self._call, self._encode_page())
 
     def _buffer_pages(self, replies: list[Reply]) -> None:
-        """Counts pages that wait for other shards'. If too much is held, this scan drops its pages and fails."""
+        """Counts the memory of replies that must wait for those of other shards. If the node's limit is exceeded, this
+        scan drops its replies and will fail.
+        """
         unfinished, bytes_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
         size = sum(_bytes_of(reply) for reply in replies)
         # A scan that is alone passes even above the limit, or it could never end.
@@ -128,7 +138,9 @@ class ScanCall:
             self._buffered_bytes += size
 
     def _start_keys(self) -> dict[ShardId, bytes]:
-        """Which shards to ask, and from which key each."""
+        """Returns the shards to scan and the key at which each starts, according to the request and its page token.
+        Raises: `InvalidRequest` if the token does not fit.
+        """
         request = self._request
         if request.HasField("shard"):
             shards = [client_shard(self._gateway, request.shard)]
@@ -173,9 +185,10 @@ class ScanCall:
 
 
 def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[list[KeyEntry], bytes]:
-    """The merged page, and the key that the next one starts at; empty at the end.
+    """Merges the shards' pages in key order, and returns `(entries, key at which the next page starts)`. The key is
+    empty at the end of the range.
 
-    At least one entry if there is any, then at most `limit`, and at most `bytes_max` as they stand in the answer.
+    The page has at most `limit` entries and `bytes_max` serialised bytes, except that its first entry may be larger.
     """
     horizon = min((page.next_key for page in pages if page.more), default=None)
     entries = sorted((entry for page in pages for entry in page.entries), key=_key_of)
@@ -190,7 +203,9 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
 
 
 def all_shards(gateway: Gateway) -> list[ShardId]:
-    """The shards that hold keys. Raises: `Unavailable` if there is none."""
+    """Returns the ids of all shards that hold client keys, according to this node's shard map. Raises: `Unavailable` if
+    there are none.
+    """
     shards = [route.shard for route in gateway.routes.table().shards]
     if not shards:
         raise Unavailable("this node knows no shards: the cluster is not initialised, or it has not joined yet")
@@ -198,10 +213,10 @@ def all_shards(gateway: Gateway) -> list[ShardId]:
 
 
 def client_shard(gateway: Gateway, number: int) -> ShardId:
-    """The shard that a client names.
+    """Validates a shard number that a client sent, and returns it as a `ShardId`.
 
-    Raises: `InvalidRequest` for the catalog, which holds no keys of clients; `WrongShard` for one that is not in this
-    node's map: nobody would ever lead it, and the caller would wait for that.
+    Raises: `InvalidRequest` for the catalog, which holds no client keys. `WrongShard` for a shard that is not in this
+    node's map, because the caller would wait in vain for its leader.
     """
     if number == CATALOG_SHARD:
         raise InvalidRequest(
@@ -218,7 +233,9 @@ def client_shard(gateway: Gateway, number: int) -> ShardId:
 
 
 def _encode_token(kind: int, start_keys: dict[ShardId, bytes]) -> bytes:
-    """One byte for the kind, then shard and key of each place. No place, no token."""
+    """Returns a scan's page token: one byte for its type, then each shard with its start key. It is empty if there are
+    no start keys.
+    """
     if not start_keys:
         return b""
     parts = [_TOKEN_ITEM.pack(shard, len(key)) + key for shard, key in start_keys.items()]
@@ -226,6 +243,9 @@ def _encode_token(kind: int, start_keys: dict[ShardId, bytes]) -> bytes:
 
 
 def _decode_token(token: bytes) -> tuple[int, dict[ShardId, bytes]]:
+    """Returns the type of a scan's page token and its start keys by shard. Raises: `InvalidRequest` if it is
+    malformed.
+    """
     start_keys: dict[ShardId, bytes] = {}
     at = 1
     while at < len(token):

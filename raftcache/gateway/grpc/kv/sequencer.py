@@ -1,17 +1,19 @@
-"""The order of operations within one stream or batch: those on one slot take effect in the order in which they came.
+"""Orders the operations of one stream or batch: those on the same slot take effect in the order in which they arrived.
 
-    admit ──► ready (handed to the node)      another operation on the slot is in flight, and could be overtaken
-         └──► waiting, by slot ──► ready      ... until that one is answered
+    admit ──► ready (for the node)            an operation on the slot is in flight, and could be overtaken
+         └──► waiting, by slot ──► ready      ... until that one has its reply
 
 Rules of this file:
-- pure: requests in, requests out. The owner hands `take_ready()` to the node and reports each answer by `on_reply`;
-- reads of one slot run side by side, and so do writes; a read waits for the writes before it, and a write for the reads
-  before it. A linearizable read would else be free to see the state before a write that is still in flight;
-- writes side by side are kept in order by the log, as long as the node does not try one of them again by itself:
-  they carry `ordered`, which forbids it that. A write that is alone on its slot stays free to be tried again, which hides
-  a change of leaders from the caller; writes that come while it is in flight wait for its answer.
+- It is pure: requests go in and come out. The owner submits `take_ready()` to the node, and reports each reply by
+  `on_reply`.
+- Reads of one slot run concurrently, and so do writes. But a read waits for the writes before it, and a write for the
+  reads before it. Otherwise a linearizable read could miss a write that is still in flight.
+- The log keeps concurrent writes in order, unless the node retries one of them by itself. So they are marked `ordered`,
+  which forbids that. A write that is alone on its slot may still be retried, which hides a change of leaders from the
+  caller; writes that arrive meanwhile wait for its reply.
 
-By slot and not by key: a transaction has several keys but one slot, and 16,384 lanes make chance meetings rare.
+The order is by slot, not by key, because a transaction has several keys but one slot. With 16,384 slots, unrelated keys
+rarely wait for each other.
 """
 
 from collections import deque
@@ -23,22 +25,26 @@ from raftcache.shard.request import Request
 
 @dataclass(slots=True)
 class _SlotQueue:
-    """The requests of one slot."""
+    """The requests of one stream on one slot: how many are in flight, and those that wait for them."""
 
     writes: bool
-    """What is in flight: writes, or reads."""
+    """Whether the requests in flight are writes. If not, they are reads."""
     in_flight: int
-    """Handed out and not answered. Invariant: at least 1."""
+    """The number of requests that were released to the node and have no reply yet. Invariant: it is at least 1."""
     unordered_write: Request | None
-    """The single write in flight, if it is not `ordered`."""
+    """The only write in flight, if it is not marked `ordered` and the node may thus retry it. Otherwise None."""
     round: int
-    """The round of `take_ready` that `unordered_write` belongs to."""
+    """The number of `take_ready` calls made before `unordered_write` became ready. Once there was another, the node has
+    that write, and it can no longer be marked `ordered`.
+    """
     waiting: deque[Request] = field(default_factory=deque)
-    """In their order."""
+    """The requests that wait for those in flight, in order of arrival."""
 
 
 class SlotSequencer:
-    """The lanes of one stream."""
+    """Holds back the requests of one stream or batch as needed, so that those on the same slot take effect in their
+    order of arrival.
+    """
 
     __slots__ = ("_queues", "_ready", "_round")
 
@@ -48,7 +54,9 @@ class SlotSequencer:
         self._round = 0
 
     def admit(self, request: Request) -> None:
-        """Takes the stream's next request."""
+        """Accepts the next request. It becomes ready at once, unless it could overtake an earlier request on its
+        slot.
+        """
         writes = request.operation.writes()
         queue = self._queues.get(request.slot)
         if queue is None:
@@ -61,7 +69,7 @@ class SlotSequencer:
             return
         if writes:
             if queue.unordered_write is not None:
-                # Not handed out yet, so it is not too late to say that its order counts.
+                # The node does not have it yet, so it can still be marked as ordered.
                 queue.unordered_write.ordered = True
                 queue.unordered_write = None
             request.ordered = True
@@ -69,7 +77,9 @@ class SlotSequencer:
         self._ready.append(request)
 
     def on_reply(self, slot: Slot) -> None:
-        """One request of `slot` was answered; those that waited for it may become ready."""
+        """Records that one request on `slot` has its reply. If it was the last in flight, the next waiting reads or
+        writes become ready.
+        """
         queue = self._queues[slot]
         queue.in_flight -= 1
         assert queue.in_flight >= 0, f"slot {slot} has {queue.in_flight} requests in flight"
@@ -92,13 +102,13 @@ class SlotSequencer:
             self._ready.append(request)
 
     def take_ready(self) -> list[Request]:
-        """What the node may have now, in order; empties the list."""
+        """Removes and returns the requests that may be submitted to the node now, in order."""
         ready, self._ready = self._ready, []
         self._round += 1
         return ready
 
     def drop_waiting(self) -> None:
-        """Drops everything that was not handed out: the stream is over."""
+        """Drops all requests that were not taken for the node yet, because the stream has ended."""
         self._ready = []
         for queue in self._queues.values():
             queue.waiting.clear()

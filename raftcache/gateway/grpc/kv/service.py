@@ -1,14 +1,15 @@
-"""`raftcache.v1.KvService`: lists of calls in, one list of requests to the node, lists of answers out.
+"""`raftcache.v1.KvService`: turns lists of gRPC calls into lists of requests for the node, and its replies into
+responses.
 
-    front ─ [Call] ─► _Attachment.submit ─ [Request] ─► node
-    front ◄ [Answer] ─ _Attachment.deliver ◄ [Reply] ─┘
+    server ─ [GrpcCall] ─────► _UnaryHandler.submit ─ [Request] ─► node
+    server ◄ [CallResponse] ─ _UnaryHandler.deliver ◄ [Reply] ───┘
 
 Rules of this file:
-- the hot path is one pass over the list: parse, check, append. Refused calls are answered at once, in one list;
-- a call reaches the node only if its cluster is this one, its deadline lies ahead, its caller is authorized, and
-  `Operation.check` accepts it;
-- a scan, a stream and a batch of mixed operations are each a `ReplySink` of their own; single operations and batches of plain
-  puts share the attachment's.
+- The hot path is one pass over the list: parse, check, append. Refused calls get their errors at once, in one list.
+- A call reaches the node only if it is meant for this cluster, its deadline has not passed, its caller is authorized,
+  and `Operation.check` accepts it.
+- A scan, a stream and a batch of mixed operations each have a `ReplySink` of their own. Single operations and batches
+  of simple puts share the `_UnaryHandler`.
 """
 
 from collections.abc import Callable
@@ -57,28 +58,32 @@ _OPERATION_METHODS: Final = {
     for translation in CONVERTERS
     if translation.field or issubclass(translation.operation, LeaseOperation)
 }
-"""The methods that are one operation each."""
+"""The converter for each gRPC method that is exactly one operation (Get, Put, GrantLease ...), by full method name."""
 
 PIPELINE = f"/{SERVICE}/Pipeline"
 
 
 class KvService:
-    """The service; one for all fronts of a node. Is a `UnaryService` and, for `PipelineStream`, a `StreamService`."""
+    """The gRPC key-value service, which all gRPC servers of a node share. It is a `UnaryService`, and the
+    `StreamService` of the `Pipeline` method.
+    """
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
 
     @property
     def unary_methods(self) -> tuple[str, ...]:
-        """The full names of all unary methods."""
+        """The full names of the service's unary gRPC methods."""
         return (*_OPERATION_METHODS, *_OTHER_METHODS)
 
     def attach(self, sink: CallSink) -> Callable[[list[GrpcCall]], None]:
-        """Connects a front."""
+        """Connects a gRPC server, and returns the function to which it submits lists of calls. Their responses go to
+        `sink`.
+        """
         return _UnaryHandler(self._gateway, sink).submit
 
     def open(self, call: GrpcCall, sink: StreamSink) -> PipelineStream:
-        """Begins a `PipelineStream`."""
+        """Starts the handler of a new `Pipeline` stream."""
         return PipelineStream(self._gateway, call, sink)
 
 
@@ -86,28 +91,40 @@ _Token = tuple[GrpcCall, Operation]
 
 
 LARGE_RESULTS_BYTES: Final = 8 << 20
-"""Reading so many bytes of values takes 10 ms or more, and serialising them as long again."""
+"""The size of a transaction's results above which its response is encoded in a later event-loop iteration. Reading so
+many bytes takes 10 ms or more, and serialising them as long again.
+"""
 READ_RESPONSES_PER_FLUSH: Final = 32
-"""Answers to reads leave in pieces of this many, so that clients send their next reads while the rest is encoded. Throughput of gets
-rises by a quarter at 64 outstanding, by a third at 256. Writes are answered together: they share an fdatasync anyway."""
+"""Responses to reads are passed to the server in groups of this many, so that clients send their next reads while the
+rest is encoded. That raises the throughput of gets by a quarter at 64 outstanding, and by a third at 256. Responses to
+writes go together, because they share an fdatasync anyway.
+"""
 
 
 class _UnaryHandler:
-    """The service as one front uses it. Is the `ReplySink` of single operations and of batches of plain puts."""
+    """Handles the unary key-value calls of one gRPC server: it submits them to the node, and encodes the node's replies
+    as responses.
+    """
 
     def __init__(self, gateway: Gateway, sink: CallSink) -> None:
         self._gateway = gateway
         self._sink = sink
         self._requests: list[Request] = []
-        """Requests made of the current list of calls."""
+        """The requests for the node that the current `submit` has built so far."""
         self._responses: list[CallResponse] = []
-        """Answers to calls that need no request. Both are empty between calls of `submit`."""
+        """The responses that the current `submit` has produced without the node, such as errors. Between calls it is
+        empty.
+        """
         self._table: RoutingTable | None = None
         self._shard_map_bytes = b""
-        """The table as last sent: after a change of leaders all clients ask for it at once."""
+        """The cached `ShardMapResponse` for the routing table `_table`. After a change of leaders, all clients ask for
+        it at once.
+        """
 
     def submit(self, calls: list[GrpcCall]) -> None:
-        """Takes calls; each is answered through the sink, at once or later."""
+        """Checks and decodes a list of gRPC calls, and submits their requests to the node. Each call gets its response
+        through the sink, at once or later.
+        """
         gateway = self._gateway
         now_ns = gateway.clock.monotonic_ns()
         cluster = gateway.routes.cluster()
@@ -132,7 +149,9 @@ class _UnaryHandler:
             self._sink.deliver(responses)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Takes the node's replies."""
+        """Encodes the node's replies as gRPC responses and passes them to the server. Puts of a batch that must be
+        retried are submitted again.
+        """
         responses: list[CallResponse] = []
         again: list[Request] = []
         hints = self._gateway.routes.leader_hint
@@ -155,7 +174,8 @@ class _UnaryHandler:
                 if not self._maybe_defer_response(call, operation, reply):
                     responses.append((call, self._encode_transaction(call, operation, reply)))
             else:
-                # A single value passes whatever its size: whoever stores such values has clients that receive them.
+                # A single value is sent whatever its size: an application that stores such values has clients that
+                # accept them.
                 responses.append((call, encode_response(operation, reply, hints)))
         if again:
             self._gateway.node.submit(again, self)
@@ -186,6 +206,7 @@ class _UnaryHandler:
         return encode_transaction_response(transaction, reply, hints, call.peer, values_max=values_max)
 
     def _submit_operation(self, call: GrpcCall, converter: Converter, deadline_ns: int) -> None:
+        """Decodes and checks a call that is one operation, and queues its request for the node."""
         gateway = self._gateway
         decoded = _fast_decode(converter, call.message) or self._decode(converter, call.message)
         request = gateway.build_request(call.peer, converter.method, decoded, deadline_ns)
@@ -194,6 +215,9 @@ class _UnaryHandler:
         self._requests.append(request)
 
     def _decode(self, converter: Converter, message: bytes) -> Decoded:
+        """Decodes the request message of one operation, including its namespace. It uses the protobuf library only if
+        the fast decoder cannot handle the rest. Raises: `InvalidRequest`, `NamespaceNotFound`.
+        """
         routes = self._gateway.routes
         rest, name = split_namespace(message)
         decoded = _fast_decode(converter, rest) if name else None
@@ -253,7 +277,9 @@ class _UnaryHandler:
     def _submit_to_shard(
         self, call: GrpcCall, operation: Operation, deadline_ns: int, *, slot: Slot, shard: ShardId | None
     ) -> None:
-        """Asks a shard that the call names."""
+        """Checks and authorizes an operation without a key (opening or closing a session), and queues its request for
+        `shard`, or else for the owner of `slot`.
+        """
         operation.check(self._gateway.kv_limits)
         self._gateway.authorize(call.peer, call.method, operation)
         token: _Token = (call, operation)
@@ -282,11 +308,11 @@ _OTHER_METHODS: Final[dict[str, Callable[[_UnaryHandler, GrpcCall, int], None]]]
     f"/{SERVICE}/CloseSession": _UnaryHandler._close_session,
     f"/{SERVICE}/ShardMap": _UnaryHandler._shard_map,
 }
-"""The unary methods that are no single operation."""
+"""The handler of each unary gRPC method that is not exactly one key or lease operation, by full method name."""
 
 
 def _fast_decode(converter: Converter, message: bytes) -> Decoded | None:
-    """What the two most frequent requests ask for; None where it is anything else."""
+    """Decodes a simple Get or Put request without the protobuf library. Returns None for any other request."""
     if converter.operation is Put:
         put = fast_decode_put(message)
         if put is not None:
@@ -320,6 +346,7 @@ def _encode_shard_map(table: RoutingTable) -> bytes:
 
 
 def _token_of(reply: Reply) -> _Token:
+    """Returns the gRPC call and the operation that a reply belongs to, which were stored as its request's token."""
     token = reply.token
     assert isinstance(token, tuple), f"the token of a call came back as {token!r}"
     return token

@@ -1,10 +1,12 @@
-"""`Watch`: one stream, many watchers.
+"""The `Watch` method: one bidirectional stream that carries many watchers.
 
 Rules of this file:
-- while `UNSENT_BYTES_MAX` wait for the transport, the stream is not read and its watchers get no events;
-- a watcher that is refused or ended gets its error as a response, and the stream lives on;
-- a revision with many large values is encoded and sent in fragments, within the gateway's time budget. Later responses wait behind it;
-- events are encoded once for all watchers that share them: two protobuf messages, one behind the other, are one message.
+- While `UNSENT_BYTES_MAX` bytes wait for the transport, the stream is not read and its watchers get no events.
+- A watcher that is refused or ended gets its error as a response, and the stream continues.
+- A revision with many large values is encoded and sent in fragments, within the gateway's time budget. Later responses
+  wait behind it.
+- Events are encoded once for all watchers that share them. That works because concatenated protobuf messages parse as
+  one.
 """
 
 from __future__ import annotations
@@ -30,9 +32,13 @@ from raftcache.v1 import watch_pb2
 WATCH: Final = f"/{SERVICE}/Watch"
 
 UNSENT_BYTES_MAX: Final = 256 << 10
-"""Two pages of history: one is written while the next is made."""
+"""The bytes of unsent responses at which a watch stream pauses. It is two pages of history: one is written while the
+next is built.
+"""
 FRAGMENT_BYTES: Final = 1 << 20
-"""With one more event of two values of 1 MiB, a response still fits gRPC's default limit of 4 MiB."""
+"""The size at which the events of one revision are split into another response. With one more event of two 1 MiB
+values, a response still fits gRPC's default limit of 4 MiB.
+"""
 
 _EVENT_KINDS: Final = {
     ChangeKind.PUT: watch_pb2.EVENT_KIND_PUT,
@@ -43,20 +49,24 @@ _EVENT_KINDS: Final = {
 
 
 class WatchService:
-    """A `StreamService`."""
+    """The `StreamService` of the gRPC method `Watch`."""
 
     def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub]) -> None:
-        """`watches` raises `Unavailable` while the node belongs to no cluster."""
+        """Creates the service. `watches` returns the node's registry of watchers, and raises `Unavailable` while the
+        node belongs to no cluster.
+        """
         self._gateway = gateway
         self._watches = watches
 
     def open(self, call: GrpcCall, sink: StreamSink) -> WatchStream:
-        """Begins a stream."""
+        """Starts the handler of a new `Watch` stream."""
         return WatchStream(self._gateway, self._watches, call, sink)
 
 
 class WatchStream:
-    """One open stream; a `StreamHandler` to its front."""
+    """The server's handler of one `Watch` stream. It creates and cancels the client's watchers, and sends their events
+    with back-pressure. It implements `StreamHandler`.
+    """
 
     def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub], call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
@@ -65,23 +75,27 @@ class WatchStream:
         self._sink = sink
         self._watchers: dict[int, Watcher] = {}
         self._cursors: dict[int, int] = {}
-        """How many cursors each open watcher has, by its id."""
+        """The number of cursors (positions in a shard's history) that each open watcher has, by watch id."""
         self._cursors_total = 0
         self._unsent_sizes: deque[int] = deque()
-        """Bytes of each response that the transport has not taken, in order."""
+        """The size of each response that the transport has not taken yet, in order."""
         self._unsent_bytes = 0
         self._deferred: deque[Iterator[bytes]] = deque()
-        """Responses that wait for a later turn of the event loop, in order. Each is encoded when it is asked for."""
+        """The responses that wait for a later event-loop iteration, in order. Each iterator encodes its responses on
+        demand.
+        """
         self._finish_when_sent: Callable[[], None] | None = None
         """The call that ends the stream, if it was asked to end while responses were still queued in `_deferred`."""
         self._full = False
-        """From `UNSENT_BYTES_MAX` until half of it is taken."""
+        """Whether the stream is paused. It is set when `UNSENT_BYTES_MAX` bytes are unsent, and cleared when half of
+        them have left.
+        """
         self._half_closed = False
         self._finished = False
 
     @property
     def reading(self) -> bool:
-        """Whether there is room for responses."""
+        """Whether the stream accepts more requests, which it does unless too many responses are unsent."""
         return not self._full
 
     @property
@@ -92,7 +106,7 @@ class WatchStream:
         return not (self._full or self._finished)
 
     def receive(self, messages: list[bytes]) -> None:
-        """Takes requests."""
+        """Handles the client's serialised `WatchRequest` messages. An invalid one ends the stream."""
         try:
             for data in messages:
                 if not (self._finished or self._finish_when_sent):
@@ -101,13 +115,15 @@ class WatchStream:
             self._finish(error)
 
     def half_close(self) -> None:
-        """The stream ends with its last watcher."""
+        """Records that the client sends no more requests. The stream ends when its last watcher does."""
         self._half_closed = True
         if not self._watchers:
             self._finish(None)
 
     def sent(self, count: int) -> None:
-        """The transport has taken responses."""
+        """Records that the transport has taken `count` responses, and resumes paused watchers and reading if enough
+        space is free.
+        """
         for _ in range(count):
             self._unsent_bytes -= self._unsent_sizes.popleft()
         if self._full and self._unsent_bytes <= UNSENT_BYTES_MAX // 2 and not (self._finished or self._deferred):
@@ -117,14 +133,16 @@ class WatchStream:
             self._sink.resume()
 
     def drain(self) -> None:
-        """The server is stopping. Each watcher gets its newest position."""
+        """Ends all watchers and the stream, because the server is stopping. Each watcher's last response has the
+        position from which to resume it.
+        """
         self._half_closed = False
         for watcher in list(self._watchers.values()):
             self._watches().end(watcher, stopping_error())
         self._finish(stopping_error())
 
     def cancel(self) -> None:
-        """The client is gone."""
+        """Ends all watchers without further responses, because the client is gone or the stream has ended."""
         self._finished = True
         self._deferred.clear()
         watchers, self._watchers = list(self._watchers.values()), {}
@@ -161,17 +179,21 @@ class WatchStream:
                 return
         if self._finish_when_sent is not None:
             self._finish_when_sent()
-        self.sent(0)  # What the transport took while responses waited has not made room yet.
+        self.sent(0)  # Space that the transport freed while responses were deferred has not resumed the stream yet.
 
     def forget(self, watch_id: int) -> None:
-        """The watcher has had its last response."""
+        """Removes a watcher that has had its last response. If it was the last of a half-closed stream, the stream
+        ends.
+        """
         self._watchers.pop(watch_id, None)
         self._cursors_total -= self._cursors.pop(watch_id, 0)
         if self._half_closed and not self._watchers:
             self._finish(None)
 
     def _on_request(self, request: watch_pb2.WatchRequest) -> None:
-        """Raises: `InvalidRequest` where no watcher can be answered."""
+        """Handles one request to create or cancel a watcher, or to report its progress. Raises: `InvalidRequest` if it
+        has no action or reuses a watch id.
+        """
         if request.HasField("create"):
             if request.watch_id in self._watchers:
                 raise InvalidRequest(f"watch_id {request.watch_id} is in use", metadata={"field": "watch_id"})
@@ -211,7 +233,9 @@ class WatchStream:
 
 
 class _ResponseSink:
-    """The `WatchSink` of one watcher."""
+    """The `WatchSink` of one watcher, which encodes its events and notices as `WatchResponse` messages on the watcher's
+    gRPC stream.
+    """
 
     def __init__(self, stream: WatchStream, watch_id: int, previous: bool) -> None:
         self._stream = stream
@@ -252,7 +276,9 @@ class _ResponseSink:
 
 
 def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
-    """Raises: `InvalidRequest`."""
+    """Returns the key range and event types that a `WatchCreate` request selects. Raises: `InvalidRequest` if its
+    fields contradict each other.
+    """
     lo, hi = create.lo, create.hi
     if len([given for given in (create.key, create.prefix, lo or hi) if given]) > 1:
         raise InvalidRequest("give one of key, prefix and range", metadata={"field": "key"})

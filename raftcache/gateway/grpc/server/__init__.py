@@ -1,1 +1,16 @@
-"""Fronts: what speaks gRPC to clients. They know requests and replies as bytes, not what they mean."""
+"""The gRPC server: it accepts calls, passes them to the services as bytes, and sends their responses.
+
+There are two implementations of one interface (`handlers`). The setting `grpc.server` chooses between them. The default
+is the project's own, on `raftcache.net.http2`, because grpcio costs 30 to 40 times as much CPU time per call.
+
+- `handlers`: the interface between a server and the services.
+- `http2_server`: the default server, which batches the work of all connections per event-loop iteration.
+- `http2_connection`: one client connection of that server, with its flow control, timeouts and shutdown.
+- `http2_calls`: the unary and streaming calls on such a connection.
+- `grpcio_server`: the alternative server on grpcio, which the tests also use as a reference.
+- `call_queue`: the queue that passes unary calls to the services within a time budget.
+- `parsing`: parses protobuf requests in bounded time and memory.
+- `status`: converts errors to gRPC statuses.
+- `health`: the standard gRPC health service.
+- `reflection`: the standard gRPC reflection service.
+"""

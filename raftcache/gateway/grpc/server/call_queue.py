@@ -1,5 +1,5 @@
-"""Queues unary gRPC calls for the handlers, and limits the time that each iteration of the event loop spends on handing
-them over.
+"""Queues unary gRPC calls for the services, and limits the time that one event-loop iteration spends on dispatching
+them.
 """
 
 from typing import Final
@@ -11,13 +11,14 @@ from raftcache.time_budget import TimeBudget
 
 CHUNK_CALLS_MAX: Final = 32
 CHUNK_BYTES_MAX: Final = 32 << 10
-"""The queue checks its time budget after this many calls, or bytes of their messages. Calls that are handed over in one
-event loop iteration still share a log entry."""
+"""The queue checks its time budget after this many message bytes, or after `CHUNK_CALLS_MAX` calls. Calls that are
+dispatched in one event-loop iteration still share a log entry.
+"""
 
 
 class CallQueue:
-    """The unary calls that a gRPC server has received and not yet given to the handlers. `ClientLimiter.admit_call` bounds their
-    number and bytes.
+    """The unary calls that a gRPC server has received and not yet passed to their services. `ClientLimiter.admit_call`
+    bounds their number and bytes.
     """
 
     def __init__(self, handlers: Handlers, clients: ClientLimiter, sink: CallSink) -> None:
@@ -25,7 +26,9 @@ class CallQueue:
         self._clients = clients
         self._sink = sink
         self._submits = handlers.attach(sink)
-        """By `id` of the service, which the handlers keep alive."""
+        """The function that accepts each service's calls, by the `id` of the service. The `Handlers` keep the services
+        alive.
+        """
         self._calls: dict[int, list[GrpcCall]] = {service: [] for service in self._submits}
         self._budget = TimeBudget(clients.clock)
 
@@ -36,8 +39,8 @@ class CallQueue:
         return self._calls[id(service)]
 
     def dispatch(self) -> bool:
-        """Gives the oldest calls to the handlers until the time budget of this event loop iteration is spent. Returns
-        whether calls are left.
+        """Passes the oldest calls to their services, until the time budget of this event-loop iteration is spent.
+        Returns whether calls are left.
         """
         self._budget.restart()
         left = False
@@ -54,12 +57,15 @@ class CallQueue:
             self._submits[service](calls)
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one call's bug leaves no caller waiting
             self._clients.on_bug(error)
-            # Some of them may be on their way: those are answered twice, and the first answer counts.
+            # Some of the calls may be running already. They get two responses, and the first one counts.
             error_status = self._handlers.error_status(RaftCacheError(BUG))
             self._sink.deliver([(call, error_status) for call in calls])
 
 
 def _take_chunk(calls: list[GrpcCall]) -> list[GrpcCall]:
+    """Removes and returns the first calls of the list, up to `CHUNK_CALLS_MAX` calls or about `CHUNK_BYTES_MAX`
+    bytes.
+    """
     count = size = 0
     for call in calls:
         count += 1

@@ -1,22 +1,23 @@
-"""The front on grpcio's asyncio server: a setting (`front.kind`), and the oracle that the HTTP/2 front is compared with.
+"""The alternative gRPC server, on grpcio's asyncio API. The setting `grpc.server` selects it, and tests compare the
+default server with it.
 
-    grpc.aio ─ one coroutine per call ─► _calls ─ once per loop turn ─► handlers
-                     future of the call ◄─ deliver ◄──────────────────────┘
+    grpc.aio ─ one coroutine per call ─► CallQueue ─ once per event-loop iteration ─► services
+                     future of the call ◄─ deliver ◄─────────────────────────────────────┘
 
 Rules of this file:
-- grpcio is known here and nowhere above: what leaves it are bytes, deadlines and `Peer`s;
-- the one future per call lives and dies here. The calls of one loop turn are handed over together (`CallQueue`);
-- methods are found by a generic handler, with raw bytes both ways. No interceptors, and no methods registered with the
-  core: each would cost every call something (for registered ones, a task that is waited on beside all the others);
-- streams are async generators: interceptors that wrap the server from outside break the other style;
-- a bug above us must not leave callers waiting: who is not answered gets INTERNAL, which promises nothing, and `on_bug` is
-  told.
+- The services never see grpcio: they get bytes, deadlines and `Peer`s.
+- Each call has one future, which stays in this module. The calls of one event-loop iteration are dispatched together.
+- A generic handler finds the methods, with raw bytes both ways. There are no interceptors and no registered methods,
+  because each would add cost to every call.
+- Streams are async generators, because interceptors that wrap the server from outside break the other style.
+- A bug in a service must not leave callers waiting. They get INTERNAL, which promises nothing, and `on_bug` is called.
 
-Limits: calls in flight, streams per connection, connections and message size. grpcio refuses the last three by itself, without
-our details: a message beyond `message_bytes_max` is RESOURCE_EXHAUSTED, a connection beyond `connections_max` is closed.
+It limits calls in flight, streams per connection, connections and message size. grpcio enforces the last three itself,
+without this project's error details: a message beyond `message_bytes_max` is RESOURCE_EXHAUSTED, and a connection
+beyond `connections_max` is closed.
 
-Caveats: grpcio turns a caller's timeout into a wall-clock time and back, so a wall clock that is set makes the deadlines of
-calls in flight wrong by as much. It costs some 125 us per call, whatever is done here.
+Caveats: grpcio converts a caller's timeout to wall-clock time and back, so a step of the wall clock shifts the
+deadlines of calls in flight. grpcio itself costs about 125 us per call.
 """
 
 import asyncio
@@ -48,8 +49,9 @@ from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, DETAILS_TRAILER, INTERN
 from raftcache.net.tls import ClientPortTls
 
 PING_INTERVAL_MIN_MS = 250
-"""How often clients may ping. The Python client does so every 500 ms while it waits for an answer, and grpcio's default, 5 min, would
-cut it off as abusive."""
+"""The shortest interval at which clients may ping. The Python client pings every 500 ms while it waits for a response,
+and grpcio's default of 5 min would disconnect it as abusive.
+"""
 
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _DETAILS_TRAILER = DETAILS_TRAILER.decode()
@@ -65,7 +67,7 @@ _MethodHandler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
 
 
 class GrpcioPeer:
-    """Who calls, as grpcio tells it."""
+    """The client of one call, as grpcio's call context describes it. It implements `Peer`."""
 
     __slots__ = ("_context",)
 
@@ -74,36 +76,40 @@ class GrpcioPeer:
 
     @property
     def address(self) -> str:
-        """As in `ipv4:127.0.0.1:40000`."""
+        """The client's socket address, such as `ipv4:127.0.0.1:40000`."""
         return self._context.peer()
 
     @property
     def identities(self) -> Sequence[str]:
-        """Subject alternative names, or else the common name."""
+        """The subject alternative names in the client's certificate, or else its common name."""
         return [identity.decode("utf-8", "replace") for identity in self._context.peer_identities() or ()]
 
     @property
     def cluster(self) -> str:
-        """Which cluster the caller means."""
+        """The id of the cluster that the call is meant for, or empty if the client names none."""
         return str(self.metadata.get(_CLUSTER_FIELD, ""))
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
-        """The call's metadata."""
+        """The metadata that the client sent with the call."""
         return {str(key): value for key, value in self._context.invocation_metadata() or ()}
 
 
 class GrpcioServer:
-    """A grpcio server over `Handlers`. Is the `CallSink` of its calls, and the server's `Front`."""
+    """A gRPC server on grpcio that serves `Handlers`, as an alternative to the default one. It opens its own port, and
+    is the `CallSink` of its calls.
+    """
 
     def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
-        """`message_bytes_max`: of one received message. grpcio refuses connections without telling anybody, `on_refused` included."""
+        """Creates the server. It refuses request messages larger than `message_bytes_max` bytes. grpcio does not report
+        refused connections, so `on_refused` is never called.
+        """
         self._handlers = handlers
         self._clients = clients
         self._message_bytes_max = message_bytes_max
         self._queue = CallQueue(handlers, clients, self)
         self._scheduled = False
-        """Whether `_flush` will run in the next turn of the event loop."""
+        """Whether `_flush` will run in the next event-loop iteration."""
         self._streams: set[StreamHandler] = set()
         self._unsent = _UnsentBytes(clients.limits.held_bytes_max)
         self._stopping = False
@@ -111,7 +117,9 @@ class GrpcioServer:
         self._server: grpc.aio.Server | None = None
 
     async def start(self, host: str, port: int, tls: ClientPortTls | None, *, shared: bool = False) -> tuple[str, int]:
-        """Listens. Returns the address; port 0 has become a free one. Raises: `OSError`."""
+        """Starts listening, and returns the host and the bound port. Port 0 picks a free one, and `shared` sets
+        SO_REUSEPORT. Raises: `OSError` if the address cannot be bound.
+        """
         server = grpc.aio.server(options=_options(self._clients.limits, self._message_bytes_max, shared))
         self._stopping = False
         server.add_generic_rpc_handlers((_MethodTable(self._method_handlers()),))
@@ -137,13 +145,14 @@ class GrpcioServer:
         return _certificates(self._tls)
 
     def reload_tls(self, tls: ClientPortTls) -> None:
-        """New connections get the new certificates; connections that are up stay."""
+        """Makes new connections use the certificates in `tls`. Established connections are not affected."""
         self._tls = tls
 
     async def stop(self, grace_s: float) -> None:
-        """Says goodbye (GOAWAY), finishes what is in flight for up to `grace_s` seconds, cuts off the rest. May be called twice.
+        """Stops gracefully: sends GOAWAY, waits up to `grace_s` seconds for the calls in flight, and cancels the rest.
+        It may be called twice.
 
-        Streams are drained: what was read from them is answered, then they end.
+        Streams are drained: the messages that were read get their responses, and then the streams end.
         """
         server, self._server = self._server, None
         if server is None:
@@ -156,7 +165,7 @@ class GrpcioServer:
     # --- Unary calls --------------------------------------------------------------------------------------------------
 
     def deliver(self, responses: list[CallResponse]) -> None:
-        """Wakes the calls' coroutines."""
+        """Passes each response to the coroutine that waits for it, by completing the call's future."""
         for call, answer in responses:
             self._clients.release_call(call)
             future = call.token
@@ -180,7 +189,9 @@ class GrpcioServer:
         return handlers
 
     def _as_awaited(self, service: UnaryService) -> AwaitedMethod:
-        """The calls of a unary service as if they were awaited: each waits for `deliver`."""
+        """Wraps a `UnaryService`, which takes lists of calls, as a coroutine function that queues one call and waits
+        for its response.
+        """
         calls, loop = self._queue.calls_of(service), asyncio.get_running_loop()
 
         async def answer(call: GrpcCall) -> bytes | ErrorStatus:
@@ -218,6 +229,9 @@ class GrpcioServer:
         return handle
 
     async def _run_call(self, call: GrpcCall, answer: AwaitedMethod) -> bytes | ErrorStatus:
+        """Runs one unary call under the in-flight limits, and returns its response or error status. An exception in the
+        service becomes INTERNAL.
+        """
         overloaded = self._clients.admit_call(call)
         if overloaded is not None:
             return self._handlers.error_status(overloaded)
@@ -245,7 +259,7 @@ class GrpcioServer:
         return self._handlers.error_status(self._clients.overloaded_error())
 
     async def _abort(self, context: _Context, error_status: ErrorStatus) -> None:
-        """Ends the call; raises what grpcio ends coroutines with."""
+        """Ends a call with an error status. It never returns, because grpcio's `abort` raises."""
         trailers = ((_DETAILS_TRAILER, error_status.details),) if error_status.details else ()
         await context.abort(_CODES[error_status.code], error_status.message, trailers)
 
@@ -313,15 +327,19 @@ class _UnsentBytes:
 
 
 class _GrpcioStream:
-    """The front's end of one stream; a `StreamSink`."""
+    """The `StreamSink` of one streaming call on grpcio. It queues the handler's messages for the generator that grpcio
+    reads.
+    """
 
     def __init__(self, unsent: _UnsentBytes) -> None:
         self._unsent = unsent
         self._dropped = False
         self.outgoing: asyncio.Queue[bytes | None] = asyncio.Queue()
-        """Messages for the client, bounded by the handler's window; then None."""
+        """The messages for the client, followed by None at the end of the stream. The handler's window bounds their
+        number.
+        """
         self.error_status: ErrorStatus | None = None
-        """How the stream ends, once it is finished."""
+        """The error status with which the stream ends, or None for OK."""
         self._resumed = asyncio.Event()
 
     def send(self, messages: list[bytes]) -> None:
@@ -353,7 +371,9 @@ class _GrpcioStream:
     async def read(
         self, requests: AsyncIterator[bytes], handler: StreamHandler, on_bug: Callable[[Exception], None]
     ) -> None:
-        """Reads while the handler wants to; runs as a task of its own."""
+        """Passes the client's messages to `handler`, and pauses while the handler does not accept more. It runs as its
+        own task.
+        """
         try:
             async for message in requests:
                 handler.receive([message])
@@ -367,12 +387,12 @@ class _GrpcioStream:
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
             on_bug(error)
             handler.cancel()
-            # Without details: with them, the status would say that what is not answered had no effect.
+            # No details: with them, the status would claim that batches without a response had no effect.
             self.finish(_BUG)
 
 
 class _MethodTable(grpc.GenericRpcHandler):
-    """Finds methods by their full names."""
+    """The generic handler through which grpcio looks up a method by its full name."""
 
     def __init__(self, handlers: dict[str, _MethodHandler]) -> None:
         self._handlers = handlers
@@ -388,10 +408,10 @@ def _deadline_ns(remaining_s: float | None, now_ns: int) -> int:
 
 def _options(limits: ClientLimits, message_bytes_max: int, shared: bool) -> list[tuple[str, int]]:
     return [
-        # Unless it is meant, a second process on the same port would silently take half of the connections.
+        # Unless sharing is intended, a second process on the same port would silently take half of the connections.
         ("grpc.so_reuseport", int(shared)),
         ("grpc.max_receive_message_length", message_bytes_max),
-        # Replies are bounded by the limits of their requests; a second bound could only cut off what was agreed.
+        # The services bound their responses. A second limit here could only drop responses that they allowed.
         ("grpc.max_send_message_length", -1),
         ("grpc.max_concurrent_streams", STREAMS_MAX),
         ("grpc.max_allowed_incoming_connections", min(limits.connections_max, limits.descriptors_max)),

@@ -1,19 +1,18 @@
-"""The contract between a front that speaks gRPC to clients, and the handlers, which know what calls mean.
+"""The interface between a gRPC server, which knows the wire protocol, and the services, which know what calls mean.
 
-    bytes from a socket ─► front ─ Call ─► handlers ─► node
-                           front ◄─ bytes | Refusal ─┘
+    bytes from a socket ─► server ─ GrpcCall ─► service ─► node
+                           server ◄─ bytes | ErrorStatus ─┘
 
 Rules of this file:
-- plain data and protocols; neither side knows what the other is made of: no protobuf types, no grpcio, no HTTP/2;
-- lists, not items: a front hands on the calls of one loop turn in a few lists, and gets answers as lists. Nothing is
-  created per call but the `GrpcCall`;
-- every call gets exactly one answer; a front may have lost interest by then (the caller hung up) and drops it;
-- all of it happens on the loop's thread; `submit`, `receive`, `deliver` and `send` are synchronous and short;
-- times are monotonic nanoseconds of the node's clock.
+- It has only plain data and protocols: no protobuf types, no grpcio, no HTTP/2 state.
+- Calls and responses travel in lists, a few per event-loop iteration. Only the `GrpcCall` is created per call.
+- Every call gets exactly one response. The server drops it if the caller has gone.
+- Everything runs on the event loop's thread. `submit`, `receive`, `deliver` and `send` are synchronous and short.
+- Times are monotonic nanoseconds of the node's clock.
 
-Three kinds of method. *Unary* ones are the hot path, handed over as lists. *Awaited* ones are rare and slow (an
-operator's call); the front awaits each in a task of its own. *Streams* are objects driven from both sides, with the
-flow control that `StreamHandler` describes.
+There are three types of method. *Unary* methods are the hot path, and get their calls in lists. *Awaited* methods are
+unary too, but rare and slow (an operator's call), and each runs in its own task. *Streams* are driven from both sides,
+with the flow control that `StreamHandler` describes.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -24,161 +23,184 @@ from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.net.http2.grpc_wire import ErrorStatus as ErrorStatus  # part of the contract: handlers make them
 
 NO_DEADLINE = (1 << 63) - 1
-"""The `deadline_ns` of a caller who set none; later than any clock reading."""
+"""The `deadline_ns` of a call whose client set no deadline. It is later than any clock reading."""
 
 STREAMS_MAX: Final = 1_000
-"""Calls of one connection at a time; the rest waits in the client. etcd leaves it open; grpc-java uses 100 to 1,000."""
+"""The maximum number of concurrent calls on one gRPC connection; further ones wait in the client. etcd sets no limit,
+and grpc-java uses 100 to 1,000.
+"""
 
 BUG: Final = "a bug in this node, which its log tells of; the request may have been carried out or not"
-"""What a caller gets whose handler raised."""
+"""The error message that a client gets when the handler of its request raised an exception."""
 
 
 def stopping_error() -> Unavailable:
-    """For a stream that comes while the port says goodbye."""
+    """Returns the error for a stream that is refused or ended because the node is stopping."""
     return Unavailable("this node is stopping")
 
 
 class Peer(Protocol):
-    """Who calls. Each property is worked out when it is asked for: most calls never ask."""
+    """The client that made a call. Each property is computed on demand, because most calls need none."""
 
     @property
     def address(self) -> str:
-        """The socket address, in the front's notation."""
+        """The client's socket address, as text. Its format depends on the server."""
         ...
 
     @property
     def identities(self) -> Sequence[str]:
-        """The names in the verified client certificate; empty without mutual TLS."""
+        """The names in the client's verified certificate, or none without mutual TLS."""
         ...
 
     @property
     def cluster(self) -> str:
-        """The cluster that the call is meant for, as the caller's metadata names it; empty where it does not."""
+        """The id of the cluster that the call is meant for, from the client's metadata, or empty if it names none."""
         ...
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
-        """The call's metadata, keys in lower case; the last of repeated ones."""
+        """The call's metadata, with keys in lower case. Of a repeated key, the last value counts."""
         ...
 
 
 @dataclass(slots=True, eq=False)
 class GrpcCall:
-    """One call on its way to the handlers."""
+    """One gRPC call, as a server passes it to a service."""
 
     method: str
-    """The full name, as in `/raftcache.v1.KvService/Get`."""
+    """The full method name, such as `/raftcache.v1.KvService/Get`."""
     message: bytes
-    """The serialised request; empty for a stream."""
+    """The serialised request. It is empty for a streaming call."""
     deadline_ns: int
-    """`NO_DEADLINE` where the caller set none."""
+    """The call's deadline by the node's monotonic clock, or `NO_DEADLINE` if the client set none."""
     peer: Peer
     token: Any
-    """The front's own."""
+    """The server's own object for this call, by which it routes the response. Services do not use it."""
     counted_bytes: int = 0
-    """The bytes that this call adds to `ClientLimiter.request_bytes` until the handlers have answered it."""
+    """The bytes that this call adds to `ClientLimiter.request_bytes` until its service has responded."""
 
 
 CallResponse = tuple[GrpcCall, bytes | ErrorStatus]
-"""A call and its serialised reply, or why there is none."""
+"""A unary gRPC call with its outcome: the serialised response, or an error status."""
 
 
 class CallSink(Protocol):
-    """Where the answers to unary calls go: a front."""
+    """The receiver of the responses to unary gRPC calls. Each gRPC server implements it."""
 
     def deliver(self, responses: list[CallResponse]) -> None:
-        """Takes answers, as many as one turn produced. Never raises."""
+        """Sends each response to the client that made the call. It never raises."""
         ...
 
 
 class UnaryService(Protocol):
-    """A set of unary methods, whose calls may come mixed in one list."""
+    """A gRPC service whose unary methods take their calls in lists. One list may mix several methods."""
 
     def attach(self, sink: CallSink) -> Callable[[list[GrpcCall]], None]:
-        """Connects a front, once, before its first call. Returns the function that takes lists of calls.
+        """Connects a gRPC server, once before its first call, and returns the function to which it submits lists of
+        calls.
 
-        That function never raises for what a caller did wrong; each call is answered through `sink`, even before the
-        function returns.
+        That function never raises for a client's mistake. Each call gets its response through `sink`, possibly before
+        the function returns.
         """
         ...
 
 
 class StreamSink(Protocol):
-    """The front's end of one stream."""
+    """The server's end of one streaming gRPC call, through which the handler sends messages and ends the stream."""
 
     def send(self, messages: list[bytes]) -> None:
-        """Queues messages for the client. Each is reported back by `StreamHandler.sent` once the transport has taken it."""
+        """Queues serialised messages for the client. `StreamHandler.sent` reports each one once the transport has taken
+        it.
+        """
         ...
 
     def finish(self, error_status: ErrorStatus | None) -> None:
-        """Ends the stream behind everything that was queued; None is success. Called at most once, and last."""
+        """Ends the stream after all queued messages, with the given error status, or with OK for None. It is called at
+        most once, and last.
+        """
         ...
 
     def resume(self) -> None:
-        """`StreamHandler.reading` has become true again."""
+        """Tells the server that the handler accepts messages again, after `StreamHandler.reading` was false."""
         ...
 
 
 class StreamHandler(Protocol):
-    """The handler's end of one stream.
+    """The service's end of one streaming gRPC call, to which the server passes the client's messages.
 
-    Back-pressure: the front calls `receive` only while `reading` is true, and then waits for `StreamSink.resume`. The
-    handler counts what it has received and not been told `sent`, so that a client which does not read its replies is
-    not read from either. A front may hold at most one message more than it was asked to read.
+    Back-pressure: the server calls `receive` only while `reading` is true, and otherwise waits for `StreamSink.resume`.
+    The handler counts its responses until `sent` reports them, so a client that does not read its responses is not read
+    from either. A server may hold at most one message more than it was asked to read.
     """
 
     @property
     def reading(self) -> bool:
-        """Whether the front may read more."""
+        """Whether the handler accepts more messages from the client now."""
         ...
 
     def receive(self, messages: list[bytes]) -> None:
-        """Takes messages in the order in which the client sent them."""
+        """Handles serialised messages from the client, in the order in which they were sent."""
         ...
 
     def half_close(self) -> None:
-        """The client will send no more; what is in flight is answered, then the stream ends."""
+        """Reports that the client will send no more messages. The handler completes the work in flight, and then ends
+        the stream.
+        """
         ...
 
     def sent(self, count: int) -> None:
-        """The transport has taken `count` more of the messages sent."""
+        """Reports that the transport has taken `count` more of the messages that the handler sent."""
         ...
 
     def drain(self) -> None:
-        """The server is stopping: read no more, answer what was read, then end the stream as unavailable."""
+        """Reports that the server is stopping. The handler reads no more, responds to what it has read, and then ends
+        the stream.
+        """
         ...
 
     def cancel(self) -> None:
-        """The client or its connection is gone, or the stream is over. Idempotent; nothing may be sent after it."""
+        """Reports that the client is gone or the stream has ended. It may be called repeatedly, and the handler must
+        send nothing afterwards.
+        """
         ...
 
 
 class StreamService(Protocol):
-    """A streaming method."""
+    """The implementation of a streaming gRPC method, which creates one `StreamHandler` per call."""
 
     def open(self, call: GrpcCall, sink: StreamSink) -> StreamHandler:
-        """Begins a stream. May already `finish` it through `sink`."""
+        """Starts the handler of a new stream, which sends through `sink`. It may already finish the stream before it
+        returns.
+        """
         ...
 
 
 AwaitedMethod = Callable[[GrpcCall], Awaitable[bytes | ErrorStatus]]
-"""A rare, slow method; raises nothing but `CancelledError`."""
+"""A rare or slow unary gRPC method, as a coroutine function that returns the serialised response or an error status. It
+raises nothing but `CancelledError`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Handlers:
-    """Everything that can be called. Keys are full method names; no name stands in two of the mappings."""
+    """The table of all gRPC methods that a server offers. Its mappings are keyed by full method name, and no name is in
+    two of them.
+    """
 
     error_status: Callable[[RaftCacheError], ErrorStatus]
-    """Turns an error of the front itself (a limit, a stop) into a status."""
+    """The function that converts an error of the server itself, such as a limit or a shutdown, to a gRPC status."""
     too_large: Callable[[str, int], RaftCacheError]
-    """The error of a request to a method, of so many bytes or more, which the front has not read."""
+    """The function `too_large(method, size)`, which returns the error for a request that the server did not read
+    because it has at least `size` bytes.
+    """
     unary: Mapping[str, UnaryService] = field(default_factory=dict)
     awaited: Mapping[str, AwaitedMethod] = field(default_factory=dict)
     streams: Mapping[str, StreamService] = field(default_factory=dict)
 
     def attach(self, sink: CallSink) -> dict[int, Callable[[list[GrpcCall]], None]]:
-        """Connects a front to each of the unary services; what takes their calls, by the service's `id`."""
+        """Connects a gRPC server to every unary service. Returns the function that accepts each service's calls, by the
+        `id` of the service.
+        """
         return {
             id(service): service.attach(sink) for service in {id(each): each for each in self.unary.values()}.values()
         }

@@ -1,4 +1,4 @@
-"""gRPC's health service (grpc.health.v1), on the contract of `handlers`."""
+"""The standard gRPC health service, `grpc.health.v1.Health`."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -15,37 +15,45 @@ REQUEST_BYTES_MAX: Final = 512
 memory."""
 LIVENESS: Final = "liveness"
 READINESS: Final = "readiness"
-"""Names that can be asked for, beside "" and the services' own."""
+"""The service name under which the health service reports whether the node is ready. Clients may also ask for
+`LIVENESS`, "" or a gRPC service.
+"""
 _NOT_A_REQUEST: Final = ErrorStatus(INVALID_ARGUMENT, "not a HealthCheckRequest")
 
 _Status = health_pb2.HealthCheckResponse
 
 
 class HealthService:
-    """Statuses by name, and who watches them. Is the `StreamService` of Watch."""
+    """The standard gRPC health service. It keeps a serving status per service name, and notifies the clients that watch
+    one. It is the `StreamService` of `Watch`.
+    """
 
     def __init__(self, services: Iterable[str]) -> None:
-        """Liveness serves from the beginning, all others when `set` says so."""
+        """Creates the service. "liveness" starts as SERVING, and all other names as NOT_SERVING until `set` changes
+        them.
+        """
         self._services = ("", *services)
         self._statuses: dict[str, int] = {LIVENESS: _Status.SERVING}
         self._watchers: list[_HealthWatch] = []
         self.set(serving=False, ready=False)
 
     def awaited_methods(self) -> dict[str, AwaitedMethod]:
-        """The methods that answer once."""
+        """Returns the health service's unary methods, `Check` and `List`, by full name."""
         return {f"/{SERVICE}/Check": self._check, f"/{SERVICE}/List": self._list}
 
     def stream_methods(self) -> dict[str, StreamService]:
-        """The others."""
+        """Returns the health service's streaming method, `Watch`, by full name."""
         return {f"/{SERVICE}/Watch": self}
 
     def set(self, *, serving: bool, ready: bool) -> None:
-        """Sets the status of the services, and of readiness; tells who watches them."""
+        """Sets the health status of all gRPC services (`serving`) and of "readiness" (`ready`), and notifies the
+        watching clients.
+        """
         self._statuses |= dict.fromkeys(self._services, _status_of(serving)) | {READINESS: _status_of(ready)}
         self._notify_watchers()
 
     def shut_down(self) -> None:
-        """Nothing serves any more, liveness included."""
+        """Sets every health status, including "liveness", to NOT_SERVING, and notifies the watching clients."""
         self._statuses = dict.fromkeys(self._statuses, _Status.NOT_SERVING)
         self._notify_watchers()
 
@@ -54,7 +62,7 @@ class HealthService:
             watcher.send_status()
 
     def status(self, name: str) -> int | None:
-        """None for a name that nobody has set."""
+        """Returns the protobuf `ServingStatus` of the service `name`, or None if the name is unknown."""
         return self._statuses.get(name)
 
     async def _check(self, call: GrpcCall) -> bytes | ErrorStatus:
@@ -74,19 +82,21 @@ class HealthService:
         return encoded
 
     def open(self, call: GrpcCall, sink: StreamSink) -> "_HealthWatch":
-        """Begins a Watch."""
+        """Starts the handler of a new health `Watch` stream."""
         watcher = _HealthWatch(self, sink)
         self._watchers.append(watcher)
         return watcher
 
     def forget(self, watcher: "_HealthWatch") -> None:
-        """A Watch has ended."""
+        """Unregisters a health `Watch` stream that has ended."""
         if watcher in self._watchers:
             self._watchers.remove(watcher)
 
 
 class _HealthWatch:
-    """One Watch; a `StreamHandler`. It has at most one status under way: who reads slowly gets the latest."""
+    """The `StreamHandler` of one health `Watch` call. It has at most one status in flight, so a slow client skips to
+    the latest.
+    """
 
     def __init__(self, health: HealthService, sink: StreamSink) -> None:
         self._health = health
@@ -94,7 +104,7 @@ class _HealthWatch:
         self._name: str | None = None
         self._last_sent: int | None = None
         self._sending = False
-        """A status is on its way."""
+        """Whether a status was sent that the transport has not taken yet."""
 
     @property
     def reading(self) -> bool:
@@ -109,7 +119,7 @@ class _HealthWatch:
         self.send_status()
 
     def send_status(self) -> None:
-        """Sends the status, if it is news and there is room."""
+        """Sends the current health status if it differs from the last one sent, and that one has left."""
         if self._name is None or self._sending:
             return
         status = self._health.status(self._name)
@@ -140,6 +150,9 @@ def _status_of(serving: bool) -> int:
 
 
 def _service_name_of(message: bytes) -> str | None:
+    """Returns the service name in a serialised `HealthCheckRequest`, or None if the message is malformed or too
+    large.
+    """
     if len(message) > REQUEST_BYTES_MAX:
         return None
     try:

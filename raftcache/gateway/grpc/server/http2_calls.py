@@ -1,15 +1,17 @@
-"""Calls of the HTTP/2 front, each between its HTTP/2 stream and the handlers.
+"""The gRPC calls of the HTTP/2 server. Each connects one HTTP/2 stream with the service that handles it.
 
-    HeadersReceived ─► a call, by the kind of its method
-    DataReceived ────► on_data ─► MessageReader ─► handlers
+    HeadersReceived ─► a new call, of the class for its method
+    DataReceived ────► on_data ─► MessageReader ─► service
     StreamReset ─────► on_reset
 
 Rules of this file:
-- a call is its own `Peer`, and a unary one its own token: nothing else is made for it but the contract's `GrpcCall`;
-- a call is *over* once it is answered or reset; after that it does nothing, whoever still knows it;
-- a request that arrives whole in one frame, as most do, is never buffered.
+- A call is its own `Peer`, and a unary call is also its own token. The only other object created for it is the
+  `GrpcCall`.
+- A call is *finished* once it has its response or was reset. After that it ignores everything.
+- A request that arrives whole in one frame, as most do, is never buffered.
 
-A call that expects a message larger than its stream's window asks its connection for room; see `GrpcConnection.request_window`.
+A call that expects a message larger than its stream's window asks its connection for more; see
+`GrpcConnection.request_window`.
 """
 
 from __future__ import annotations
@@ -36,15 +38,17 @@ if TYPE_CHECKING:
     from raftcache.net.http2.stream import Http2Stream
 
 REQUEST_TIMEOUT_NS: Final = 60 * NS_PER_SECOND
-"""For a unary request to arrive: 4 MiB in a minute are half a megabit per second."""
+"""The time within which a unary request must arrive completely. 4 MiB in a minute are half a megabit per second."""
 REFUSAL_DELAY_SECONDS: Final = 0.05
-"""How long a refusal waits for the end of its request: longer than most clients take that have one to send."""
+"""How long the error for a refused call waits for the client to finish sending its request. Most clients need less."""
 RESPONSE_GRACE_NS: Final = 500 * NS_PER_MS
-"""Handlers answer by the caller's deadline themselves, and know whether anything was done. This long after it, the front does."""
+"""How long after a call's deadline the server itself ends it with DEADLINE_EXCEEDED. Normally the service responds
+first, because only it knows whether the request had an effect.
+"""
 
 
 class Http2Call:
-    """What calls of all kinds have. Is the `Peer` of its call."""
+    """The base class of one gRPC call on an HTTP/2 stream of the server. It also serves as the call's `Peer`."""
 
     __slots__ = (
         "connection",
@@ -66,54 +70,59 @@ class Http2Call:
         self.route = route
         self.started_ns = now_ns = connection.now_ns
         self.expires_ns = now_ns + REQUEST_TIMEOUT_NS
-        """When the front gives the call up."""
+        """The time at which the server ends this call with a timeout."""
         self.finished = False
+        """Whether the call has ended, by its response or by a reset."""
         self.submitted = False
-        """The handlers have it."""
+        """Whether the complete request was admitted and queued for its service."""
         self.reader: MessageReader | None = None
         self.reserved_bytes = 0
-        """Room that the connection has set aside for this call's large message."""
+        """The bytes that the connection has reserved for this call's large message. It is 0 for none, and -1 while the
+        call waits for a reservation.
+        """
 
     @property
     def address(self) -> str:
-        """As in `127.0.0.1:40000`."""
+        """The client's socket address, such as `127.0.0.1:40000`."""
         return self.connection.address
 
     @property
     def identities(self) -> Sequence[str]:
-        """Subject alternative names, or else the common name."""
+        """The subject alternative names in the client's certificate, or else its common name."""
         return self.connection.identities
 
     @property
     def cluster(self) -> str:
-        """Which cluster the caller means."""
+        """The id of the cluster that the call is meant for, or empty if the client names none."""
         return self.head.cluster
 
     @property
     def metadata(self) -> Mapping[str, str | bytes]:
-        """The call's metadata."""
+        """The custom metadata in the call's request headers."""
         return grpc_wire.metadata_of(self.head.fields)
 
     @property
     def deadline_ns(self) -> int:
-        """By the node's clock."""
+        """The call's deadline by the node's monotonic clock, or `NO_DEADLINE` if the client set none."""
         timeout_ns = self.head.timeout_ns
         return NO_DEADLINE if timeout_ns is None else self.started_ns + timeout_ns
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        """Takes what has arrived."""
+        """Handles request bytes that arrived on the call's stream. `ended` says that the client has sent everything."""
         raise NotImplementedError
 
     def on_reset(self) -> None:
-        """The client or its connection is gone."""
+        """Ends the call without a response, because the client reset its stream or the connection is gone."""
         raise NotImplementedError
 
     def expire(self) -> None:
-        """`expires_ns` has passed."""
+        """Ends the call with an error status, because `expires_ns` has passed."""
         raise NotImplementedError
 
     def feed(self, data: bytes) -> MessageReader:
-        """Buffers `data`, and counts it. Raises: `WireError`."""
+        """Buffers request bytes in the call's message reader, counts them for the connection, and returns the reader.
+        Raises: `WireError` if the message is too large or malformed.
+        """
         reader = self.reader
         if reader is None:
             reader = self.reader = MessageReader(self.connection.server.message_bytes_max, gzip=self.head.gzip)
@@ -122,14 +131,16 @@ class Http2Call:
         return reader
 
     def error_status_of(self, error: WireError) -> ErrorStatus:
-        """How the call ends whose request cannot be read."""
+        """Returns the gRPC status for a request that could not be read. For one that is too large, the status names the
+        limit.
+        """
         if not isinstance(error, MessageTooLarge):
             return error.error_status
         handlers = self.connection.server.handlers
         return handlers.error_status(handlers.too_large(self.head.method, error.size))
 
     def release(self) -> None:
-        """Drops what is buffered."""
+        """Frees the call's buffered request bytes, and its reservation for a large message."""
         if self.reader is not None:
             self.connection.buffered_bytes -= self.reader.buffered
             self.reader = None
@@ -138,10 +149,10 @@ class Http2Call:
 
 
 class RefusedCall(Http2Call):
-    """A call that is refused for what its head says, or because of a limit.
+    """A gRPC call that is refused because of its headers or a limit, and never reaches a service.
 
-    The refusal waits for the end of the request, if not for long: grpcio's asyncio client takes an answer that overtakes one of
-    its own messages for a failure of its own, and reports INTERNAL in the status's place.
+    The error waits briefly for the end of the request. If a response overtakes one of its own messages, grpcio's
+    asyncio client reports INTERNAL instead of the real status.
     """
 
     __slots__ = ("_error_status", "_timer_started")
@@ -180,12 +191,14 @@ class RefusedCall(Http2Call):
 
 
 class UnaryCall(Http2Call):
-    """A call of a `UnaryService`."""
+    """A unary gRPC call on an HTTP/2 stream. It collects the one request message, and queues it for a
+    `UnaryService`.
+    """
 
     __slots__ = ()
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        """Hands the request on when it is complete."""
+        """Collects request bytes, and submits the request once it is complete. A malformed request fails the call."""
         if self.finished:
             return
         message = whole_message(data) if ended and self.reader is None else None
@@ -209,7 +222,9 @@ class UnaryCall(Http2Call):
         self.submit(message)
 
     def submit(self, message: bytes) -> None:
-        """The request is complete."""
+        """Admits the complete request under the node's in-flight limits, and dispatches it. If a limit is reached, the
+        call fails.
+        """
         server, deadline_ns = self.connection.server, self.deadline_ns
         call = GrpcCall(self.head.method, message, deadline_ns, self, self)
         overloaded = server.clients.admit_call(call)
@@ -221,14 +236,14 @@ class UnaryCall(Http2Call):
         self.dispatch(call)
 
     def dispatch(self, call: GrpcCall) -> None:
-        """To the handlers, with the others of this turn."""
+        """Queues the call for its service, which gets all calls of this event-loop iteration together."""
         calls = self.route.calls
         if not calls:
             self.connection.server.schedule()
         calls.append(call)
 
     def fail(self, error_status: ErrorStatus) -> None:
-        """Answers in the handlers' place."""
+        """Ends the call with an error status from the server itself, without waiting for the service."""
         self.end()
         self.connection.send_error(self.stream, error_status)
         self._report(error_status.code)
@@ -239,12 +254,13 @@ class UnaryCall(Http2Call):
             self._report(grpc_wire.CANCELLED)
 
     def _report(self, code: int) -> None:
+        """Reports the call's method, status code and duration to the metrics."""
         clients = self.connection.server.clients
         took_ns = clients.clock.monotonic_ns() - self.started_ns
         clients.on_ended(self.route.name, grpc_wire.STATUS_NAMES[code], took_ns)
 
     def end(self) -> None:
-        """The call is over."""
+        """Marks the call as finished, and releases its buffers and its place among the calls in flight."""
         if not self.finished:
             self.finished = True
             # A call and its stream refer to each other: this frees them without the garbage collector.
@@ -264,12 +280,15 @@ class UnaryCall(Http2Call):
 
 
 class AwaitedCall(UnaryCall):
-    """A call of an awaited method: a unary one whose handler has a task of its own."""
+    """A unary gRPC call whose method is a coroutine, such as an admin call. It runs in its own task, which is cancelled
+    if the call ends first.
+    """
 
     __slots__ = ("_task",)
 
     def dispatch(self, call: GrpcCall) -> None:
-        # Not in a TaskGroup: no coroutine lives as long as the front does. It is named, held here, and ends with the call.
+        # No TaskGroup, because no coroutine lives as long as the server. The task is named, held here, and ends with
+        # the call.
         self._task = asyncio.get_running_loop().create_task(self._run(call), name=f"serve {call.method}")
         self._task.add_done_callback(lambda _: self.connection.server.clients.release_call(call))
 
@@ -295,7 +314,9 @@ class AwaitedCall(UnaryCall):
 
 
 class StreamCall(Http2Call):
-    """A call of a `StreamService`. Is the `StreamSink` of its `StreamHandler`."""
+    """A streaming gRPC call on an HTTP/2 stream. It passes the client's messages to a `StreamHandler`, and is that
+    handler's `StreamSink`.
+    """
 
     __slots__ = ("_client_ended", "_deferred", "_half_close_reported", "_handler", "_head_sent")
 
@@ -304,14 +325,14 @@ class StreamCall(Http2Call):
         self._handler: StreamHandler | None = None
         self._head_sent = False
         self._client_ended = False
-        """The client has sent all."""
+        """Whether the client has ended its side of the stream."""
         self._half_close_reported = False
-        """... and the handler knows."""
+        """Whether the handler was told, by `half_close`, that the client has sent its last message."""
         self._deferred = False
         """Whether this stream waits in the queue of the server's time budget."""
 
     def open(self) -> None:
-        """Begins the stream."""
+        """Counts the call as in flight, and creates its handler from the method's `StreamService`."""
         assert self.route.stream_service is not None, f"{self.head.method} is no stream"
         clients = self.connection.server.clients
         clients.in_flight += 1
@@ -342,7 +363,9 @@ class StreamCall(Http2Call):
         self.read()
 
     def read(self) -> None:
-        """Hands on what the handler wants to read, and lets the client send as much again."""
+        """Passes buffered messages to the handler while it accepts them and the time budget lasts. Then it opens the
+        flow-control window for more.
+        """
         handler = self._handler
         if self.finished or handler is None or self._deferred:
             return
@@ -352,7 +375,7 @@ class StreamCall(Http2Call):
             self.finish(self.error_status_of(malformed))
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
             self.connection.server.clients.on_bug(error)
-            # Without details: with them, the status would say that what is not answered had no effect.
+            # No details: with them, the status would claim that batches without a response had no effect.
             self.finish(ErrorStatus(INTERNAL, BUG))
 
     def _read_deferred(self) -> None:
@@ -397,7 +420,9 @@ class StreamCall(Http2Call):
     # --- From the handler ---------------------------------------------------------------------------------------------
 
     def send(self, messages: list[bytes]) -> None:
-        """Queues messages."""
+        """Queues serialised messages for the client. If the connection already holds too many unsent bytes, the stream
+        ends with an error instead.
+        """
         if self.finished:
             return
         connection = self.connection
@@ -412,7 +437,7 @@ class StreamCall(Http2Call):
         connection.server.schedule_flush(connection)
 
     def finish(self, error_status: ErrorStatus | None) -> None:
-        """Ends the stream behind what is queued."""
+        """Ends the stream after its queued messages, with the given error status, or with OK for None."""
         if self.finished:
             return
         self._end()
@@ -428,18 +453,20 @@ class StreamCall(Http2Call):
         connection.server.schedule_flush(connection)
 
     def resume(self) -> None:
-        """The handler reads again. Later, not now: it is in the middle of something."""
+        """Schedules reading, because the handler accepts messages again. It does not read at once, which would re-enter
+        the handler.
+        """
         if not self.finished:
             self.connection.server.resume(self)
 
     def report_sent(self) -> None:
-        """Tells the handler what the transport has taken."""
+        """Tells the handler how many more of its messages the transport has taken."""
         count, self.stream.chunks_taken = self.stream.chunks_taken, 0
         if count and not self.finished and self._handler is not None:
             self._handler.sent(count)
 
     def drain(self) -> None:
-        """The server is stopping."""
+        """Tells the handler that the server is stopping, so that it completes its work and ends the stream."""
         if not self.finished and self._handler is not None:
             self._handler.drain()
 

@@ -1,15 +1,16 @@
-"""One client connection of the HTTP/2 front: between the transport and the HTTP/2 state machine.
+"""One client connection of the HTTP/2 gRPC server, between the asyncio transport and the HTTP/2 state machine.
 
-    data_received ─► ServerConnection.receive ─► events ─► calls ─► the front's list of this turn
-    flush ◄── sender.out ◄── answers of this turn: one write
+    data_received ─► Http2ServerConnection.receive ─► events ─► calls ─► the server's call queue
+    flush ◄── sender.out ◄── the responses of this event-loop iteration, in one write
 
 Rules of this file:
-- what arrives is parsed in slices, within the time budget that all connections share. While a rest waits, nothing more is read;
-- at most one write for each `data_received` and each turn, however many calls it carries;
-- back-pressure: while the transport's buffer is full nothing is read. While only a flow-control window is closed, reading
-  goes on, because what opens it would arrive there;
-- what a connection may hold is bounded: `STREAM_WINDOW` for each stream, `RESERVED_BYTES_MAX` more for large messages, which
-  take turns, and `UNSENT_BYTES_MAX` of answers.
+- Received bytes are parsed in slices, within a time budget that all connections share. While some wait to be parsed,
+  nothing more is read.
+- There is at most one write per `data_received` and per event-loop iteration, however many calls it carries.
+- Back-pressure: while the transport's write buffer is full, nothing is read. If only a flow-control window is closed,
+  reading continues, because the WINDOW_UPDATE must get through.
+- A connection's memory is bounded: `STREAM_WINDOW` per stream, `RESERVED_BYTES_MAX` more for large messages, and
+  `UNSENT_BYTES_MAX` for responses.
 """
 
 from __future__ import annotations
@@ -47,70 +48,85 @@ if TYPE_CHECKING:
     from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 
 STREAM_WINDOW: Final = 64 << 10
-"""What a stream may send before its message's length is known to us. 1,000 streams hold 64 MiB with it."""
+"""The bytes that a client may send on a stream before the server knows its message's length. With it, 1,000 streams
+hold up to 64 MiB.
+"""
 RESERVED_BYTES_MAX: Final = 32 << 20
-"""For messages larger than that; several at a time, the others wait with their first 64 KiB."""
+"""The bytes that one connection may reserve for request messages larger than `STREAM_WINDOW`. Further large messages
+wait, with their first 64 KiB buffered.
+"""
 UNSENT_BYTES_MAX: Final = 128 << 20
-"""Answers that a client's windows or transport do not take. Four of the largest, as `limits.batch_reply_bytes_max` is by
-default."""
+"""The bytes of responses that may wait on one connection for a client that does not read them. That is four of the
+largest, with the default `limits.batch_reply_bytes_max`.
+"""
 SLICE_BYTES: Final = 32 << 10
 """The bytes that are parsed between two checks of the time budget: a thousand small calls, or eight compressed messages
 of the largest size."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
-"""What the transport may hold before it pushes back: some ms of a gigabit link."""
+"""The size of the transport's write buffer at which it signals back-pressure. It is a few milliseconds of a gigabit
+link.
+"""
 HOUSEKEEPING_NS: Final = 1 * NS_PER_SECOND
-"""Between two looks at whether the client is there and behaves."""
+"""The interval between two checks of a connection's keepalive, preface and shutdown timeouts."""
 PREFACE_TIMEOUT_NS: Final = 10 * NS_PER_SECOND
-"""For the preface and the first SETTINGS to arrive."""
+"""The time within which a new client must send the HTTP/2 preface and its first SETTINGS."""
 GOAWAY_TIMEOUT_NS: Final = 1 * NS_PER_SECOND
-"""How long a client may take to acknowledge our first GOAWAY before the second, or to hang up after one that says why."""
+"""How long a client may take to acknowledge the first GOAWAY before the final one is sent, or to close the connection
+after a GOAWAY with an error.
+"""
 LINGER_NS: Final = 30 * NS_PER_SECOND
-"""How long a client may take to read its last answers on a connection that ends."""
+"""How long a client may take to read its last responses on a connection that is closing."""
 _KEEPALIVE_PING: Final = b"alive?  "
 _GOAWAY_PING: Final = b"farewell"
 _NOT_REDIS: Final = b"-ERR this is raftcache's gRPC port; Redis clients connect to listen.redis\r\n"
 
 
 class GrpcConnection(asyncio.Protocol):
-    """One connection. Is a `ServedConnection`."""
+    """One client connection of the HTTP/2 gRPC server, as an asyncio protocol. It turns received bytes into calls,
+    writes their responses, and enforces timeouts and memory limits. It implements `ServedConnection`.
+    """
 
     def __init__(self, server: Http2GrpcServer, listener: ClientListener) -> None:
         self.server = server
         self._listener = listener
         self.now_ns = self.opened_ns = server.clock.monotonic_ns()
-        """`now_ns`: when the last bytes arrived."""
+        """The time at which bytes last arrived on this connection. `opened_ns` is when it was opened."""
         self.http2 = Http2ServerConnection(
             Http2Limits(streams_max=STREAMS_MAX, stream_window=STREAM_WINDOW), self.now_ns
         )
         self.buffered_bytes = 0
-        """Bytes of requests that are not complete, or not wanted yet."""
+        """The bytes of request messages that are incomplete, or that their handler does not accept yet."""
         self.held_bytes = 0
-        """These, and answers that are not taken, as `ClientLimiter` know it."""
+        """The bytes of buffered requests and unsent responses, as last reported to the `ClientLimiter`."""
         self.address = "?"
         self.error_status: ErrorStatus | None = None
-        """What all its calls get: it is one too many, and ends in a moment. Were it to end at once, gRPC's clients would take that
-        for a server that restarts, and come again without a pause."""
+        """The error that all calls get if this connection exceeds the connection limit, or None. Such a connection
+        stays open for a moment: if it closed at once, gRPC clients would assume a restart and reconnect without
+        backoff.
+        """
         self._transport: asyncio.Transport | None = None
         self._identities: list[str] | None = None
         self._received_any = False
-        """Our SETTINGS wait for the client's first bytes: a Redis client could not read what follows them."""
+        """Whether the client has sent anything. The server's SETTINGS wait for that, so that a Redis client on the
+        wrong port gets a readable error.
+        """
         self._unparsed = b""
         """Received bytes that wait to be parsed in a later event loop iteration."""
         self._writable = True
         self._checked_ns = 0
         self._reserved_bytes = 0
         self._waiting_for_window: deque[Http2Call] = deque()
-        """Calls whose large messages wait for their turn."""
+        """The calls that wait for a reservation for their large request message, in order."""
         self._ping_sent_ns = 0
         self._idle_at_goaway = False
         """Whether no call was open when the node sent GOAWAY."""
         self._goaway_ns = 0
-        """When we said that we are leaving; 0: not yet."""
+        """When the server sent its first GOAWAY, or 0 if it has not."""
         self._accepting = True
         self._ended_ns = 0
-        """When the peer broke the protocol or a limit."""
+        """When the connection was ended because the client broke the protocol or a limit, or 0."""
         self._half_closed_ns = 0
-        """When we said our last byte; what comes after it is read and dropped."""
+        """When the server wrote its last byte, or 0. Bytes that arrive after that are discarded."""
 
     # --- The transport ------------------------------------------------------------------------------------------------
 
@@ -189,7 +205,7 @@ class GrpcConnection(asyncio.Protocol):
 
     @property
     def identities(self) -> list[str]:
-        """The names in the verified client certificate."""
+        """The names in the client's verified certificate, or none without mutual TLS."""
         if self._identities is None:
             certificate: dict[str, Any] | None = None
             if self._transport is not None:
@@ -198,7 +214,9 @@ class GrpcConnection(asyncio.Protocol):
         return self._identities
 
     def flush(self) -> None:
-        """Writes what there is, as one piece, and says how much is held."""
+        """Writes all pending frames to the transport, and reports the connection's memory use to the limiter. A
+        connection that is shutting down is closed after its last stream.
+        """
         transport, sender = self._transport, self.http2.sender
         if transport is None or self._half_closed_ns:
             return
@@ -217,9 +235,9 @@ class GrpcConnection(asyncio.Protocol):
             self._half_close(transport)
 
     def _half_close(self, transport: asyncio.Transport) -> None:
-        # Were the socket closed while the peer still sends (a ping, a window), TCP would discard what it has not read yet: the last
-        # answers, or why we end. So what comes is read and dropped until it hangs up, or `check_timeouts` loses patience. (With TLS there
-        # is no half of a close; GOAWAY says as much.)
+        # If the socket were closed while the client still sends (a PING, a WINDOW_UPDATE), TCP would discard what the
+        # client has not read yet: the last responses, or the GOAWAY. So input is read and dropped until the client
+        # closes, or `check_timeouts` aborts. TLS has no half-close; there the GOAWAY must do.
         self._half_closed_ns = self.server.clock.monotonic_ns()
         if transport.can_write_eof():
             transport.write_eof()
@@ -250,9 +268,12 @@ class GrpcConnection(asyncio.Protocol):
                     assert_never(event)
 
     def _start_call(self, event: HeadersReceived) -> None:
+        """Creates the call for a new stream, according to its method, and passes it the request bytes that came with
+        the headers.
+        """
         headers, stream = event.headers, event.stream
         if stream.local_ended:
-            return  # what came behind it in the same piece has reset it
+            return  # a later frame of the same read has reset it
         meaning = headers.parsed
         if meaning is None:
             head = parse_request_head(headers)
@@ -285,24 +306,24 @@ class GrpcConnection(asyncio.Protocol):
             call.on_data(event.data, event.ended)
 
     def _stream_error_status(self) -> ErrorStatus | None:
-        """Why no stream can be had now."""
+        """Returns the error for a new streaming call if the node is overloaded or stopping, and else None."""
         clients, handlers = self.server.clients, self.server.handlers
         if clients.in_flight >= clients.limits.in_flight_max:
             return handlers.error_status(clients.overloaded_error())
         return handlers.error_status(stopping_error()) if self._listener.stopping else None
 
     def send_error(self, stream: Http2Stream, error_status: ErrorStatus) -> None:
-        """Answers a call with nothing but a status."""
+        """Ends the call on `stream` with an error status and no message (a trailers-only response)."""
         fields = grpc_wire.RESPONSE_HEAD + grpc_wire.trailers_of(error_status)
         self.http2.sender.send_headers(stream, fields, end=True)
 
-    # --- Room for large messages --------------------------------------------------------------------------------------
+    # --- Reservations for large messages ------------------------------------------------------------------------------
 
     def request_window(self, call: Http2Call, missing: int) -> None:
-        """`call` expects `missing` more bytes of a message, and perhaps others after it.
+        """Opens the flow-control window of `call` for the `missing` bytes of its next message.
 
-        Within `STREAM_WINDOW` that is always allowed. A larger message is allowed as a whole, or waits for its turn: behind all
-        that wait already, and until those before it leave room.
+        Up to `STREAM_WINDOW` is always granted. A larger message needs a reservation for all of it, and waits in line
+        until enough is free.
         """
         if call.reserved_bytes:
             return
@@ -317,7 +338,9 @@ class GrpcConnection(asyncio.Protocol):
             self._reserve(call, missing)
 
     def release(self, call: Http2Call) -> None:
-        """The large message is here, or will not come."""
+        """Frees the reservation that `call` holds or waits for, because its large message has arrived or never will.
+        Waiting calls then get theirs.
+        """
         if call.reserved_bytes < 0:
             self._waiting_for_window.remove(call)
         else:
@@ -341,11 +364,13 @@ class GrpcConnection(asyncio.Protocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether the client leaves too much of what it asked for untaken."""
+        """Whether the client has left more than `UNSENT_BYTES_MAX` bytes of responses unread."""
         return self.http2.sender.unsent > UNSENT_BYTES_MAX
 
     def full_error_status(self) -> ErrorStatus:
-        """What was asked may have been done; only its answer is not kept."""
+        """Returns the status that replaces a response which is dropped because the client does not read. It is
+        `OutcomeUnknown`, because the request may have taken effect.
+        """
         unsent = self.http2.sender.unsent
         return self.server.handlers.error_status(
             OutcomeUnknown(
@@ -356,11 +381,15 @@ class GrpcConnection(asyncio.Protocol):
     # --- Housekeeping -------------------------------------------------------------------------------------------------
 
     def refuse(self, error: RaftCacheError) -> None:
-        """There is no room for this connection: each of its calls learns why, and it ends in a moment."""
+        """Marks this connection as over the connection limit. All its calls fail with `error`, and it is closed after
+        about a second.
+        """
         self.error_status = self.server.handlers.error_status(error)
 
     def check_timeouts(self, now_ns: int) -> None:
-        """Deadlines at each look. Now and then also: is the client there, and does it behave?"""
+        """Ends the calls whose deadline has passed. Once a second it also sends keepalive pings, and enforces the
+        timeouts of the preface, of pings and of a shutdown.
+        """
         if self.http2.streams:
             self._expire(now_ns)
         elif self._ignores_goaway(now_ns):
@@ -406,7 +435,7 @@ class GrpcConnection(asyncio.Protocol):
         )
 
     def _expire(self, now_ns: int) -> None:
-        """Ends the calls whose time has passed."""
+        """Ends the calls whose `expires_ns` has passed."""
         late = [call for call in self.calls() if call.expires_ns <= now_ns]
         for call in late:
             call.expire()
@@ -414,8 +443,9 @@ class GrpcConnection(asyncio.Protocol):
             self.flush()
 
     def close_gracefully(self, now_ns: int) -> None:
-        """Says goodbye (RFC 9113 §6.8): no new calls, please; those that are there are finished. Streams end themselves only where
-        the port stops."""
+        """Starts a graceful shutdown with GOAWAY (RFC 9113 §6.8): the client opens no new calls, and running ones
+        complete. Streaming calls are told to end only if the whole listener is stopping.
+        """
         if self._listener.stopping:
             for call in self.calls():
                 if isinstance(call, StreamCall):
@@ -432,7 +462,9 @@ class GrpcConnection(asyncio.Protocol):
             self.http2.send_final_goaway()
 
     def evict(self) -> None:
-        """This connection holds more than any other, and all of them together too much."""
+        """Ends this connection with ENHANCE_YOUR_CALM, because all connections together hold too much memory and this
+        one holds the most.
+        """
         self._end("this connection holds too much of the server's memory")
 
     def _end(self, why: str) -> None:
@@ -441,17 +473,19 @@ class GrpcConnection(asyncio.Protocol):
         self.flush()
 
     def abort(self) -> None:
-        """Cuts the connection off."""
+        """Closes the connection at once, and discards unsent data."""
         if self._transport is not None:
             self._transport.abort()
 
     def calls(self) -> list[Http2Call]:
-        """Those that are not over."""
+        """Returns the calls on this connection that have not ended."""
         return [stream.call for stream in self.http2.streams.values() if stream.call is not None]
 
 
 def certificate_names(certificate: dict[str, Any]) -> list[str]:
-    """Subject alternative names, or else the common name."""
+    """Returns the subject alternative names of a certificate, as `getpeercert` describes it, or else its common
+    names.
+    """
     names = [
         value for kind, value in certificate.get("subjectAltName", ()) if kind in ("DNS", "IP Address", "URI", "email")
     ]

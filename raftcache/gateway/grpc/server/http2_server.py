@@ -1,15 +1,14 @@
-"""The HTTP/2 front: gRPC in Python, without a task, a future or a lock per call.
+"""The default gRPC server: HTTP/2 in Python, without a task, a future or a lock per call.
 
-    connections ─ calls of one loop turn ─► one list per service ─► handlers
-    connections ◄─ one write each ◄─ deliver ◄─ lists of answers ──┘
+    connections ─ calls of one event-loop iteration ─► one list per service ─► services
+    connections ◄─ one write each ◄─ deliver ◄─ lists of responses ───────────┘
 
 Rules of this file:
-- HTTP/2 is in `http2`, gRPC's bytes in `grpc_wire`, calls in `http2_calls`, limits and ports in `clients`; here is what connections
-  share: the turn, and the ways to the handlers;
-- what happens in a turn is gathered and done once at its end: calls are handed over, streams are told what was sent and read
-  on, connections are flushed;
-- reading and handing over each have a time budget for the turn. What is beyond it waits for a later turn;
-- a bug above us must not leave callers waiting: who is not answered gets INTERNAL, and `ClientLimiter.on_bug` is told.
+- It holds what all connections share: the method routes, and the work that is batched per event-loop iteration.
+- That work is done once, at the end of the iteration: calls are dispatched, streams learn what was sent and continue
+  reading, and connections are flushed.
+- Reading and dispatching each have a time budget per iteration. The rest waits for a later one.
+- A bug in a service must not leave callers waiting. They get INTERNAL, and `ClientLimiter.on_bug` is called.
 """
 
 import asyncio
@@ -36,22 +35,26 @@ from raftcache.time_budget import SharedBudget
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MethodRoute:
-    """What a method is. One of `service`, `awaited` and `stream_service` is set."""
+    """How the server dispatches one gRPC method. One of `service`, `awaited` and `stream_service` is set, except in the
+    route for unknown methods.
+    """
 
     name: str
-    """Without the service, for metrics."""
+    """The method's name without its service, such as `Get`, for metrics."""
     service: UnaryService | None = None
     awaited: AwaitedMethod | None = None
     stream_service: StreamService | None = None
     calls: list[GrpcCall] = field(default_factory=list)
-    """Of a unary service, those of this turn; one list for all its methods."""
+    """The queue of calls that wait for the unary service. All methods of one service share this list."""
 
 
 class Http2GrpcServer:
-    """gRPC over `Handlers`, for any number of connections. Is the `CallSink` of its calls."""
+    """The default gRPC server, on the project's own HTTP/2 implementation. It creates the connections, dispatches their
+    calls to `Handlers` in batches, and writes the responses as a `CallSink`.
+    """
 
     def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
-        """`message_bytes_max`: of one received message."""
+        """Creates the server. It refuses request messages larger than `message_bytes_max` bytes."""
         self.handlers = handlers
         self.clients = clients
         self.clock = clients.clock
@@ -63,9 +66,12 @@ class Http2GrpcServer:
         self.unknown_route = MethodRoute("unknown")
 
         self._loop: asyncio.AbstractEventLoop | None = None
-        """Kept since the first connection: each `get_running_loop` asks the kernel for the process id, which a turn would notice."""
+        """The event loop, cached at the first connection, because each `get_running_loop` makes a system call for the
+        process id.
+        """
 
-        # Of this turn; `_run_scheduled` is scheduled while one of them, or `_queue`, is not empty.
+        # The work of this event-loop iteration. `_run_scheduled` is scheduled while one of these, or `_queue`, is not
+        # empty.
         self._scheduled = False
         self._to_flush: dict[GrpcConnection, None] = {}
         self._resumed: list[StreamCall] = []
@@ -83,24 +89,28 @@ class Http2GrpcServer:
         return routes
 
     def connect(self, listener: ClientListener) -> GrpcConnection:
-        """The connection of a client that comes."""
+        """Creates the asyncio protocol for a client that has connected to `listener`."""
         self._loop = asyncio.get_running_loop()
         return GrpcConnection(self, listener)
 
-    # --- The turn -----------------------------------------------------------------------------------------------------
+    # --- Work that is batched per event-loop iteration ----------------------------------------------------------------
 
     def schedule_flush(self, connection: GrpcConnection) -> None:
-        """The connection has something to write or to report."""
+        """Schedules the connection to be flushed at the end of this event-loop iteration, when its streams also learn
+        what was sent.
+        """
         self._to_flush[connection] = None
         self.schedule()
 
     def resume(self, call: StreamCall) -> None:
-        """The stream's handler wants to read again."""
+        """Schedules a streaming call to continue reading at the end of this event-loop iteration."""
         self._resumed.append(call)
         self.schedule()
 
     def schedule(self) -> None:
-        """Something of this turn is to be done at its end."""
+        """Makes sure that the queued calls, resumed streams and pending flushes are processed at the end of this
+        event-loop iteration.
+        """
         if not self._scheduled:
             self._scheduled = True
             self._call_soon(self._run_scheduled)
@@ -110,6 +120,9 @@ class Http2GrpcServer:
         self._loop.call_soon(function)
 
     def _run_scheduled(self) -> None:
+        """Does the batched work of one event-loop iteration: dispatches the queued calls, lets resumed streams read,
+        and flushes connections.
+        """
         self._scheduled = False
         if self._queue.dispatch():
             self.schedule()
@@ -127,10 +140,12 @@ class Http2GrpcServer:
                         http2_stream.call.report_sent()
             connection.flush()
 
-    # --- Answers ------------------------------------------------------------------------------------------------------
+    # --- Responses ----------------------------------------------------------------------------------------------------
 
     def deliver(self, responses: list[CallResponse]) -> None:
-        """Writes answers: one write for each connection."""
+        """Sends the responses of unary calls, with one write per connection, and records their metrics. Responses to
+        calls that have already ended are dropped.
+        """
         clients = self.clients
         now_ns, on_ended = self.clock.monotonic_ns(), clients.on_ended
         connections: dict[GrpcConnection, None] = {}
@@ -155,7 +170,7 @@ class Http2GrpcServer:
                 if len(response) < OUT_BYTES_MAX:
                     sender.respond(stream, grpc_wire.OK_RESPONSE, grpc_wire.frame_message(response))
                 else:
-                    # Copying a large answer behind its prefix would take a millisecond for each MiB.
+                    # Copying a large response behind its prefix would take a millisecond per MiB.
                     sender.respond_in_chunks(stream, grpc_wire.OK_RESPONSE, [grpc_wire.prefix_of(response), response])
                 code = "OK"
             on_ended(call.route.name, code, now_ns - call.started_ns)

@@ -25,11 +25,11 @@ _VARINT: Final = 0
 _FIXED64: Final = 1
 _LENGTH_DELIMITED: Final = 2
 _FIXED32: Final = 5
-"""The wire types of proto3 (https://protobuf.dev/programming-guides/encoding/)."""
+"""The protobuf wire type of a four-byte field (https://protobuf.dev/programming-guides/encoding/)."""
 
 AnyMessage = TypeVar("AnyMessage", bound=Message)
 LazyOperation = kv_pb2.Operation | bytes
-"""An operation of a batch, which is either parsed or still to be parsed."""
+"""One operation of a batch: either the parsed protobuf message, or its bytes, to be parsed when it is started."""
 
 
 def parse(from_string: Callable[[bytes], AnyMessage], data: bytes) -> AnyMessage:

@@ -1,7 +1,7 @@
-"""gRPC's server reflection, on the contract of `handlers`: the answers are made by the grpcio-reflection package.
+"""The standard gRPC server reflection service. The grpcio-reflection package builds the responses.
 
-Its messages are of v1alpha. Those of v1 are the same on the wire, so both names are served, and tools that know only one of
-them find what they look for.
+Its messages are those of v1alpha. They are the same on the wire in v1, so both service names are served, for tools that
+know only one.
 """
 
 from collections.abc import Iterator
@@ -15,25 +15,31 @@ from raftcache.net.http2.grpc_wire import INVALID_ARGUMENT
 
 SERVICES: Final = ("grpc.reflection.v1alpha.ServerReflection", "grpc.reflection.v1.ServerReflection")
 _UNSENT_RESPONSES_MAX: Final = 16
-"""Not taken by the transport; the largest, a file and all that it imports, has some 50 KiB."""
+"""The number of unsent responses at which a reflection stream stops reading. The largest response, a file with all its
+imports, has about 50 KiB.
+"""
 
 
 class ReflectionService:
-    """Knows the services by name. Is the `StreamService` of both versions."""
+    """The standard gRPC reflection service, which describes the named services to tools such as grpcurl. It is the
+    `StreamService` of both v1 and v1alpha.
+    """
 
     def __init__(self, services: tuple[str, ...]) -> None:
         self._servicer = reflection.ReflectionServicer((*services, SERVICES[0]))
 
     def stream_methods(self) -> dict[str, StreamService]:
-        """The methods."""
+        """Returns the reflection service's streaming methods, by full name."""
         return {f"/{service}/ServerReflectionInfo": self for service in SERVICES}
 
     def open(self, call: GrpcCall, sink: StreamSink) -> "_ReflectionStream":
-        """Begins a conversation."""
+        """Starts the handler of a new reflection stream."""
         return _ReflectionStream(self, sink)
 
     def respond(self, message: bytes) -> bytes:
-        """The answer to one question. Raises: `DecodeError`."""
+        """Returns the serialised response to one serialised `ServerReflectionRequest`. Raises: `DecodeError` if it is
+        malformed.
+        """
         request = reflection_pb2.ServerReflectionRequest.FromString(message)
         responses: Iterator[reflection_pb2.ServerReflectionResponse]
         responses = self._servicer.ServerReflectionInfo(iter([request]), None)
@@ -42,7 +48,7 @@ class ReflectionService:
 
 
 class _ReflectionStream:
-    """One stream of questions and answers."""
+    """The `StreamHandler` of one reflection stream, which sends one response for each request."""
 
     def __init__(self, service: ReflectionService, sink: StreamSink) -> None:
         self._service = service
@@ -74,4 +80,4 @@ class _ReflectionStream:
         self._sink.finish(None)
 
     def cancel(self) -> None:
-        """Nothing is kept."""
+        """Does nothing, because a reflection stream holds no resources."""

@@ -1,14 +1,15 @@
-"""How every error of `raftcache.errors` looks to a gRPC client.
+"""Converts the errors of `raftcache.errors` to gRPC statuses and error details.
 
 Rules of this file:
-- one table, `CODES`: error class -> gRPC status code. A class that is not in it has the code of its nearest ancestor;
-- the code is for generic clients and proxies, the `reason` in the details is for ours: several reasons share a code;
-- UNAVAILABLE is what generic retry policies repeat, so only errors that certainly had no effect carry it. An unknown
-  outcome is UNKNOWN, which none of them repeats;
-- trailers are small: HTTP/2 peers may refuse more than 8 KiB of metadata, so messages and facts are cut to bounds.
+- `CODES` maps each error class to a gRPC status code. A class that is not listed has the code of its nearest ancestor.
+- The code is for generic clients and proxies. The `reason` in the details is more exact, because several reasons share
+  a code.
+- Generic retry policies repeat UNAVAILABLE, so only errors that certainly had no effect use it. An unknown outcome is
+  UNKNOWN, which none of them repeats.
+- Messages and metadata are truncated, because HTTP/2 peers may refuse more than 8 KiB of trailers.
 
-The details are a google.rpc.Status in the trailer `grpc-status-details-bin`, built here by hand: what grpcio-status
-adds is three lines. `docs/using/errors.md` shows this table to people; a test holds the two equal.
+The details are a google.rpc.Status in the trailer `grpc-status-details-bin`. It is built here, because grpcio-status
+would save only three lines. `docs/using/errors.md` shows the table, and a test keeps the two equal.
 """
 
 from google.protobuf import any_pb2, duration_pb2
@@ -46,7 +47,7 @@ from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.v1 import types_pb2
 
 DOMAIN = "raftcache"
-"""The `domain` of ErrorInfo: reasons are unique within it."""
+"""The `domain` of the google.rpc.ErrorInfo in error details. Reasons are unique within it."""
 
 CODES: dict[type[RaftCacheError], StatusCode] = {
     RaftCacheError: StatusCode.INTERNAL,
@@ -77,28 +78,34 @@ CODES: dict[type[RaftCacheError], StatusCode] = {
 }
 
 RETRY_DELAY_MS: dict[type[RaftCacheError], int] = {
-    # A hint or a newer shard map is at hand: one round trip to fetch it is delay enough.
+    # A leader hint or a newer shard map exists already, and takes one round trip to fetch.
     NotLeader: 20,
     WrongShard: 20,
-    # An election takes one to two seconds; several looks in that time find its end soon.
+    # An election takes one to two seconds. Several retries in that time notice its end soon.
     Unavailable: 200,
     # A full queue of this node drains in some tens of milliseconds.
     Overloaded: 100,
-    # Somebody must make room.
+    # An operator must free disk space.
     StorageFull: 5_000,
 }
-"""RetryInfo of the retryable errors: when it makes sense to try again."""
+"""The delay before a retry that is suggested to clients for each retryable error, in milliseconds
+(google.rpc.RetryInfo).
+"""
 
 MESSAGE_BYTES_MAX = 1024
-"""The message travels twice: percent-encoded, which triples it at worst, and in the details, in base64: 4.4 KiB."""
+"""The size to which an error's message is truncated. It is sent twice, percent-encoded (at worst three times as long)
+and in the details in base64, which makes up to 4.4 KiB.
+"""
 METADATA_ITEMS_MAX = 8
 METADATA_VALUE_BYTES_MAX = 128
-"""With 8 items, 1.7 KiB in base64. With the rest of the details that stays below 8 KiB."""
+"""The size to which each value of an error's metadata is truncated. Eight items take 1.7 KiB in base64, so all trailers
+stay below 8 KiB.
+"""
 VIOLATION_BYTES_MAX = 128
 
 
 def status_code(error: RaftCacheError) -> StatusCode:
-    """The gRPC status code of `error`."""
+    """Returns the gRPC status code for `error`."""
     for cls in type(error).__mro__:
         if (code := CODES.get(cls)) is not None:
             return code
@@ -106,7 +113,9 @@ def status_code(error: RaftCacheError) -> StatusCode:
 
 
 def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
-    """The status of a call that failed with `error`, in `shard` if that is known."""
+    """Returns the gRPC status, with details, for a call that failed with `error`. `shard` is added to the metadata
+    unless it is negative.
+    """
     code, message = status_code(error), _truncate(error.message, MESSAGE_BYTES_MAX)
     number: int = code.value[0]
     details = [_pack(_error_info(error, shard))]
@@ -126,7 +135,9 @@ def error_status_of(error: RaftCacheError, shard: int = -1) -> ErrorStatus:
 
 
 def fill_detail(detail: types_pb2.ErrorDetail, error: RaftCacheError, shard: int = -1) -> None:
-    """Writes `error` in the place of one result of a batch."""
+    """Writes `error` into the `ErrorDetail` message that takes the place of one result, for example in a batch. `shard`
+    is added to the metadata unless it is negative.
+    """
     number: int = status_code(error).value[0]
     detail.code = number
     detail.reason = error.reason
@@ -160,7 +171,7 @@ def _pack(
 
 
 def _truncate(text: str, bytes_max: int) -> str:
-    """`text`, cut so that it takes at most `bytes_max` bytes; valid UTF-8 whatever it was made of."""
+    """Returns `text` as valid UTF-8 of at most `bytes_max` bytes. A truncated text ends in "..."."""
     data = text.encode("utf-8", "backslashreplace")
     if len(data) <= bytes_max:
         return data.decode()
