@@ -30,7 +30,7 @@ help:
 	@echo "make newest       the same with the newest versions allowed; make upgrade moves the lock to them"
 	@echo "make other-python a part of make test on a second supported Python"
 	@echo "make native       compile the data path (a wheel in dist/); make wheels does it for every supported Python"
-	@echo "make conformance  the tests of the fronts by clients of several makes, a part of make test"
+	@echo "make conformance  the tests of the gRPC servers by clients of several makes, a part of make test"
 	@echo "make redis-suites the tests that Redis' clients ship, against three nodes (KILL=1: while leaders are killed)"
 	@echo "make check        what CI runs: lint, types, contracts, generated code, make test, and the rest of the tests"
 	@echo "make lint         ruff check, ruff format --check"
@@ -49,7 +49,7 @@ help:
 	@echo "make jepsen       faults on real nodes, and what the clients may conclude (make jepsen-doctor: which faults)"
 	@echo "make flips        damage to the files of real nodes: is it found and repaired, is nothing lost?"
 	@echo "make power-cuts   the same for power cuts on loop mounts (as root)"
-	@echo "make fuzz         coverage-guided fuzzing of the HTTP/2 front and the Redis parser"
+	@echo "make fuzz         coverage-guided fuzzing of the HTTP/2 server and the Redis parser"
 	@echo "make clean        remove caches and $(VENV)"
 
 # --- Set-up -------------------------------------------------------------------------------------------------------
@@ -308,7 +308,7 @@ mutants: setup
 	$(BIN)/python -m tests.mutants run --minutes $(or $(MINUTES),120) $(if $(AGAIN),--again)
 
 # make jepsen MINUTES=10                     all workloads and faults that fit into the time
-# make jepsen MINUTES=1 WORKLOAD=register NEMESIS=kill-leader SEED=1234 NODES=5 FRONT=http2
+# make jepsen MINUTES=1 WORKLOAD=register NEMESIS=kill-leader SEED=1234 NODES=5 GRPC_SERVER=http2
 # make jepsen MINUTES=1 BUG=no_dedup         a deliberate bug (tests/simulation/zoo.py), which must be found
 # Both may be lists, by commas. Everything of a run is in jepsen-style/runs/; jepsen-style/README.md says how to read it.
 NODES ?= 3
@@ -316,7 +316,7 @@ JEPSEN = cd $(TREE) && PYTHONPATH=$$PWD/jepsen-style:$$PWD $(CURDIR)/$(BIN)/pyth
 RUNS := --folder $(CURDIR)/jepsen-style/runs
 jepsen: native-tree
 	$(JEPSEN) run $(RUNS) --minutes $(or $(MINUTES),10) --nodes $(NODES) $(if $(WORKLOAD),--workload $(WORKLOAD)) \
-		$(if $(NEMESIS),--nemesis $(NEMESIS)) $(if $(SEED),--seed $(SEED)) $(if $(FRONT),--front $(FRONT)) $(if $(BUG),--bug $(BUG))
+		$(if $(NEMESIS),--nemesis $(NEMESIS)) $(if $(SEED),--seed $(SEED)) $(if $(GRPC_SERVER),--grpc-server $(GRPC_SERVER)) $(if $(BUG),--bug $(BUG))
 
 jepsen-doctor: native-tree
 	$(JEPSEN) doctor --nodes $(NODES)

@@ -167,7 +167,7 @@ class Bench:
             say(f"    PROBLEM: {problem}")
 
     def _ours(self, shards: int = 1) -> contextlib.AbstractContextManager[systems.Raftcache]:
-        return raftcache_cluster(self._directory(), shards=shards, front=self.options.front)
+        return raftcache_cluster(self._directory(), shards=shards, grpc_server=self.options.grpc_server)
 
     # --- Parts --------------------------------------------------------------------------------------------------------
 
@@ -268,7 +268,9 @@ class Bench:
 
     def _costs(self) -> None:
         sizes = request_costs.QUICK if self.options.quick else request_costs.Sizes()
-        self.absolute.request_costs = request_costs.measure(self._directory(), sizes, say, front=self.options.front)
+        self.absolute.request_costs = request_costs.measure(
+            self._directory(), sizes, say, grpc_server=self.options.grpc_server
+        )
 
     # --- Results ------------------------------------------------------------------------------------------------------
 
@@ -276,7 +278,7 @@ class Bench:
         """Prints and writes the results; returns the exit status."""
         summaries = summarise(self.measurements)
         self.absolute.soak = soak.growth(self.measurements)
-        verdicts = targets.verdicts(summaries, self.absolute, front=self.options.front)
+        verdicts = targets.verdicts(summaries, self.absolute, grpc_server=self.options.grpc_server)
         problems = tables.problems_of(self.measurements) + self.failed
         if summaries:
             say("\n" + tables.throughput_table(summaries))
@@ -303,7 +305,7 @@ class Bench:
                     "runs": self.options.runs,
                     "seconds": self.options.seconds,
                     "parts": self.options.only,
-                    "front": self.options.front,
+                    "grpc_server": self.options.grpc_server,
                 },
                 "summaries": [asdict(each) for each in summaries],
                 "absolute": asdict(self.absolute),
@@ -360,7 +362,10 @@ def parse_options() -> argparse.Namespace:
     )
     parser.add_argument("--minutes", type=int, default=SOAK_MINUTES, help=f"of the soak (default {SOAK_MINUTES})")
     parser.add_argument(
-        "--front", choices=tuple(targets.RATIOS_WANTED), default="http2", help="of our nodes (default http2)"
+        "--grpc-server",
+        choices=tuple(targets.RATIOS_WANTED),
+        default="http2",
+        help="the gRPC server of our nodes (default http2)",
     )
     parser.add_argument(
         "--directory", type=Path, default=TOP / "build", help="where clusters keep their data; must be a real disk"

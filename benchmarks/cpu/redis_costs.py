@@ -63,7 +63,7 @@ def measure(root: Path, is_wanted: Callable[[str], bool], *, quick: bool) -> Ite
 
 
 def _ports() -> dict[str, object]:
-    return {f"listen.{door}": f"127.0.0.1:{free_port()}" for door in ("redis", "redis_cluster")}
+    return {f"listen.{listener}": f"127.0.0.1:{free_port()}" for listener in ("redis", "redis_cluster")}
 
 
 def _loads(sizes: Sizes, is_wanted: Callable[[str], bool]) -> Iterator[Load]:
@@ -78,8 +78,8 @@ def _cost_of(cluster: Cluster, load: Load) -> tuple[Cost, bool]:
     """Returns the cost of a load, its preparation and its clients' departure, and whether the load was answered to its end."""
     answered = []
 
-    def connect(door: str = "redis") -> socket.socket:
-        return socket.create_connection(("127.0.0.1", port_of(cluster, door)), TIMEOUT_SECONDS)
+    def connect(listener: str = "redis") -> socket.socket:
+        return socket.create_connection(("127.0.0.1", port_of(cluster, listener)), TIMEOUT_SECONDS)
 
     def act() -> None:
         with ExitStack() as stack:

@@ -32,7 +32,7 @@ class RequestCost:
 
 
 def measure(
-    root: Path, sizes: Sizes, say: Callable[[str], None], *, front: str = "http2", only: Sequence[str] = ("",)
+    root: Path, sizes: Sizes, say: Callable[[str], None], *, grpc_server: str = "http2", only: Sequence[str] = ("",)
 ) -> dict[str, RequestCost]:
     """Sends every load to a fresh node, and returns the costs by the loads' names.
 
@@ -47,7 +47,7 @@ def measure(
         costs[name] = RequestCost(cost.cpu_ns / NS_PER_SECOND, cost.memory_bytes)
         say(f"  {name:72} {cost.cpu_ns / 1e6:5.0f} ms {cost.memory_bytes >> 20:4} MiB  {answers}")
 
-    with metered_cluster(root, counts_calls=False, settings={"front.kind": front}) as cluster:
+    with metered_cluster(root, counts_calls=False, settings={"grpc.server": grpc_server}) as cluster:
         caller = Caller(cluster.nodes[0], sizes)
         with caller.channel:
             caller.fill()

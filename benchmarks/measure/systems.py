@@ -149,11 +149,13 @@ class Raftcache:
 
 @contextlib.contextmanager
 def raftcache_cluster(
-    directory: Path, *, shards: int = 1, front: str = "http2", release: Path | None = None
+    directory: Path, *, shards: int = 1, grpc_server: str = "http2", release: Path | None = None
 ) -> Iterator[Raftcache]:
-    """Three fresh nodes with default settings but for their front, gone afterwards with their data. `release`: see `Node`."""
+    """Three fresh nodes with default settings but for their gRPC server, gone afterwards with their data. `release`: see `Node`."""
     try:
-        with running(directory, nodes=3, shards=shards, settings={"front.kind": front}, release=release) as cluster:
+        # An earlier release may call the setting otherwise, so the default is not named.
+        settings = {} if grpc_server == "http2" else {"grpc.server": grpc_server}
+        with running(directory, nodes=3, shards=shards, settings=settings, release=release) as cluster:
             system = Raftcache(cluster)
             system.settle()
             yield system

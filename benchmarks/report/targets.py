@@ -1,6 +1,6 @@
 """What the project holds itself to, and whether a run shows it. Pure.
 
-Each front has its own ratios: grpcio costs a call more than all that is behind it.
+Each gRPC server has its own ratios: grpcio costs a call more than all that is behind it.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -100,9 +100,9 @@ RATIOS_WANTED = {
         RatioWanted(PUTS_LOAD, PUTS_OUTSTANDING, 0.7, 0.5, figure="memory"),
     ),
 }
-"""By the front of our nodes."""
+"""The target ratios, by the gRPC server of our nodes."""
 CLIENT_RATIO_MIN = 2.0
-"""The Python client at 64 outstanding, times the ordinary grpcio client with the generated stubs; behind either front."""
+"""The Python client at 64 outstanding, times the ordinary grpcio client with the generated stubs; with either gRPC server."""
 CLIENT_OUTSTANDING = 64
 COMMANDS_PER_FSYNC_MIN = 20.0
 """On a loaded leader: group commit works."""
@@ -154,10 +154,10 @@ class Absolute:
     """`soak.growth`."""
 
 
-def verdicts(summaries: Sequence[Summary], absolute: Absolute, *, front: str) -> list[Verdict]:
-    """Whatever was measured of what is wanted, of nodes with this front."""
+def verdicts(summaries: Sequence[Summary], absolute: Absolute, *, grpc_server: str) -> list[Verdict]:
+    """Whatever was measured of what is wanted, of nodes with this gRPC server."""
     return [
-        *_ratios(summaries, front),
+        *_ratios(summaries, grpc_server),
         *_within(summaries),
         *_clients(summaries),
         *_fsyncs(summaries),
@@ -165,9 +165,9 @@ def verdicts(summaries: Sequence[Summary], absolute: Absolute, *, front: str) ->
     ]
 
 
-def _ratios(summaries: Sequence[Summary], front: str) -> list[Verdict]:
+def _ratios(summaries: Sequence[Summary], grpc_server: str) -> list[Verdict]:
     found = []
-    for wanted in RATIOS_WANTED[front]:
+    for wanted in RATIOS_WANTED[grpc_server]:
         words, figure = FIGURES[wanted.figure]
         for each in summaries:
             if (each.load, each.outstanding, each.system) == (wanted.load, wanted.outstanding, PLAIN):

@@ -16,7 +16,7 @@ from faults.campaigns.conduct import conduct
 from faults.campaigns.results import PUBLISHED
 from faults.campaigns.rounds import CAMPAIGNS
 from faults.nemeses import NEMESES
-from faults.runner import CHAOS, FRONTS, NONE
+from faults.runner import CHAOS, GRPC_SERVERS, NONE
 from faults.system import namespace
 from faults.system.processes import PACKAGE_ROOT
 from faults.workloads import WORKLOADS
@@ -45,7 +45,7 @@ def main() -> int:
             nodes=arguments.nodes,
             folder=folder,
             bug=arguments.bug,
-            front=arguments.front,
+            grpc_server=arguments.grpc_server,
         )
     )
 
@@ -73,7 +73,12 @@ def _arguments() -> argparse.Namespace:
     run.add_argument("--nodes", type=int, default=3)
     run.add_argument("--folder", default=str(PACKAGE_ROOT / "runs"), help="where the runs' folders go")
     run.add_argument("--bug", default="", help="a deliberate bug of tests/simulation/zoo.py")
-    run.add_argument("--front", default="", choices=["", *FRONTS], help="of all nodes; left out: each seed draws one")
+    run.add_argument(
+        "--grpc-server",
+        default="",
+        choices=["", *GRPC_SERVERS],
+        help="the gRPC server of all nodes; by default each seed draws one",
+    )
     look = commands.add_parser("doctor", help="which faults this machine can do")
     look.add_argument("--nodes", type=int, default=3)
     for campaign in CAMPAIGNS.values():

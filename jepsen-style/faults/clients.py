@@ -36,7 +36,7 @@ CALL_SECONDS = (0.5, 1.0, 2.5)
 stepped down, the long ones for waiting out an election."""
 CONNECT_SECONDS = 0.4
 REDIS_SECONDS = 5.0
-"""Beyond `redis.deadline_ms`, so that what the front says then is judged too."""
+"""Beyond `redis.deadline_ms`, so that what the Redis gateway says then is judged too."""
 HOME_SHARE = 0.75
 """Of the calls that go to a client's own gateway."""
 RATE_SECONDS = 2.0

@@ -44,7 +44,7 @@ class Request:
     nodes: int
     folder: Path
     bug: str = ""
-    front: str = ""
+    grpc_server: str = ""
 
 
 def run_matrix(request: Request) -> int:
@@ -82,7 +82,7 @@ def run_matrix(request: Request) -> int:
             folder=folder,
             nodes=request.nodes,
             bug=request.bug,
-            front=request.front,
+            grpc_server=request.grpc_server,
             skipped=skipped,
         )
         tally.add(plan, run(plan, show), show)
@@ -160,7 +160,7 @@ class Tally:
         return {
             "seed": request.seed,
             "nodes": request.nodes,
-            "front": request.front or "drawn",
+            "grpc_server": request.grpc_server or "drawn",
             "bug": request.bug,
             "build": BUILD,
             "runs": dict(self.kinds),

@@ -39,7 +39,7 @@ from raftcache.v1 import kv_pb2
 
 CHAOS = "chaos"
 NONE = "none"
-FRONTS = ("grpcio", "http2")
+GRPC_SERVERS = ("grpcio", "http2")
 """What may speak gRPC to clients; the proxies, the clients and the checkers do not know which it is."""
 CLIENTS = 12
 THINK_SECONDS_MAX = 0.06
@@ -72,8 +72,8 @@ class Plan:
     nodes: int = 3
     bug: str = ""
     """A deliberate one, see `launch.py`."""
-    front: str = ""
-    """`FRONTS`, of all nodes; empty: the seed draws one."""
+    grpc_server: str = ""
+    """The gRPC server of all nodes, one of `GRPC_SERVERS`. If it is empty, the seed draws one."""
     skipped: dict[str, str] = field(default_factory=dict)
     """Nemeses that cannot be done here, and why. Chaos leaves them out."""
 
@@ -81,7 +81,7 @@ class Plan:
         """What a person types to have it once more."""
         words = [f"WORKLOAD={self.workload}", f"NEMESIS={self.nemesis}", f"SEED={self.seed}", "MINUTES=1"]
         words += [f"NODES={self.nodes}"] if self.nodes != REPLICAS else []
-        words += [f"FRONT={self.front}"] if self.front else []
+        words += [f"GRPC_SERVER={self.grpc_server}"] if self.grpc_server else []
         words += [f"BUG={self.bug}"] if self.bug else []
         return f"make jepsen {' '.join(words)}"
 
@@ -100,7 +100,7 @@ def settings_of(seed: int) -> dict[str, object]:
         "raft.entry_commands_max": dice.choice([1, 64, 4096]),
         "raft.batches_in_flight_max": dice.choice([1, 2, 8]),
         "raft.append_bytes_max": dice.choice(["4KiB", "1MiB"]),
-        "front.kind": dice.choice(FRONTS),
+        "grpc.server": dice.choice(GRPC_SERVERS),
         "redis.deadline_ms": dice.choice(["1500ms", "4s"]),
     }
 
@@ -120,8 +120,8 @@ class Run:
         self.settings = settings_of(plan.seed)
         if plan.nemesis in NEMESES:
             self.settings |= NEMESES[plan.nemesis].settings
-        if plan.front:
-            self.settings["front.kind"] = plan.front
+        if plan.grpc_server:
+            self.settings["grpc.server"] = plan.grpc_server
         self._progress = progress
         self._clients: list[Client] = []
         self._running = True

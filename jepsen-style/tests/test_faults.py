@@ -10,7 +10,7 @@ from faults.checkers import check_stale_reads
 from faults.history import Op
 from faults.matrix import Tally
 from faults.nemeses import NEMESES
-from faults.runner import FRONTS, Plan, Run, settings_of, without_lives
+from faults.runner import GRPC_SERVERS, Plan, Run, settings_of, without_lives
 from faults.system import failpoints
 from faults.system.cluster import Cluster
 from faults.workloads import WORKLOADS
@@ -78,21 +78,21 @@ def test_every_workload_has_its_name() -> None:
     } == {*WORKLOADS}
 
 
-def test_both_fronts_come_by_seed_unless_one_is_asked_for(tmp_path: Path) -> None:
+def test_both_grpc_servers_come_by_seed_unless_one_is_asked_for(tmp_path: Path) -> None:
     """Whichever is the product's default, the suite tries the other one too."""
-    assert {*FRONTS} == {settings_of(seed)["front.kind"] for seed in range(20)}
-    for front in FRONTS:
+    assert {*GRPC_SERVERS} == {settings_of(seed)["grpc.server"] for seed in range(20)}
+    for grpc_server in GRPC_SERVERS:
         for seed in range(5):
-            plan = Plan("register", "none", seed, 1.0, tmp_path, front=front)
-            assert front == Run(plan, lambda text: None).settings["front.kind"]
+            plan = Plan("register", "none", seed, 1.0, tmp_path, grpc_server=grpc_server)
+            assert grpc_server == Run(plan, lambda text: None).settings["grpc.server"]
 
 
 def test_a_run_that_failed_says_how_to_have_it_again() -> None:
     """All that was chosen is in the command; what was not chosen is not."""
     plain = Plan("bank", "chaos", 7, 10.0, Path("run"))
     assert "make jepsen WORKLOAD=bank NEMESIS=chaos SEED=7 MINUTES=1" == plain.command()
-    chosen = Plan("set", "kill-one", 8, 10.0, Path("run"), nodes=5, front="http2", bug="no_dedup")
-    assert chosen.command().endswith("SEED=8 MINUTES=1 NODES=5 FRONT=http2 BUG=no_dedup")
+    chosen = Plan("set", "kill-one", 8, 10.0, Path("run"), nodes=5, grpc_server="http2", bug="no_dedup")
+    assert chosen.command().endswith("SEED=8 MINUTES=1 NODES=5 GRPC_SERVER=http2 BUG=no_dedup")
 
 
 async def test_nobody_claims_to_know_which_replica_answered_once_a_node_was_added(tmp_path: Path) -> None:

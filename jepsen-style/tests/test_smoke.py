@@ -15,7 +15,7 @@ SEED = 20_261_123
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("workload", "nemesis", "front"),
+    ("workload", "nemesis", "grpc_server"),
     [
         ("register", "kill-leader", "http2"),
         ("append", "kill-all", "grpcio"),
@@ -26,9 +26,9 @@ SEED = 20_261_123
         ("bank", "failpoint", "http2"),
     ],
 )
-def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nemesis: str, front: str) -> None:
+def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nemesis: str, grpc_server: str) -> None:
     """The cluster comes back, every key is read, the replicas are equal, and every checker says ok."""
-    plan = Plan(workload, nemesis, SEED, SECONDS, tmp_path / "run", front=front)
+    plan = Plan(workload, nemesis, SEED, SECONDS, tmp_path / "run", grpc_server=grpc_server)
     facts = run(plan, lambda text: None)
     verdict = outcome(facts)
     assert "ok" == verdict.kind, f"{verdict.reason} (seed {SEED}; everything is in {plan.folder})"
@@ -59,7 +59,7 @@ def test_clients_see_it_when_retries_are_applied_twice(tmp_path: Path) -> None:
     ],
 )
 def test_redis_clients_see_each_write_once(tmp_path: Path, nemesis: str, bug: str, kind: str) -> None:
-    """They never retry, so what the bug doubles are the retries of the front."""
+    """They never retry, so what the bug doubles are the retries of the Redis gateway."""
     facts = run(Plan("redis", nemesis, SEED, 2 * SECONDS, tmp_path / "run", bug=bug), lambda text: None)
     assert kind == outcome(facts).kind, outcome(facts).reason
     assert [kind] == [each.kind for each in facts.verdicts if each.checker == "list"]

@@ -263,7 +263,6 @@ def _parse_value(path: str, setting: Setting, found: RawSetting) -> Value:
                 return _parse_flag(raw)
             case SettingType.CHOICE:
                 text = _parse_text(raw)
-                text = setting.aliases.get(text, text)
                 if text not in setting.choices:
                     raise ValueError(
                         f"is not one of {', '.join(setting.choices)}{_suggest_similar(text, setting.choices)}"

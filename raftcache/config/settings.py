@@ -11,7 +11,6 @@ Rules of this file:
 `load` reads the file and the environment; nothing here does.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -77,8 +76,6 @@ class Setting:
     lo: float = 0
     hi: float = 0
     choices: tuple[str, ...] = ()
-    aliases: Mapping[str, str] = field(default_factory=dict)
-    """Earlier names of choices that still work, each mapped to its current name."""
 
 
 _KEY = "setting"
@@ -131,12 +128,12 @@ def _flag(default: bool, *, description: str) -> bool:
     return field(default=default, metadata={_KEY: Setting(SettingType.FLAG, description)})
 
 
-def _choice(default: str, *choices: str, description: str, aliases: Mapping[str, str] | None = None) -> str:
+def _choice(default: str, *choices: str, description: str) -> str:
     """Declares a dataclass field for a setting that is one of `choices`."""
     assert default in choices, (default, choices)
     return field(
         default=default,
-        metadata={_KEY: Setting(SettingType.CHOICE, description, choices=choices, aliases=aliases or {})},
+        metadata={_KEY: Setting(SettingType.CHOICE, description, choices=choices)},
     )
 
 
@@ -539,19 +536,19 @@ class LimitsSection:
 class GrpcSection:
     """The settings of the gRPC server on the client port."""
 
-    kind: str = _choice(
+    server: str = _choice(
         "http2",
         "http2",
         "grpcio",
-        aliases={"fast": "http2"},
-        description="What speaks gRPC on the client port: this project's own HTTP/2, or gRPC's library, which takes more CPU time\n"
-        "for a call than everything behind it.",
+        description="Which implementation serves gRPC: `http2` is built in, and `grpcio` is gRPC's own library, which takes 30 to 40 "
+        "times as much CPU time per call.",
     )
     connection_age_max_ms: int = _duration_ms(
         0,
         0,
         7 * 24 * 3_600_000,
-        description="`http2` only: a connection this old is asked to end, so that clients spread over the nodes anew. 0: never.",
+        description="A client connection of this age is closed gracefully, so that clients spread over the nodes again. 0 means never. "
+        "The `grpcio` server ignores it.",
     )
 
 
@@ -670,7 +667,7 @@ class Config:
     storage: StorageSection = field(default_factory=StorageSection)
     raft: RaftSection = field(default_factory=RaftSection)
     limits: LimitsSection = field(default_factory=LimitsSection)
-    front: GrpcSection = field(default_factory=GrpcSection)
+    grpc: GrpcSection = field(default_factory=GrpcSection)
     redis: RedisSection = field(default_factory=RedisSection)
     telemetry: TelemetrySection = field(default_factory=TelemetrySection)
     console: ConsoleSection = field(default_factory=ConsoleSection)

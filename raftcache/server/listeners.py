@@ -144,7 +144,7 @@ def build_listeners(
     )
     grpc = partial(
         build_grpc_server,
-        config.front.kind,
+        config.grpc.server,
         build_handlers(gateway, ClusterAdmin(host), health, lambda: host.require_engine().watches),
         clients,
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,

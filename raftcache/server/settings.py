@@ -132,7 +132,7 @@ def client_limits(config: Config, *, descriptors_max: int) -> ClientLimits:
         connections_max=limits.connections_max,
         descriptors_max=descriptors_max,
         held_bytes_max=limits.in_flight_bytes_max,
-        connection_age_max_ms=config.front.connection_age_max_ms,
+        connection_age_max_ms=config.grpc.connection_age_max_ms,
     )
 
 

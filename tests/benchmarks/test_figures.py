@@ -173,7 +173,9 @@ def test_what_is_wanted_is_compared_with_what_was_measured() -> None:
         measured("raftcache", 1, 100, "put, by shards"),
         measured("raftcache, 16 shards", 1, 90, "put, by shards"),
     ]
-    found = {each.what: (each.measured, each.met) for each in verdicts(summarise(runs), Absolute(), front="grpcio")}
+    found = {
+        each.what: (each.measured, each.met) for each in verdicts(summarise(runs), Absolute(), grpc_server="grpcio")
+    }
     assert {
         "put, one key at 64 (loader), times etcd's": ("0.30", True),
         "batches of 100 puts at 16 (loader), times etcd's": ("1.00", False),
@@ -181,8 +183,8 @@ def test_what_is_wanted_is_compared_with_what_was_measured() -> None:
     } == found
 
 
-def judged(*runs: Measurement, front: str = "http2") -> dict[str, Verdict]:
-    return {each.what: each for each in verdicts(summarise(list(runs)), Absolute(), front=front)}
+def judged(*runs: Measurement, grpc_server: str = "http2") -> dict[str, Verdict]:
+    return {each.what: each for each in verdicts(summarise(list(runs)), Absolute(), grpc_server=grpc_server)}
 
 
 def test_a_floor_and_an_aim_are_judged_apart() -> None:
@@ -267,7 +269,7 @@ def test_lag_is_shown_only_with_a_checkpoint_and_enough_probes() -> None:
         (replace(good, checkpoints=0), False, "not shown, not every node took a checkpoint meanwhile"),
         (replace(good, probes=999), False, "not shown, the probes are too few"),
     ):
-        (found,) = verdicts([], Absolute(loop_lag={"n1": good, "n2": other}), front="http2")
+        (found,) = verdicts([], Absolute(loop_lag={"n1": good, "n2": other}), grpc_server="http2")
         assert met == found.met
         assert found.measured.endswith(words)
 
@@ -276,7 +278,7 @@ def test_lag_is_told_beside_that_of_a_loop_that_does_nothing() -> None:
     """Whether a bound can be met at all on a machine is seen from what is not ours."""
     node = NodeLag(2000, above=0.004, below=0.005, checkpoints=1)
     idle = {"probes": 2000.0, "p99_9_seconds": 0.0042, "max_seconds": 0.02}
-    (found,) = verdicts([], Absolute(loop_lag={"n1": node}, idle_loop=idle), front="http2")
+    (found,) = verdicts([], Absolute(loop_lag={"n1": node}, idle_loop=idle), grpc_server="http2")
     assert "an idle loop beside them 4.2" in found.measured
 
 
@@ -324,18 +326,20 @@ def test_a_soak_compares_its_last_third_with_its_first() -> None:
     assert {"p99 of puts": 2.0, "p99 of gets": 2.0, "anonymous memory": 1.05} == {
         name: grown for name, grown in growth.items() if name not in ("windows", "seconds")
     }
-    found = verdicts([], Absolute(soak=growth), front="http2")
+    found = verdicts([], Absolute(soak=growth), grpc_server="http2")
     assert [False, False, True] == sorted(each.met for each in found)
     assert all(
         each.met
-        for each in verdicts([], Absolute(soak=soak.growth(soaked(last_p99_us=11, last_bytes=100))), front="http2")
+        for each in verdicts(
+            [], Absolute(soak=soak.growth(soaked(last_p99_us=11, last_bytes=100))), grpc_server="http2"
+        )
     )
 
 
 def test_a_short_soak_says_nothing() -> None:
     """A third of it would be a window or none."""
     assert {} == soak.growth(soaked(last_p99_us=20.0, last_bytes=200, windows=soak.WINDOWS_MIN - 1))
-    assert [] == verdicts([], Absolute(soak={}), front="http2")
+    assert [] == verdicts([], Absolute(soak={}), grpc_server="http2")
 
 
 def test_data_that_would_not_fit_is_not_written() -> None:
@@ -351,7 +355,7 @@ def test_the_python_client_is_compared_with_the_ordinary_one() -> None:
     """At 64 outstanding, whatever the transport that is not asked about does."""
     runs = [replace(measured("raftcache", 1, ops, "put, tasks"), generator=name) for name, ops in CLIENTS.items()]
     summaries = summarise(runs)
-    (verdict,) = verdicts(summaries, Absolute(), front="http2")
+    (verdict,) = verdicts(summaries, Absolute(), grpc_server="http2")
     assert ("put, tasks at 64: the Python client, times gRPC's stubs", "2.50", True) == (
         verdict.what,
         verdict.measured,
@@ -365,5 +369,5 @@ def test_the_python_client_is_compared_with_the_ordinary_one() -> None:
 def test_absolute_figures_are_judged_where_they_were_measured() -> None:
     """The worst of several, and nothing of what was not measured."""
     absolute = Absolute(new_leader_seconds=[1.0, 1.0, 5.0], handover_requests=10, handover_failures={"x": 1})
-    assert [True, False, False] == [each.met for each in verdicts([], absolute, front="http2")]
-    assert [] == verdicts([], Absolute(), front="http2")
+    assert [True, False, False] == [each.met for each in verdicts([], absolute, grpc_server="http2")]
+    assert [] == verdicts([], Absolute(), grpc_server="http2")

@@ -1,4 +1,4 @@
-"""The same writes give the same events: in etcd and here, and through both fronts."""
+"""The same writes give the same events: in etcd and here, and through both gRPC servers."""
 
 import random
 from itertools import islice
@@ -49,14 +49,14 @@ def told_by(cluster: Cluster) -> Told:
 
 @pytest.fixture(scope="module")
 def ours(cluster: Cluster) -> Told:
-    """Through the default front."""
+    """Through the default gRPC server."""
     return told_by(cluster)
 
 
 @pytest.mark.slow
-def test_the_grpcio_front_tells_the_same(ours: Told, tmp_path: Path) -> None:
-    """Handlers know neither front."""
-    with running(tmp_path, nodes=1, shards=1, settings={"front.kind": "grpcio"}) as cluster:
+def test_the_grpcio_server_tells_the_same(ours: Told, tmp_path: Path) -> None:
+    """Handlers know neither gRPC server."""
+    with running(tmp_path, nodes=1, shards=1, settings={"grpc.server": "grpcio"}) as cluster:
         assert ours == told_by(cluster)
 
 

@@ -127,11 +127,6 @@ def test_a_wrong_value_is_refused_with_what_is_allowed(path: str, value: object,
     assert expected in message
 
 
-def test_earlier_names_of_choices_still_work() -> None:
-    """Settings files of earlier releases are read as they were meant."""
-    assert "http2" == load(flags={"front.kind": "fast"}).front.kind
-
-
 def test_a_file_that_is_missing_or_no_toml_is_refused_by_name(write: Write, tmp_path: Path) -> None:
     """The first thing that goes wrong in production is the path."""
     missing = tmp_path / "missing.toml"

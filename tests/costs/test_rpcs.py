@@ -28,8 +28,8 @@ RECORD_BYTES_MAX = 128 << 20
 Served = tuple[Cluster, Caller]
 
 
-def serve(root: Path, front: str) -> Iterator[Served]:
-    with metered_cluster(root, counts_calls=True, settings={"front.kind": front}) as cluster:
+def serve(root: Path, server: str) -> Iterator[Served]:
+    with metered_cluster(root, counts_calls=True, settings={"grpc.server": server}) as cluster:
         caller = Caller(cluster.nodes[0], SIZES)
         with caller.channel:
             caller.fill()
@@ -38,13 +38,13 @@ def serve(root: Path, front: str) -> Iterator[Served]:
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    """One node for all tests of this module, with the default front."""
+    """One node for all tests of this module, with the default gRPC server."""
     yield from serve(tmp_path_factory.mktemp("costs"), "http2")
 
 
 @pytest.fixture(scope="module")
 def served_by_grpcio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-    """The same with the other front."""
+    """The same with the other gRPC server."""
     yield from serve(tmp_path_factory.mktemp("costs"), "grpcio")
 
 
@@ -64,7 +64,7 @@ def assert_bounded(cluster: Cluster, loads: Iterable[Load]) -> None:
 def test_every_rpc_has_loads() -> None:
     """A new RPC fails here until it has an example, and so does a new service until its descriptor is listed."""
     assert set(rpcs.METHODS) == set(rpcs.EXAMPLES)
-    handlers = ServerHarness("grpcio").front._handlers  # type: ignore[attr-defined]
+    handlers = ServerHarness("grpcio").server._handlers  # type: ignore[attr-defined]
     # Reflection is served under two names.
     offered = {
         path.replace("reflection.v1.", "reflection.v1alpha.")
@@ -103,5 +103,5 @@ def test_replay_is_bounded(served: Served) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["KvService/Put", "KvService/Watch"])
 def test_rpc_is_bounded_behind_grpcio(served_by_grpcio: Served, method: str) -> None:
-    """The fronts differ in how they take unary calls and queue the answers of streams; the rest is the same code."""
+    """The gRPC servers differ in how they take unary calls and queue the answers of streams; the rest is the same code."""
     assert_bounded(served_by_grpcio[0], rpcs.SPECIAL[method](served_by_grpcio[1]))

@@ -1,4 +1,4 @@
-"""The HTTP/2 front without sockets: two clients, handlers that answer when the script says so, and accounts that add up.
+"""The HTTP/2 server without sockets: two clients, handlers that answer when the script says so, and accounts that add up.
 
     script ─► frames, well-formed or not ─► Http2Connection.data_received ─► calls ─► handlers
            ─► what handlers, transports, the clock and the loop do meanwhile
@@ -35,7 +35,7 @@ _LENGTHS: Final = (0, 10, 16_000, 70_000, 150_000, 199_999, 300_000, 1)
 _STEPS_NS: Final = (0, NS_PER_MS, 600 * NS_PER_MS, 61_000 * NS_PER_MS)
 
 
-def run_front(data: bytes) -> None:
+def run_server(data: bytes) -> None:
     """Plays the script in `data`, then hangs up."""
     headers._valid_fields.clear()
     huffman._strings.clear()
@@ -53,7 +53,7 @@ def run_front(data: bytes) -> None:
 
 
 class _Scene:
-    """A front, its clients, and its surroundings."""
+    """A gRPC server, its clients, and its surroundings."""
 
     def __init__(self) -> None:
         self.now_ns = 1
@@ -75,8 +75,8 @@ class _Scene:
             on_refused=lambda address, certificate, reason: None,
             on_bug=self._on_bug,
         )
-        self.front = Http2GrpcServer(handlers, self.clients, message_bytes_max=_MESSAGE_BYTES_MAX)
-        self.port = ClientListener(self.clients, self.front.connect)
+        self.server = Http2GrpcServer(handlers, self.clients, message_bytes_max=_MESSAGE_BYTES_MAX)
+        self.port = ClientListener(self.clients, self.server.connect)
         self.clients.listeners.append(self.port)
         self._clients: list[_Client] = []
 
@@ -84,7 +84,7 @@ class _Scene:
         """Two clients come."""
         self._clients = [_Client(self) for _ in range(2)]
 
-    # --- What the front sees of a clock and a loop --------------------------------------------------------------------
+    # --- What the gRPC server sees of a clock and a loop --------------------------------------------------------------
 
     def monotonic_ns(self) -> int:
         return self.now_ns
@@ -99,7 +99,7 @@ class _Scene:
 
     @staticmethod
     def _on_bug(error: Exception) -> None:
-        raise AssertionError("a handler raised, or the front did") from error
+        raise AssertionError("a handler raised, or the gRPC server did") from error
 
     # --- Actions ------------------------------------------------------------------------------------------------------
 
@@ -211,7 +211,7 @@ class _Client:
         self._said_goodbye = False
         self.connected = True
         self._reader = Reader()
-        self.connection = scene.front.connect(scene.port)
+        self.connection = scene.server.connect(scene.port)
         self.limits: Http2Limits = self.connection.http2._limits
         self.connection.connection_made(cast(Any, self))
         self.send(frames.PREFACE + frames.settings({}))

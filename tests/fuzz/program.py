@@ -7,7 +7,7 @@ Choice = TypeVar("Choice")
 
 
 class Program:
-    """Bytes that are taken from the front."""
+    """Bytes that are consumed from the start."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data

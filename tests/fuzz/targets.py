@@ -11,7 +11,7 @@ from tests.fuzz.on_hpack import run_hpack, run_huffman
 from tests.fuzz.on_peer import run_peer
 from tests.fuzz.on_resp import RESP_SEEDS, run_resp
 from tests.fuzz.on_responses import SEEDS, mutate_answers, run_answers
-from tests.fuzz.on_server import run_front
+from tests.fuzz.on_server import run_server
 
 Mutate = Callable[[bytes, int, int, Callable[[bytes, int], bytes]], bytes]
 
@@ -50,6 +50,6 @@ TARGETS: Final = {
     "huffman": Target(run_huffman, 128),
     "grpc": Target(run_grpc, 1_024),
     "peer": Target(run_peer, 402),
-    "front": Target(run_front, 600),
+    "server": Target(run_server, 600),
     "resp": Target(run_resp, 200, RESP_SEEDS),
 }

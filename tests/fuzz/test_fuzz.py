@@ -173,9 +173,9 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     ),
     "padding that does not count": ("peer", Http2ServerConnection, "_on_data", _forgets_padding),
     "windows that settings do not move": ("peer", sender.Http2Sender, "on_initial_window", _nothing),
-    "promised room that is never given back": ("front", GrpcConnection, "release", _keeps_what_it_promised),
-    "a front that does not evict": ("front", ClientLimiter, "_evict", _nothing),
-    "requests that are over stay counted": ("front", http2_calls.Http2Call, "release", _nothing),
+    "promised room that is never given back": ("server", GrpcConnection, "release", _keeps_what_it_promised),
+    "a gRPC server that does not evict": ("server", ClientLimiter, "_evict", _nothing),
+    "requests that are over stay counted": ("server", http2_calls.Http2Call, "release", _nothing),
     "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),
 }
 """What is broken, which target must notice, and how it is done."""

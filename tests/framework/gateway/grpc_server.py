@@ -33,7 +33,7 @@ class ServerHarness:
     """What a test works with. `start` it, `stop` it."""
 
     kind: str = "http2"
-    """`front.kind`."""
+    """`grpc.server`."""
     limits: ClientLimits = field(default_factory=ClientLimits)
     node: MemoryNode = field(default_factory=lambda: MemoryNode(clock=SystemClock()))
     gateway: Gateway | None = None
@@ -57,18 +57,18 @@ class ServerHarness:
         handlers = build_handlers(
             self.gateway or self.node.gateway(SETTINGS), self.administration, self.health, self.node.watches
         )
-        self.front: ProtocolServer = build_grpc_server(self.kind, handlers, self.clients, message_bytes_max=512 << 10)
+        self.server: ProtocolServer = build_grpc_server(self.kind, handlers, self.clients, message_bytes_max=512 << 10)
 
     async def start(self, tls: ClientPortTls | None = None) -> None:
         """Listens on a free port."""
-        _, self.port = await self.front.start("127.0.0.1", 0, tls)
+        _, self.port = await self.server.start("127.0.0.1", 0, tls)
         self.health.set(serving=True, ready=True)
 
     async def stop(self, grace_s: float = 0.2) -> None:
-        """Ends the channel, then the front."""
+        """Ends the channel, then the gRPC server."""
         if "channel" in vars(self):
             await self.channel.close()
-        await self.front.stop(grace_s)
+        await self.server.stop(grace_s)
 
     @cached_property
     def channel(self) -> grpc.aio.Channel:
@@ -81,13 +81,13 @@ class ServerHarness:
 
     @property
     def connections(self) -> list[ServedConnection]:
-        """Those that are open; of the HTTP/2 front."""
-        assert isinstance(self.front, ClientListener), self.front
-        return list(self.front.connections)
+        """Those that are open; of the HTTP/2 server."""
+        assert isinstance(self.server, ClientListener), self.server
+        return list(self.server.connections)
 
 
 async def serving(kind: str = "http2", *, tls: ClientPortTls | None = None, **what: Any) -> ServerHarness:
-    """A front that has started; `what` are parameters of `ServerHarness`."""
+    """A gRPC server that has started; `what` are parameters of `ServerHarness`."""
     bench = ServerHarness(kind, **what)
     await bench.start(tls)
     return bench

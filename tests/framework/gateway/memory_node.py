@@ -188,7 +188,7 @@ class NobodyPeer:
 
 
 class CollectingSink:
-    """A front that keeps the answers."""
+    """A gRPC server that keeps the answers."""
 
     def __init__(self) -> None:
         self.answers: dict[object, bytes | ErrorStatus] = {}

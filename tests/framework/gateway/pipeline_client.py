@@ -17,7 +17,7 @@ SETTINGS = GatewaySettings(
 
 
 class Client:
-    """The front's and the client's side of one stream."""
+    """The gRPC server's and the client's side of one stream."""
 
     def __init__(self, node: MemoryNode, *, gateway: Gateway | None = None, deadline_ns: int = NO_DEADLINE) -> None:
         self.node = node

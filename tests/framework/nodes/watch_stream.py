@@ -1,4 +1,4 @@
-"""A `Watch` stream to one of the `InProcessCluster`, without a front."""
+"""A `Watch` stream to one of the `InProcessCluster`, without a gRPC server."""
 
 from typing import Any
 

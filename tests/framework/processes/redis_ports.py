@@ -20,14 +20,16 @@ def serving_redis(root: Path, settings: dict[str, object] | None = None) -> Iter
     """A started cluster in which each node leads a shard."""
     with contextlib.closing(Cluster(root, shards=3, settings=settings)) as cluster:
         for node in cluster.nodes:
-            node.settings |= {f"listen.{door}": f"127.0.0.1:{free_port()}" for door in ("redis", "redis_cluster")}
+            node.settings |= {
+                f"listen.{listener}": f"127.0.0.1:{free_port()}" for listener in ("redis", "redis_cluster")
+            }
         cluster.start()
         cluster.wait_home()
         yield cluster
 
 
-def port_of(cluster: Cluster, door: str = "redis") -> int:
-    return int(str(cluster.nodes[0].settings[f"listen.{door}"]).rpartition(":")[2])
+def port_of(cluster: Cluster, listener: str = "redis") -> int:
+    return int(str(cluster.nodes[0].settings[f"listen.{listener}"]).rpartition(":")[2])
 
 
 def kill_leader(cluster: Cluster, shard: int) -> Node:

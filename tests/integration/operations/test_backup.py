@@ -256,12 +256,12 @@ def test_a_save_under_load_outlives_the_node_that_it_reads(tmp_path: Path, monke
 def test_one_reachable_node_relays_for_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As in front of containers, whose own addresses mean nothing outside."""
     with filled(tmp_path / "old", 3) as old:
-        seen, door = old.info(), old.leader_of(1)
+        seen, leader = old.info(), old.leader_of(1)
         for node in seen.nodes:
             node.client_address = "127.0.0.1:1"
         monkeypatch.setattr(AdminClient, "cluster", lambda _: seen)
-        command(None, "backup", "save", tmp_path / "b", "--endpoints", door.address)
-        assert any(node.metric("raftcache_backup_sent_bytes_total") for node in old.nodes if node is not door)
+        command(None, "backup", "save", tmp_path / "b", "--endpoints", leader.address)
+        assert any(node.metric("raftcache_backup_sent_bytes_total") for node in old.nodes if node is not leader)
     assert KEYS == content(tmp_path / "b")
 
 

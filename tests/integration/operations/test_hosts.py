@@ -144,8 +144,8 @@ def test_a_host_stops_and_is_replaced_without_a_failed_request(tmp_path: Path) -
 
 
 @long
-@pytest.mark.parametrize("front", ["http2", "grpcio"])
-def test_a_single_node_becomes_several(tmp_path: Path, front: str) -> None:
+@pytest.mark.parametrize("grpc_server", ["http2", "grpcio"])
+def test_a_single_node_becomes_several(tmp_path: Path, grpc_server: str) -> None:
     """It keeps its data. A node is at the shared port only while it is a member, and is not left out by mistake."""
     with closing(Hosts(tmp_path, processes=1, hosts=1, shards=2)) as hosts:
         (host,) = hosts.nodes
@@ -153,7 +153,7 @@ def test_a_single_node_becomes_several(tmp_path: Path, front: str) -> None:
         hosts.start()
         command("put", "greeting", "hello", *target)
         host.stop()
-        host.settings |= {"node.processes": 2, "front.kind": front}
+        host.settings |= {"node.processes": 2, "grpc.server": grpc_server}
         host.start()
         wait_serving(host, 1)
         command("node", "join", host.peer_address, *target)

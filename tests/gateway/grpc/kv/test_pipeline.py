@@ -1,4 +1,4 @@
-"""The stream of batches: its window, its order, and how it ends. Without a front."""
+"""The stream of batches: its window, its order, and how it ends. Without a gRPC server."""
 
 import pytest
 
@@ -60,7 +60,7 @@ def test_operations_on_one_key_act_in_the_order_sent(client: Client) -> None:
 
 
 def test_reading_stops_while_the_window_is_full(client: Client) -> None:
-    """At so many batches unanswered the front is told to stop, and to go on when one is answered."""
+    """At so many batches unanswered the gRPC server is told to stop, and to go on when one is answered."""
     client.node.hold = True
     for number in range(3):
         assert client.stream.reading

@@ -1,4 +1,4 @@
-"""The key-value service over a node in memory, without a front."""
+"""The key-value service over a node in memory, without a gRPC server."""
 
 from dataclasses import fields
 
@@ -476,8 +476,8 @@ def test_the_shard_map_covers_all_slots(caller: Caller) -> None:
     assert (EPOCH, table.answered_by in addresses) == (table.epoch, True)
 
 
-def test_each_front_gets_the_answers_to_its_own_calls(caller: Caller) -> None:
-    """Two fronts over one service do not see each other's answers, also when replies come late."""
+def test_each_server_gets_the_answers_to_its_own_calls(caller: Caller) -> None:
+    """Two gRPC servers over one service do not see each other's answers, also when replies come late."""
     other = CollectingSink()
     service = KvService(caller.node.gateway())
     first, second = service.attach(caller.sink), service.attach(other)

@@ -1,4 +1,4 @@
-"""A front on a free loopback port, over a node in memory, and a channel to it."""
+"""A gRPC server on a free loopback port, over a node in memory, and a channel to it."""
 
 from collections.abc import AsyncIterator
 
@@ -9,14 +9,14 @@ from tests.framework.gateway.grpc_server import ServerHarness, serving
 
 @pytest.fixture(params=["grpcio", "http2"])
 def kind(request: pytest.FixtureRequest) -> str:
-    """Each front in turn."""
+    """Each gRPC server in turn."""
     found: str = request.param
     return found
 
 
 @pytest.fixture
 async def bench(kind: str) -> AsyncIterator[ServerHarness]:
-    """A front that serves."""
+    """A gRPC server that serves."""
     bench = await serving(kind)
     yield bench
     await bench.stop()

@@ -1,4 +1,4 @@
-"""What gRPC asks of a server, over both fronts, by clients of several makes. `test_servers` has the rest of it."""
+"""What gRPC asks of a server, over both gRPC servers, by clients of several makes. `test_servers` has the rest of it."""
 
 import asyncio
 import shutil
@@ -242,7 +242,7 @@ async def test_curl_sees_status_and_trailers(bench: ServerHarness) -> None:
         assert b"< HTTP/2 415" in said
 
 
-# --- What only the HTTP/2 front has, or can be asked about ---------------------------------------------------------------
+# --- What only the HTTP/2 server has, or can be asked about -----------------------------------------------------------
 
 
 async def test_old_connections_end_and_no_call_fails() -> None:

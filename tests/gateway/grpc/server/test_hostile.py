@@ -32,7 +32,7 @@ MEMORY_MAX = 64 << 20
 
 @dataclass
 class Scene:
-    """A front, somebody who behaves, and how many calls of theirs were answered."""
+    """A gRPC server, somebody who behaves, and how many calls of theirs were answered."""
 
     bench: ServerHarness
     answered: int = 0
@@ -45,7 +45,7 @@ class Scene:
 
 @asynccontextmanager
 async def scene(*, behaved: bool = True, limits: ClientLimits | None = None) -> AsyncIterator[Scene]:
-    """Runs a front and a well-behaved client beside what the test does. The client must be served to the end."""
+    """Runs a gRPC server and a well-behaved client beside what the test does. The client must be served to the end."""
     found = Scene(await serving(limits=limits or ClientLimits()))
     stopping = asyncio.Event()
 

@@ -23,7 +23,7 @@ def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 async def run(example: Path, bench: ServerHarness, *arguments: str) -> tuple[int, list[Any], list[Any]]:
-    """Runs the client against the front; its exit code, and the JSON lines it wrote to both outputs."""
+    """Runs the client against the gRPC server; its exit code, and the JSON lines it wrote to both outputs."""
     assert NODE
     address = f"127.0.0.1:{bench.port}"
     process = await asyncio.create_subprocess_exec(

@@ -1,4 +1,4 @@
-"""This project's Python client at both fronts, by both of its transports: what it sees does not depend on either."""
+"""This project's Python client at both gRPC servers, by both of its transports: what it sees does not depend on either."""
 
 import asyncio
 

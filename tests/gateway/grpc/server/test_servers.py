@@ -1,4 +1,4 @@
-"""Both fronts over real grpcio channels: what a client can see must not depend on which of them it is."""
+"""Both gRPC servers over real grpcio channels: what a client can see must not depend on which of them it is."""
 
 import asyncio
 import socket
@@ -231,11 +231,11 @@ async def test_clients_leave_files_for_the_node() -> None:
     ), "grpcio only counts"
 
 
-async def test_no_two_fronts_share_a_port(bench: ServerHarness) -> None:
+async def test_no_two_servers_share_a_port(bench: ServerHarness) -> None:
     """Each would silently get a part of the connections."""
     second = ServerHarness(bench.kind)
     with pytest.raises(OSError, match=str(bench.port)):
-        await second.front.start("127.0.0.1", bench.port, None)
+        await second.server.start("127.0.0.1", bench.port, None)
 
 
 # --- Streams --------------------------------------------------------------------------------------------------------
@@ -383,7 +383,7 @@ async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch
 
 
 async def test_every_call_is_counted(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    """By method and code, also what the front answers by itself, and alike by both: operators see an overload by it.
+    """By method and code, also what the gRPC server answers by itself, and alike by both: operators see an overload by it.
 
     A client whose deadline passes hangs up by itself."""
     bench = await serving(kind, limits=ClientLimits(in_flight_max=1))
@@ -436,7 +436,7 @@ async def test_stop_finishes_what_is_in_flight(bench: ServerHarness) -> None:
     await stream.write(batches(1)[0])
     await until(lambda: len(bench.node.held) == 2)
     async with asyncio.TaskGroup() as tasks:
-        stopping = tasks.create_task(bench.front.stop(10))
+        stopping = tasks.create_task(bench.server.stop(10))
         await asyncio.sleep(0)
         assert not stopping.done()
         bench.node.release()
@@ -455,7 +455,7 @@ async def test_stop_cuts_off_what_takes_too_long(bench: ServerHarness) -> None:
     bench.node.hold = True
     call = bench.kv.Put(kv_pb2.PutRequest(key=b"a", value=b"1"))
     await until(lambda: bool(bench.node.held))
-    await bench.front.stop(0.05)
+    await bench.server.stop(0.05)
     with pytest.raises((grpc.aio.AioRpcError, asyncio.CancelledError)):
         await call
     await until(lambda: bench.clients.in_flight == 0)
@@ -463,7 +463,7 @@ async def test_stop_cuts_off_what_takes_too_long(bench: ServerHarness) -> None:
 
 
 async def test_stop_is_idempotent(kind: str) -> None:
-    """A front that never started, or has stopped, can be stopped."""
+    """A gRPC server that never started, or has stopped, can be stopped."""
     bench = ServerHarness(kind)
     await bench.stop()
     await bench.start()

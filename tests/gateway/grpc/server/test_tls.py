@@ -39,7 +39,7 @@ class Witness:
 
 
 async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[ServerHarness, Witness]:
-    """A front, and who sees its callers."""
+    """A gRPC server, and who sees its callers."""
     node, witness = MemoryNode(clock=SystemClock()), Witness()
     gateway = Gateway(node, node, node.clock, node.limits, GatewaySettings(), witness)
     return await serving(kind, tls=tls, node=node, gateway=gateway), witness
@@ -121,7 +121,7 @@ async def test_new_connections_see_renewed_certificates(kind: str) -> None:
     async with grpc.aio.secure_channel(f"127.0.0.1:{bench.port}", credentials) as channel:
         await get(channel)
         assert ssl.PEM_cert_to_DER_cert(old.chain.decode()) == await shown(bench.port)
-        bench.front.reload_tls(ClientPortTls(new.chain, new.key))
+        bench.server.reload_tls(ClientPortTls(new.chain, new.key))
         assert ssl.PEM_cert_to_DER_cert(new.chain.decode()) == await shown(bench.port)
         await get(channel)
     await bench.stop(0)
@@ -171,9 +171,9 @@ async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch)
         writer.write(STALLED_HANDSHAKE)
     async with asyncio.TaskGroup() as tasks:
         waiting = tasks.create_task(shown(bench.port))
-        while len(bench.front._server._handshakes) < 2:  # type: ignore[attr-defined] # noqa: ASYNC110 - a set tells nobody
+        while len(bench.server._server._handshakes) < 2:  # type: ignore[attr-defined] # noqa: ASYNC110 - a set tells nobody
             await asyncio.sleep(0)
-        assert 2 == len(bench.front._server._handshakes)  # type: ignore[attr-defined]
+        assert 2 == len(bench.server._server._handshakes)  # type: ignore[attr-defined]
         silent[0][1].close()
         assert await waiting
     silent[1][1].close()
@@ -192,7 +192,7 @@ async def test_silent_handshakes_make_room_for_others(monkeypatch: pytest.Monkey
     for _, writer in silent:
         writer.write(STALLED_HANDSHAKE)
     async with asyncio.timeout(60):
-        while len(bench.front._server._handshakes) < 2:  # type: ignore[attr-defined] # noqa: ASYNC110 - a dictionary tells nobody
+        while len(bench.server._server._handshakes) < 2:  # type: ignore[attr-defined] # noqa: ASYNC110 - a dictionary tells nobody
             await asyncio.sleep(0)
         assert await shown(bench.port)
     for _, writer in silent:

@@ -1,4 +1,4 @@
-"""The application's current span reaches the node: from both Python clients, by both transports, through both fronts."""
+"""The application's current span reaches the node: from both Python clients, by both transports, through both gRPC servers."""
 
 import asyncio
 import subprocess
