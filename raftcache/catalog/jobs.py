@@ -1,14 +1,16 @@
-"""Ops: the one record in the directory for everything that changes the cluster.
+"""Jobs. A job is the record, in the cluster metadata, of one change of the cluster, such as a replica move or a
+decommission.
 
-    filed ──► queued ──► running ──► done | failed
-                 │          └──► cancelling ──► cancelled, or done if it was too late
-                 └──► cancelled
+    submitted ──► queued ──► running ──► done | failed
+                     │          └──► cancelling ──► cancelled, or done if it was too late
+                     └──► cancelled
 
-`job_submit` files and cancels them, `job_steps` decides their steps, and `JobRunner` takes those on the catalog's leader. An op that
-changes replicas gives each shard a change (`shard_change`) with the op's id, which the shard's leader carries out.
+`changes.job_submit` submits and cancels jobs, `changes.job_steps` decides their steps, and `JobRunner` takes those
+steps on the catalog's leader. A job that moves replicas gives each affected shard a change (`shard_change`) with the
+job's id, which the shard's leader carries out.
 
 Rules of this file:
-- the goal says what is wanted. Progress, note and times are for people: no step depends on them;
+- a job's spec says what is wanted. Its progress, note and times are for people, and no step depends on them;
 - ids are never used again.
 """
 
@@ -21,27 +23,35 @@ from raftcache.catalog.restore import RestoreSpec, decode_restore_spec
 from raftcache.ids import NodeId, ShardId
 
 HISTORY_MAX: Final = 100
-"""Ended ops that are kept: so many of operators, and so many of others. A busy planner never pushes out what a person did."""
+"""The number of ended jobs that the cluster metadata keeps. It applies to operators' jobs and to automatic jobs
+separately, so a busy balancer never pushes out what a person did.
+"""
 STALLED_MS: Final = 600_000
-"""Operators are told of an op without progress for this long. A replica of many gigabytes is copied sooner."""
+"""How long a job may make no progress before `raftcache status` reports it. Even a replica of many gigabytes is copied
+sooner.
+"""
 
 NameOf = Callable[[NodeId], str]
+"""A function that returns the name of a node, for messages."""
 
 
 @dataclass(slots=True, frozen=True)
 class ReplicaChangeSpec:
-    """One replica of a shard comes, goes or moves."""
+    """The spec of a job that adds, removes, moves, promotes or rebuilds one replica of one shard."""
 
     shard: ShardId
     action: str
-    """`add`, `remove`, `move`, `promote`; or `rebuild`: a new replica replaces the stopped voter on the same node."""
+    """`add`, `remove`, `move`, `promote`, or `rebuild`, which replaces a stopped voter by a new replica on the same
+    node.
+    """
     node: NodeId
+    """The node that holds the replica, or that gets it if the action is `add`."""
     target: NodeId | None = None
-    """Of a move."""
+    """The node to which the replica moves. It is None for every action but `move`."""
 
     @property
     def receiver(self) -> NodeId | None:
-        """The node that gets a voter."""
+        """The node that gets a new voter by this job, or None if the job only removes a replica."""
         return self.node if self.action in ("add", "promote", "rebuild") else self.target
 
     def describe(self, name_of: NameOf) -> str:
@@ -52,7 +62,9 @@ class ReplicaChangeSpec:
 
 @dataclass(slots=True, frozen=True)
 class DrainSpec:
-    """The nodes lead nothing and get no replicas, until an `UndrainSpec`."""
+    """The spec of a job that drains nodes: they give up their leaderships and get no new replicas until they are
+    undrained.
+    """
 
     nodes: tuple[NodeId, ...]
 
@@ -62,7 +74,7 @@ class DrainSpec:
 
 @dataclass(slots=True, frozen=True)
 class UndrainSpec:
-    """Drained nodes are active again."""
+    """The spec of a job that makes drained nodes active again, so that they may lead shards and get replicas."""
 
     nodes: tuple[NodeId, ...]
 
@@ -72,7 +84,7 @@ class UndrainSpec:
 
 @dataclass(slots=True, frozen=True)
 class LabelSpec:
-    """The nodes get labels. An empty value removes one."""
+    """The spec of a job that sets the zone, rack or host labels of nodes. An empty value removes a label."""
 
     nodes: tuple[NodeId, ...]
     labels: dict[str, str]
@@ -84,7 +96,7 @@ class LabelSpec:
 
 @dataclass(slots=True, frozen=True)
 class DecommissionSpec:
-    """The nodes' replicas move to other nodes, then the nodes leave the cluster."""
+    """The spec of a job that moves all replicas off the nodes, and then removes the nodes from the cluster."""
 
     nodes: tuple[NodeId, ...]
 
@@ -94,14 +106,14 @@ class DecommissionSpec:
 
 @dataclass(slots=True, frozen=True)
 class ReplaceSpec:
-    """The node's replicas move to its successor, then the node leaves the cluster."""
+    """The spec of a job that moves all replicas of `node` to `successor`, and then removes `node` from the cluster."""
 
     node: NodeId
     successor: NodeId
 
     @property
     def nodes(self) -> tuple[NodeId, ...]:
-        """Those that leave."""
+        """The node that leaves the cluster, as a tuple like `DecommissionSpec.nodes`."""
         return (self.node,)
 
     def describe(self, name_of: NameOf) -> str:
@@ -110,15 +122,18 @@ class ReplaceSpec:
 
 @dataclass(slots=True, frozen=True)
 class RollingRestartSpec:
-    """All nodes restart, host by host; see `rolling_restart`."""
+    """The spec and progress of a job that restarts or upgrades all nodes, one host at a time. A CLI command drives
+    it.
+    """
 
     release: str
-    """What they are to run; empty: any."""
+    """The version that all nodes are to run afterwards. It is empty for a plain restart."""
     runner: int
-    """Names the command that drives it."""
+    """A random number that identifies the run of the CLI command that drives the job."""
     done: tuple[NodeId, ...] = ()
+    """The nodes that need no restart any more."""
     paused: bool = False
-    """That command has stopped."""
+    """Whether the driving command has stopped, so that another one may continue the job."""
 
     def describe(self, name_of: NameOf) -> str:
         return f"upgrade to {self.release}" if self.release else "restart all nodes"
@@ -134,6 +149,7 @@ JobSpec = (
     | RestoreSpec
     | RollingRestartSpec
 )
+"""What a job is to achieve. There is one class for each kind of job."""
 
 JOB_KINDS: Final[dict[str, type]] = {
     "replicas": ReplicaChangeSpec,
@@ -149,7 +165,10 @@ JOB_KINDS: Final[dict[str, type]] = {
 
 
 class JobState(StrEnum):
-    """Values are part of the directory's format."""
+    """The state of a job. A queued, running or cancelling job is open; in the other states it has ended.
+
+    The values are stored in the cluster metadata.
+    """
 
     QUEUED = "queued"
     RUNNING = "running"
@@ -161,50 +180,65 @@ class JobState(StrEnum):
 
 @dataclass(slots=True, frozen=True)
 class JobOrigin:
-    """Who wants an op, and why."""
+    """Who submitted a job, why, and under which idempotency key."""
 
     by: str = "operator"
-    """`operator`, `planner` or `cluster`."""
+    """The submitter: `operator`, `planner` (the balancer) or `cluster` (an automatic repair or replacement)."""
     reason: str = ""
     key: str = ""
-    """The caller's own id for it. While the history has this key, it files nothing again."""
+    """An idempotency key that the caller chose, or empty. While a job with this key is remembered, submitting it again
+    creates no new job.
+    """
 
 
 OPERATOR: Final = JobOrigin()
+"""The origin of a job that an operator submitted without a reason or an idempotency key."""
 
 
 @dataclass(slots=True, frozen=True)
 class Job:
-    """See the module. Times are by the wall clock of the node that wrote them."""
+    """The record of one change of the cluster, such as a replica move or a decommission: what is wanted, by whom, and
+    how far it is.
+
+    Times are in milliseconds since 1970, by the wall clock of the node that wrote them.
+    """
 
     id: int
     goal: JobSpec
     what: str
-    """The goal in words. It is kept because nodes leave the directory, and their names with them."""
+    """A description of the job for people. It is stored, because the names in it are forgotten when their nodes leave
+    the cluster.
+    """
     origin: JobOrigin
     state: JobState
     filed_ms: int
     progressed_ms: int = 0
-    """When it last made progress; 0: not yet."""
+    """When the job last made progress, or 0 if it has made none yet."""
     ended_ms: int = 0
     done: int = 0
+    """How many of the job's `total` parts are done. A part is a replica, a leadership, a node or a stage, depending on
+    the kind of job.
+    """
     total: int = 1
     note: str = ""
-    """What it waits for; or why it is cancelled, or has failed."""
+    """What an open job is waiting for, or why a job was cancelled or has failed."""
 
     @property
     def kind(self) -> str:
+        """The name of the job's kind, such as `drain` or `decommission`."""
         return next(name for name, kind in JOB_KINDS.items() if type(self.goal) is kind)
 
     @property
     def is_open(self) -> bool:
+        """Whether the job has not ended yet: it is queued, running or being cancelled."""
         return self.state in (JobState.QUEUED, JobState.RUNNING, JobState.CANCELLING)
 
     def is_stalled(self, now_ms: int) -> bool:
+        """Returns whether the job is open and has made no progress for `STALLED_MS`."""
         return self.is_open and now_ms - (self.progressed_ms or self.filed_ms) >= STALLED_MS
 
     def with_progress(self, now_ms: int, *, left: int, waits_for: str) -> "Job":
-        """With so many parts left to do."""
+        """Returns a copy of the job in the running state, with `left` parts still to do and `waits_for` as its note."""
         total = max(self.total, left)
         progressed = self.state is JobState.QUEUED or total - left > self.done
         since_ms = now_ms if progressed else self.progressed_ms
@@ -213,19 +247,25 @@ class Job:
         )
 
     def with_end(self, state: JobState, now_ms: int, why: str = "") -> "Job":
+        """Returns a copy of the job that has ended at `now_ms` in the final `state`, with `why` as its note."""
         return replace(
             self, state=state, ended_ms=now_ms, done=self.total if state is JobState.DONE else self.done, note=why
         )
 
 
 def format_nodes(nodes: tuple[NodeId, ...], name_of: NameOf) -> str:
-    """`a, b, c, d and 60 more`: a host may have a node per core."""
+    """Formats up to four node names for a message, such as `a, b, c, d and 60 more`. One host may run a node per
+    core.
+    """
     named = sorted(name_of(node) for node in nodes)
     return ", ".join(named[:4]) + (f" and {len(named) - 4} more" if len(named) > 4 else "")
 
 
 def with_ended_job(jobs: dict[int, Job], ended: Job) -> dict[int, Job]:
-    """Puts an op into the history, which forgets its oldest. A restore stays for ever: it says whether the cluster is open."""
+    """Returns the jobs by id with the job `ended` stored, and without the oldest ended jobs beyond `HISTORY_MAX`.
+
+    A restore job is never dropped, because it determines whether the cluster accepts clients.
+    """
     alike = sorted(
         (job.ended_ms, job.id)
         for job in jobs.values()

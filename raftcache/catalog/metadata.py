@@ -1,15 +1,17 @@
-"""The directory: who is in the cluster, which shard owns which slots, and where its replicas are.
+"""The cluster metadata: which nodes are in the cluster, which shard owns which slots, and where each shard's replicas
+are.
 
-It is *one* document in the catalog (shard 0), so every change of it is one compare-and-swap and every
-node sees either all of a change or nothing. Each change adds one to its epoch, and travels as a patch (`patch`).
+It is one document in the catalog (shard 0). Every change is one compare-and-swap, so a node sees either all of a change
+or none of it. Each change adds one to the document's epoch, and is stored and sent as a patch (`catalog.patch`).
 
 Rules of this file:
-- pure: documents in, documents out; a change that must not happen raises `PreconditionFailed` and says why;
-- the id of a replica or change is never used again, not even when the change is given up;
-- the directory says where to look and what should become so (`shard_change`). Who is a member of a group is decided by the
-  group's own log, and who owns a slot by the shard's own state machine.
+- the functions are pure: they return a new document, or raise `PreconditionFailed` with the reason why the change is
+  refused;
+- the id of a replica or job is never used again, not even after a cancel;
+- the metadata says where to look and what is wanted. A Raft group's log decides who its members are, and a shard's
+  state machine decides which slots it owns.
 
-Caveat: the whole document is one value in the catalog, of about 250 bytes a shard.
+Caveat: the whole document is one value in the catalog, of about 250 bytes per shard.
 """
 
 import json
@@ -30,24 +32,36 @@ from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slo
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
 METADATA_KEY = b"directory"
+"""The key under which the catalog (shard 0) stores the cluster metadata."""
 VOTERS_MAX = 7
-"""More voters add latency and no safety that an operator can use; etcd advises at most 7."""
+"""The maximum number of voters in one shard. More would add latency and no useful safety; etcd also advises at most
+7.
+"""
 CATALOG_VOTERS = 3
+"""The number of voters with which `raftcache init` creates the catalog and every other shard, if there are enough
+nodes.
+"""
 
 
 class NodeState(StrEnum):
-    """What operators want of a node. It serves clients in each state. Values are part of the directory's format."""
+    """Whether operators want a node to be in use, drained or removed. A node serves clients in every state.
+
+    The values are stored in the cluster metadata.
+    """
 
     ACTIVE = "active"
     DRAINED = "drained"
-    """Hands its leaderships over, and gets no more replicas."""
+    """The node transfers its leaderships to other nodes and gets no new replicas."""
     LEAVING = "leaving"
-    """The same, and an op moves its replicas away."""
+    """The node is drained, and a job is moving its replicas away so that it can be removed from the cluster."""
 
 
 @dataclass(slots=True, frozen=True)
 class NodeMetadata:
-    """Where a node was last known to be. Addresses are hints: the handshake proves who answers."""
+    """A node's entry in the cluster metadata: its id, name, addresses, failure-domain labels and state.
+
+    The addresses are only the last known ones. The peer handshake proves which node answers at an address.
+    """
 
     node: NodeId
     name: str
@@ -61,46 +75,50 @@ class NodeMetadata:
 
     @property
     def locality(self) -> Locality:
+        """The node's zone, rack and host labels."""
         return Locality(self.zone, self.rack, self.host)
 
     @property
     def host_key(self) -> str:
-        """The same for all nodes of a host. A node without that label is a host of its own."""
+        """A string that is equal for all nodes on the same machine. A node without a `host` label gets a unique one."""
         return self.host or f"node {self.node}"
 
     @property
     def labels(self) -> dict[str, str]:
-        """Those that it has."""
+        """The node's non-empty labels by name, out of `zone`, `rack` and `host`."""
         return {name: value for name, value in self.locality._asdict().items() if value}
 
     def with_labels(self, labels: dict[str, str]) -> "NodeMetadata":
-        """With these labels; the others stay."""
+        """Returns a copy of this entry with the given labels set. The other labels keep their values."""
         locality = Locality(**(self.labels | labels))
         return replace(self, zone=locality.zone, rack=locality.rack, host=locality.host)
 
 
 @dataclass(slots=True, frozen=True)
 class ReplicaMetadata:
-    """A replica's place. `membership`: `voter`, `learner`, or `join` (allocated; not yet in the group's log)."""
+    """A replica's entry in the cluster metadata: its id, the node that holds it, and its role in the Raft
+    configuration.
+    """
 
     replica: ReplicaId
     node: NodeId
     membership: str
+    """`voter`, `learner`, or `joining` if the replica has an id but is not in the Raft group's configuration yet."""
 
 
 @dataclass(slots=True, frozen=True)
 class ShardMetadata:
-    """One shard: the slot ranges `[lo, hi)` it owns (none for the catalog), its replicas, and the change in progress.
-
-    The first replica is the preferred leader.
-    """
+    """A shard's entry in the cluster metadata: its slots, its replicas, and its membership change in progress."""
 
     shard: ShardId
     ranges: tuple[tuple[Slot, Slot], ...]
+    """The half-open ranges `[lo, hi)` of hash slots that the shard owns. The catalog owns none."""
     replicas: tuple[ReplicaMetadata, ...]
+    """The shard's replicas. The first one is the preferred leader."""
     change: ShardChange | None = None
 
     def on_node(self, node: NodeId) -> ReplicaMetadata | None:
+        """Returns the shard's replica on `node`, or None if that node has none."""
         return next((replica for replica in self.replicas if replica.node == node), None)
 
     def replica(self, replica_id: ReplicaId) -> ReplicaMetadata | None:
@@ -110,7 +128,9 @@ class ShardMetadata:
         return tuple(replica for replica in self.replicas if replica.membership == "voter")
 
     def receiving_node(self) -> NodeId | None:
-        """The node on which a change is filling a replica."""
+        """Returns the node on which the change in progress is adding a replica, or None if no replica is being
+        added.
+        """
         change = self.change
         coming = (
             self.replica(change.incoming) if isinstance(change, ReplicaChange) and change.action != "cancel" else None
@@ -120,28 +140,37 @@ class ShardMetadata:
 
 @dataclass(slots=True, frozen=True)
 class ClusterMetadata:
-    """The document. `epoch` is not stored in it: it is the version of the key that holds it (1 at `init`)."""
+    """One immutable version of the cluster metadata: the nodes, shards, settings, namespaces and jobs of a cluster."""
 
     cluster: ClusterId
     epoch: int
+    """The version of the document. It is 1 after `raftcache init` and grows by one with each change. It is stored
+    beside the encoded document, not in it.
+    """
     nodes: dict[NodeId, NodeMetadata] = field(default_factory=dict)
     shards: dict[ShardId, ShardMetadata] = field(default_factory=dict)
     next_replica: int = 1
+    """The id that the next new replica gets."""
     next_change: int = 1
+    """The id that the next job gets, or the next membership change that has no job."""
     session_limits: dict[str, int] = field(default_factory=dict)
-    """`KvLimits`' limits of sessions, which decide state and so must be the same wherever a shard is created: those of
-    the node that made the cluster."""
+    """The limits on client sessions, by their field names in `KvLimits`, taken from the node that created the cluster.
+    They affect the replicated state, so every shard must be created with the same values.
+    """
     settings: ClusterSettings = field(default_factory=ClusterSettings)
     feature_level: int = BASE
-    """What all nodes of the cluster understand (`feature_level`). It is the document's format, so that an older release refuses
-    to read it, and cannot write it back without what it does not know."""
+    """The number of the newest feature set that all nodes of the cluster support; see `raftcache.feature_level`.
+
+    It is also the document's format version. So an older release refuses to read the document, and cannot write it back
+    without the fields that it does not know.
+    """
     namespaces: NamespaceList = field(default_factory=initial_namespaces)
     ops: dict[int, Job] = field(default_factory=dict)
-    """By id: the open ones and the history. They share `next_change` with the changes of shards."""
+    """The open jobs and the most recently ended ones, by id. A job is the record of one change of the cluster."""
 
     @property
     def restore_job(self) -> Job | None:
-        """The record of this cluster's restore from a backup, whether running or ended, or None if there is none.
+        """The job, open or ended, that restores a backup into this cluster, or None if there is none.
 
         A restore that was cancelled before a backup was named does not count.
         """
@@ -150,46 +179,55 @@ class ClusterMetadata:
 
     @property
     def restoring(self) -> bool:
-        """Whether the cluster is closed to clients."""
+        """Whether the cluster refuses clients because the restore of a backup has not finished."""
         job = self.restore_job
         return job is not None and job.state is not JobState.DONE
 
     def open_jobs(self) -> list[Job]:
-        """The oldest first."""
+        """Returns the jobs that have not ended yet, oldest first."""
         return sorted([job for job in self.ops.values() if job.is_open], key=lambda job: job.id)
 
     def with_job(self, job: Job) -> "ClusterMetadata":
-        """With this op in place of the one of its id; the same directory if they are equal."""
+        """Returns the metadata with this job added, or put in place of the job with the same id.
+
+        Returns `self` if that changes nothing. Storing an ended job may drop the oldest ended one from the history.
+        """
         if self.ops.get(job.id) == job:
             return self
         return replace(self, ops=self.ops | {job.id: job} if job.is_open else with_ended_job(self.ops, job))
 
     def shards_of_job(self, job: Job) -> list[ShardMetadata]:
-        """The shards that are changing for the op."""
+        """Returns the shards whose membership change in progress belongs to the job."""
         return [shard for shard in self.shards.values() if shard.change is not None and shard.change.id == job.id]
 
     def shards_on(self, nodes: tuple[NodeId, ...]) -> list[ShardMetadata]:
-        """The shards with a replica on any of the nodes."""
+        """Returns the shards that have a replica on any of the nodes."""
         return [shard for shard in self.shards.values() if any(placed.node in nodes for placed in shard.replicas)]
 
     def is_active(self, node: NodeId) -> bool:
+        """Returns whether the node is in the cluster and is neither drained nor leaving."""
         return node in self.nodes and self.nodes[node].state is NodeState.ACTIVE
 
     def short_name(self, node: NodeId) -> str:
-        """Its name; the id of a node that is not listed."""
+        """Returns the node's name, or its id as text if the node is not in the cluster."""
         return self.nodes[node].name if node in self.nodes else str(node)
 
     def with_shard(self, shard: ShardMetadata) -> "ClusterMetadata":
-        """The same directory with this shard, in place of the one of its number."""
+        """Returns the metadata with this shard added, or put in place of the shard with the same id."""
         return replace(self, shards=self.shards | {shard.shard: shard})
 
     def display_name(self, node: NodeId) -> str:
-        """How messages name it: an operator types names, and only the id is certain."""
+        """Returns `name (id)` for use in messages, or only the id if the node is not in the cluster.
+
+        Messages show both, because operators type names while only the id is never reused.
+        """
         entry = self.nodes.get(node)
         return f"{entry.name} ({node})" if entry is not None else str(node)
 
     def slot_table(self) -> list[ShardId]:
-        """The owner of each of the 16384 slots, by index; -1 where nobody owns it."""
+        """Returns a list, indexed by hash slot, of the shard that owns each of the 16384 slots. An unowned slot has
+        -1.
+        """
         table = [ShardId(-1)] * SLOT_COUNT
         for shard in self.shards.values():
             for lo, hi in shard.ranges:
@@ -197,6 +235,7 @@ class ClusterMetadata:
         return table
 
     def encode(self) -> bytes:
+        """Returns the document as JSON, without its epoch. Equal documents give equal bytes."""
         document = {
             "format": self.feature_level,
             "cluster": str(self.cluster),
@@ -215,7 +254,11 @@ class ClusterMetadata:
 
     @staticmethod
     def decode(data: bytes, epoch: int) -> "ClusterMetadata":
-        """Raises: `UnsupportedVersion` for a document that a newer release wrote."""
+        """Parses the output of `encode`, and gives the document the version `epoch`.
+
+        Raises: `UnsupportedVersion` if the document has a feature level that this release does not know; `ValueError`
+        if it is malformed.
+        """
         document = json.loads(data)
         level = document["format"]
         if level > NEWEST:
@@ -285,7 +328,7 @@ def _decode_shard(entry: dict[str, Any]) -> ShardMetadata:
 
 
 def split_slots(shards: int) -> list[tuple[Slot, Slot]]:
-    """`shards` contiguous ranges `[lo, hi)` that differ by at most one slot and cover all 16384."""
+    """Divides the 16384 hash slots into `shards` contiguous ranges `[lo, hi)` whose sizes differ by at most one."""
     bounds = [SLOT_COUNT * i // shards for i in range(shards + 1)]
     return [(Slot(lo), Slot(hi)) for lo, hi in pairwise(bounds)]
 
@@ -298,9 +341,10 @@ def initial_metadata(
     *,
     feature_level: int = BASE,
 ) -> ClusterMetadata:
-    """The plan of `init`: the catalog and `shards` shards, each with up to three voters on different hosts.
+    """Returns the metadata of a new cluster: the catalog and `shards` data shards, each with up to three voters on
+    different hosts.
 
-    Raises: `InvalidRequest` where the number of shards or nodes makes no sense.
+    Raises: `InvalidRequest` if the number of shards is out of range, or if `nodes` is empty or has a node twice.
     """
     if not 1 <= shards <= SHARDS_MAX:
         raise InvalidRequest(f"a cluster has 1 to {SHARDS_MAX} shards, not {shards}")
@@ -336,15 +380,16 @@ def initial_metadata(
 
 
 RENAME_ADVICE = "start this one with another --name (node.name; without it, a node has its host's name)"
+"""The advice that ends an error message about two nodes with the same name."""
 
 
 def with_node(metadata: ClusterMetadata, node: NodeMetadata) -> ClusterMetadata:
-    """Adds a node, or brings it up to date. Names are unique: commands know nodes by them.
+    """Returns the metadata with the node added, or with its entry updated if it is a member already.
 
-    A listed node keeps its state, and the labels that `node` does not have.
+    A member keeps its state, and the labels that `node` does not set. Names are unique, because commands refer to nodes
+    by name. If another node has the name, a member keeps its old name, so that its addresses are still updated.
 
-    Raises: `PreconditionFailed` where another node has the name. One that is listed already keeps its old name instead, so that
-    its addresses are right in any case.
+    Raises: `PreconditionFailed` if the node is new and another node has its name.
     """
     listed = metadata.nodes.get(node.node)
     if listed is not None:
@@ -357,9 +402,11 @@ def with_node(metadata: ClusterMetadata, node: NodeMetadata) -> ClusterMetadata:
 
 
 def with_feature_level(metadata: ClusterMetadata, level: int, *, promised: set[NodeId]) -> ClusterMetadata:
-    """Raises the feature level; `promised` are the nodes on whose data no older release starts any more.
+    """Returns the metadata with the cluster's feature level raised to `level`.
 
-    Raises: `Unavailable` where a node has joined since they were asked.
+    `promised` are the nodes that have durably recorded that no older release may start on their data.
+
+    Raises: `Unavailable` if a member is not in `promised`, because it joined after the nodes were asked.
     """
     if metadata.feature_level >= level:
         return metadata
@@ -369,13 +416,19 @@ def with_feature_level(metadata: ClusterMetadata, level: int, *, promised: set[N
 
 
 def with_setting(metadata: ClusterMetadata, name: str, value: str) -> ClusterMetadata:
-    """Changes one of `ClusterSettings`. Raises: as `with_changed_setting`."""
+    """Returns the metadata with one cluster setting changed. `name` and `value` are as operators write them.
+
+    Raises: `InvalidRequest` for an unknown setting or an invalid value.
+    """
     settings = with_changed_setting(metadata.settings, name=name, value=value)
     return metadata if settings == metadata.settings else replace(metadata, settings=settings)
 
 
 def without_node(metadata: ClusterMetadata, node: NodeId) -> ClusterMetadata:
-    """Forgets a node that holds nothing. Raises: `PreconditionFailed` while it holds replicas or is to receive one."""
+    """Returns the metadata without the node's entry.
+
+    Raises: `PreconditionFailed` if the node still holds a replica or is receiving one.
+    """
     if node not in metadata.nodes:
         return metadata
     holding = sorted(shard.shard for shard in metadata.shards.values() if shard.on_node(node))
@@ -389,7 +442,7 @@ def without_node(metadata: ClusterMetadata, node: NodeId) -> ClusterMetadata:
 
 
 def format_shard_ranges(shards: list[ShardId]) -> str:
-    """`0-4, 7`: there may be a thousand of them, and an error has room for some lines."""
+    """Formats shard ids compactly for a message, such as `0-4, 7`. There may be a thousand of them."""
     runs: list[tuple[int, int]] = []
     for number in sorted(shards):
         first = runs.pop()[0] if runs and runs[-1][1] == number - 1 else number
@@ -398,7 +451,11 @@ def format_shard_ranges(shards: list[ShardId]) -> str:
 
 
 def with_change(metadata: ClusterMetadata, shard: ShardMetadata, change: ShardChange) -> ClusterMetadata:
-    """`shard` as it is listed from now on, with the change that begins. A change without an op gets its id here."""
+    """Returns the metadata with the entry `shard` stored, and with `change` as that shard's membership change in
+    progress.
+
+    A change that belongs to no job gets a new id here. The shard must have no other change.
+    """
     assert shard.change is None, f"shard {shard.shard} has a change in progress: {shard.change}"
     if change.id:
         return metadata.with_shard(replace(shard, change=change))

@@ -1,8 +1,11 @@
-"""The namespaces of a cluster, as the directory lists them.
+"""The list of namespaces in the cluster metadata. A namespace is a separate key space with its own limits and eviction
+policy.
 
 Rules of this file:
-- pure: a change returns a new list, or the same object where nothing changes, so every change may be repeated;
-- a name may be used again, a number never: what is on its way to a dropped namespace cannot reach its successor.
+- the methods are pure: a change returns a new list, or the same object if nothing changes. So every change may be
+  repeated;
+- a name may be used again, but a number never. So a request in flight for a dropped namespace cannot reach a new one of
+  the same name.
 """
 
 import re
@@ -15,14 +18,18 @@ from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl_error
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, UNLIMITED, Eviction, Namespace
 
 NAMESPACES_MAX: Final = 64
-"""Every shard has a share of each, and reports on it."""
+"""The maximum number of namespaces in a cluster. Every shard holds a quota share of each namespace and reports its
+usage.
+"""
 NAME_BYTES_MAX: Final = 64
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
 
 
 @dataclass(slots=True, frozen=True)
 class NamespaceChange:
-    """Settings that an operator names. None leaves one as it is; 0 takes a limit or the default TTL away."""
+    """The namespace settings that an operator wants to set. None leaves a setting as it is; 0 removes a limit or the
+    default TTL.
+    """
 
     bytes_max: int | None = None
     keys_max: int | None = None
@@ -30,7 +37,10 @@ class NamespaceChange:
     default_ttl_ms: int | None = None
 
     def apply_to(self, old: Namespace) -> Namespace:
-        """Raises: `InvalidRequest`."""
+        """Returns the namespace `old` with these settings changed.
+
+        Raises: `InvalidRequest` if the default TTL is too long, or if the result has an eviction policy but no limit.
+        """
         new = Namespace(
             old.number,
             old.name,
@@ -51,16 +61,17 @@ class NamespaceChange:
 
 @dataclass(slots=True, frozen=True)
 class NamespaceList:
-    """See the module."""
+    """One immutable version of the list of all namespaces in a cluster, with their numbers and settings."""
 
     epoch: int
-    """Counts its changes."""
+    """The number of changes made to the list. It is 0 in a new cluster."""
     next_number: int
+    """The number that the next new namespace gets. Numbers are never used again."""
     by_name: dict[str, Namespace]
-    """In the order of their numbers."""
+    """The namespaces by name, in the order of their numbers."""
 
     def named(self, name: str) -> Namespace:
-        """Raises: `NamespaceNotFound`."""
+        """Returns the namespace with this name. Raises: `NamespaceNotFound` if there is none."""
         found = self.by_name.get(name)
         if found is None:
             raise NamespaceNotFound(
@@ -70,7 +81,11 @@ class NamespaceList:
         return found
 
     def with_new(self, name: str, settings: NamespaceChange) -> "NamespaceList":
-        """Raises: `InvalidRequest`; `PreconditionFailed` if it exists with other settings, or there are too many."""
+        """Returns the list with a new namespace, or `self` if it exists already with the same settings.
+
+        Raises: `InvalidRequest` for an invalid name or invalid settings; `PreconditionFailed` if the namespace exists
+        with other settings, or if there are too many.
+        """
         if len(name) > NAME_BYTES_MAX or not _NAME.fullmatch(name):
             raise InvalidRequest(
                 f"the name of a namespace has 1 to {NAME_BYTES_MAX} of a-z 0-9 _ . - and begins with a letter or digit",
@@ -88,13 +103,20 @@ class NamespaceList:
         return NamespaceList(self.epoch + 1, self.next_number + 1, self.by_name | {name: new})
 
     def with_changed(self, name: str, change: NamespaceChange) -> "NamespaceList":
-        """Raises: `NamespaceNotFound`, `InvalidRequest`."""
+        """Returns the list with the settings of the namespace `name` changed.
+
+        Raises: `NamespaceNotFound`; `InvalidRequest` for invalid settings.
+        """
         old = self.named(name)
         new = change.apply_to(old)
         return self if new == old else replace(self, epoch=self.epoch + 1, by_name=self.by_name | {name: new})
 
     def with_flushed(self, numbers: list[int]) -> "NamespaceList":
-        """Drops these namespaces, and gives each a successor with its name and settings. Raises: as `without`."""
+        """Returns the list with each namespace in `numbers` replaced by an empty one that has the same name and
+        settings, and a new number. This implements Redis' FLUSHDB and FLUSHALL.
+
+        Raises: `InvalidRequest` for the default namespace.
+        """
         listed = self
         for old in self.by_name.values():
             if old.number in numbers:
@@ -103,7 +125,10 @@ class NamespaceList:
         return listed
 
     def without(self, namespace: Namespace) -> "NamespaceList":
-        """Goes by its number: a successor of the same name stays. Raises: `InvalidRequest` for the default namespace."""
+        """Returns the list without `namespace`. It is matched by number, so a newer namespace of the same name stays.
+
+        Raises: `InvalidRequest` for the default namespace.
+        """
         if namespace.name == DEFAULT_NAME:
             raise InvalidRequest("the default namespace cannot be dropped", metadata={"field": "name"})
         others = {name: other for name, other in self.by_name.items() if other.number != namespace.number}
@@ -116,7 +141,7 @@ class NamespaceList:
 
 
 def initial_namespaces() -> NamespaceList:
-    """What a cluster begins with, and its shards too."""
+    """Returns the list with which a new cluster and its shards begin. It has only the default namespace."""
     return NamespaceList(0, FIRST_NAMED_NAMESPACE, {DEFAULT_NAME: Namespace()})
 
 

@@ -1,4 +1,6 @@
-"""What a node says of itself when it is asked at a bare address (`KIND_IDENTIFY`)."""
+"""What a node reports about itself when another node contacts it by address, to create a cluster with it or to add it
+to one.
+"""
 
 from dataclasses import dataclass
 from typing import Any
@@ -10,23 +12,32 @@ from raftcache.ids import ClusterId, NodeId
 
 @dataclass(slots=True, frozen=True)
 class NodeIdentity:
-    """Who answered at an address."""
+    """A node's report of its id, addresses, cluster and resources, as received from the peer address `address`."""
 
     address: str
     entry: NodeMetadata
+    """The node's id, name, advertised addresses and labels, as the cluster metadata would list them."""
     cluster: ClusterId | None
+    """The cluster that the node belongs to, or None if it belongs to none yet."""
     feature_level: int
-    """The newest that its release knows."""
+    """The newest feature level that the node's release supports."""
     realm: str = ""
+    """The node's realm: a configured name that keeps copies of a cluster apart; see `ids.in_realm`."""
     cores: int = 1
-    """Of its host."""
+    """The number of CPU cores of the node's host."""
     siblings: tuple[str, ...] = ()
-    """If the node has the peer address of a host with several nodes: the addresses of the others."""
+    """The peer addresses of the other nodes on the same host. Only the node at the host's own peer address reports
+    them.
+    """
     free_bytes: int = 0
     """The node's free disk space beyond `storage.disk_free_bytes_min`."""
 
     def check_can_join(self, metadata: ClusterMetadata) -> None:
-        """Raises: `PreconditionFailed` if the node cannot be a member of this cluster."""
+        """Checks that the node can be a member of the cluster that `metadata` describes.
+
+        Raises: `PreconditionFailed` if it belongs to another cluster, or if its release is too old for the cluster's
+        feature level.
+        """
         if self.cluster not in (None, metadata.cluster):
             raise PreconditionFailed(
                 f"the node at {self.address} belongs to cluster {self.cluster}, not to {metadata.cluster}: "

@@ -1,11 +1,12 @@
-"""The difference between two directories, as one line of text: a *patch*.
+"""Computes and applies a patch: the difference between two versions of the cluster metadata, as one line of text.
 
     {"next_replica":[],"nodes":[17],"shards":[]} <tab> {"format":3,"next_replica":3004,"shards":[...],...}
 
-First come the fields that changed, each with the keys that it lost. Then comes a directory that holds only what is new: of a
-field that is a dict the changed entries, of another field its value. So a new field of `ClusterMetadata` needs no code here.
+The first part names the fields that changed, each with the keys that were removed from it. The second part is a
+metadata document that holds only what is new: the changed entries of a dict field, and the value of any other field. So
+a new field of `ClusterMetadata` needs no code here.
 
-What a patch leaves alone stays the same object, which makes the next comparison cheap.
+Applying a patch keeps the objects that it does not change, which makes the next comparison cheap.
 """
 
 import json
@@ -21,7 +22,7 @@ V = TypeVar("V")
 
 
 def changed_keys(old: dict[K, V], new: dict[K, V]) -> list[K]:
-    """The keys that came, went, or have another value."""
+    """Returns the keys that were added, removed or given another value between the two dicts."""
     if old is new:
         return []
     written = [key for key, value in new.items() if old.get(key) is not value and old.get(key) != value]
@@ -29,7 +30,7 @@ def changed_keys(old: dict[K, V], new: dict[K, V]) -> list[K]:
 
 
 def patch_between(old: ClusterMetadata, new: ClusterMetadata) -> bytes:
-    """What makes `new` of `old`."""
+    """Returns the encoded patch that `apply_patch` needs to turn the cluster metadata `old` into `new`."""
     lost: dict[str, list[Any]] = {}
     written: dict[str, Any] = {}
     for name in _FIELDS:
@@ -45,9 +46,11 @@ def patch_between(old: ClusterMetadata, new: ClusterMetadata) -> bytes:
 
 
 def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetadata:
-    """`old` must be the directory that the patch was made from.
+    """Applies a patch from `patch_between` to the cluster metadata that it was made from. The result has the version
+    `epoch`.
 
-    Raises: as `ClusterMetadata.decode`; `ValueError` for a patch of another cluster.
+    Raises: `UnsupportedVersion` if a newer release wrote the patch; `ValueError` if it is malformed or belongs to
+    another cluster.
     """
     head, _, document = patch.partition(b"\t")
     part = ClusterMetadata.decode(document, epoch)
@@ -61,7 +64,9 @@ def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetada
 
 
 def _merge(old: dict[Any, Any], written: dict[Any, Any], lost: list[Any]) -> dict[Any, Any]:
-    """In the order of the keys, like a decoded one."""
+    """Returns `old` with the entries of `written` set and the keys in `lost` removed. It is sorted by key, like a
+    decoded document.
+    """
     merged = old | written
     if len(merged) > len(old):
         merged = {key: merged[key] for key in sorted(merged)}

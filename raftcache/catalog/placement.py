@@ -1,11 +1,12 @@
-"""Which node gets a replica. `init`, decommissioning and the planner all ask here, so none of them undoes another's choice.
+"""Chooses the node that gets a replica. `raftcache init`, decommissioning and the balancer all use these rules, so none
+of them undoes another's choice.
 
 Rules of this file:
-- pure, and independent of the order of its inputs;
-- two replicas of a shard never share a host. A node without that label is a host of its own;
-- replicas share as few zones as possible, then as few racks. A node without such a label may be in any zone or rack, so it counts
-  as sharing them with every other node. A single label therefore makes no node a better place than another;
-- among equally good nodes, the one with the fewest replicas gets the next.
+- the functions are pure, and independent of the order of their inputs;
+- two replicas of a shard never share a host. A node without a `host` label counts as a host of its own;
+- replicas share as few zones as possible, then as few racks. A node without such a label may be in any zone or rack, so
+  it counts as sharing them with every other node. Labelling a single node therefore does not make it a better choice;
+- among equally good nodes, the one with the fewest replicas is chosen.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,7 +16,9 @@ from raftcache.ids import NodeId
 
 
 class Locality(NamedTuple):
-    """A node's failure domains, by its labels."""
+    """The failure domains of a node: its zone, rack and host labels. An empty string means that the label is not
+    set.
+    """
 
     zone: str = ""
     rack: str = ""
@@ -23,7 +26,10 @@ class Locality(NamedTuple):
 
 
 class DomainOverlap(NamedTuple):
-    """With how many other replicas of its shard a replica shares each failure domain. Less is better."""
+    """The number of other replicas of the same shard with which a replica shares its host, its zone and its rack.
+
+    The tuples compare in that order, and a smaller one is a safer placement.
+    """
 
     host: int
     zone: int
@@ -31,7 +37,11 @@ class DomainOverlap(NamedTuple):
 
 
 def domain_overlap(locality: Locality, others: Iterable[Locality]) -> DomainOverlap:
-    """Of a replica at `locality`, whose shard has its other replicas at `others`."""
+    """Counts how many of a shard's `others` replicas would share a host, a zone and a rack with a replica at
+    `locality`.
+
+    A missing zone or rack label counts as shared.
+    """
     host = zone = rack = 0
     for other in others:
         if locality.host and other.host == locality.host:
@@ -59,9 +69,11 @@ def missing_label(localities: Mapping[NodeId, Locality]) -> tuple[str, tuple[Nod
 def choose_node(
     localities: Mapping[NodeId, Locality], candidates: Mapping[NodeId, int], *, beside: Sequence[NodeId]
 ) -> NodeId | None:
-    """The best node for a replica whose shard keeps its replicas on the nodes `beside`; None if every candidate shares a host with one.
+    """Returns the best node for a new replica of a shard whose other replicas are on the nodes `beside`.
 
-    `localities`: of all nodes. `candidates`: the nodes that may get it, each with its number of replicas.
+    `localities` has the labels of all nodes. `candidates` maps each eligible node to a rank, such as its number of
+    replicas. The node that shares the fewest failure domains wins, then the one with the lowest rank. Returns None if
+    every candidate shares a host with one of `beside`.
     """
     others = [localities[node] for node in beside]
     best: tuple[DomainOverlap, NodeId] | None = None
@@ -75,16 +87,20 @@ def choose_node(
 
 
 def place_groups(localities: Mapping[NodeId, Locality], *, groups: int, voters: int) -> list[list[NodeId]]:
-    """The nodes of each of `groups` new groups, the preferred leader first. With fewer hosts than `voters`, one on each host."""
+    """Places the voters of `groups` new Raft groups on the nodes, evenly and in different failure domains.
+
+    Returns the nodes of each group, with the preferred leader first. If there are fewer hosts than `voters`, a group
+    gets one voter on each host.
+    """
     nodes = sorted(localities)
-    # Leaders take turns. Their replicas count from the start, so that the last groups do not upset the balance.
+    # Assign leaders round-robin. Count their replicas from the start, so that the last groups do not upset the balance.
     placed = [[nodes[number % len(nodes)]] for number in range(groups)]
     replicas = dict.fromkeys(nodes, 0)
     for members in placed:
         replicas[members[0]] += 1
     for number, members in enumerate(placed):
         while len(members) < voters:
-            # Of equally filled nodes the next one after the leader is taken.
+            # Among nodes with equally many replicas, prefer the one that follows the leader.
             turns = {
                 node: replicas[node] * len(nodes) + (place - number) % len(nodes) for place, node in enumerate(nodes)
             }

@@ -1,4 +1,6 @@
-"""The goal of the op that makes a cluster from a backup. `backup.py` takes it through its stages."""
+"""The spec of the job that restores a backup into a new cluster. `node.admin.backup` takes the job through its
+stages.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,26 +13,32 @@ RESTORING_MESSAGE: Final = (
     "clients are refused until a backup is restored completely; "
     "if `raftcache backup restore` has not begun or was interrupted, run it"
 )
+"""The message with which clients are refused while a backup is being restored."""
 
 
 class RestoreStage(IntEnum):
-    """Values are part of the directory's format."""
+    """How far the restore of a backup has come. The values are stored in the cluster metadata."""
 
     AWAITED = 0
-    """`init` has made the cluster for a restore, and no backup is named yet."""
+    """`raftcache init --for-restore` has created the cluster, and no backup is named yet."""
     LOADING = 1
+    """The keys of the backup are being written."""
     LOADED = 2
+    """All keys are written, and the shards are being told to accept no more of them."""
     DONE = 3
+    """The restore is complete, and the cluster accepts clients."""
 
 
 @dataclass(slots=True, frozen=True)
 class RestoreSpec:
-    """See the module."""
+    """The spec and stage of the job that restores a backup into this cluster."""
 
     backup: int
-    """The id in its manifest."""
+    """The id of the backup, from its manifest."""
     revision: int
-    """Where the revisions of all shards begin."""
+    """The revision at which all shards of the restored cluster begin. It is above every revision that the old cluster
+    can have reached.
+    """
     stage: RestoreStage
 
     def describe(self, _: Callable[[NodeId], str]) -> str:
@@ -38,7 +46,7 @@ class RestoreSpec:
 
 
 RESTORE_AWAITED: Final = RestoreSpec(0, 0, RestoreStage.AWAITED)
-"""The goal with which a cluster that is made for a restore begins."""
+"""The spec of the restore job in a cluster that was created for a restore, until a backup is named."""
 
 
 def decode_restore_spec(fields: dict[str, int]) -> RestoreSpec:

@@ -1,6 +1,8 @@
-"""Settings of the whole cluster: they stand in the directory, and `raftcache cluster set` changes them while it runs.
+"""The cluster-wide settings. They are stored in the cluster metadata, and `raftcache cluster set` changes them at run
+time.
 
-A node may act by an old copy for a while, so nothing may depend on all nodes changing at once. A new setting is a field and a row.
+A node may act on an old copy for a while, so nothing may depend on all nodes changing at once. A new setting needs a
+field in `ClusterSettings` and a row in `SETTINGS`.
 """
 
 from contextlib import suppress
@@ -17,41 +19,53 @@ YEAR_MS: Final = 365 * DAY_MS
 
 @dataclass(slots=True, frozen=True)
 class ClusterSettings:
-    """What operators decide for the whole cluster."""
+    """The settings that apply to the whole cluster and can be changed while it runs."""
 
     read_leases: bool = False
-    """Whether leaders answer linearizable reads by their lease, without asking other nodes."""
+    """Whether a leader serves linearizable reads under its leader lease, without a round of heartbeats (thesis
+    §6.4.1).
+    """
     heal: bool = True
-    """Whether replicas of dead nodes are rebuilt elsewhere."""
+    """Whether the replicas of dead nodes are rebuilt on other nodes automatically."""
     heal_after_ms: int = 10 * MINUTE_MS
-    """A node that is silent for this long is dead. Longer than a reboot."""
+    """How long a node must be unreachable before it counts as dead and its replicas are rebuilt. The default outlasts a
+    reboot.
+    """
     heal_limit_percent: int = 40
-    """Nothing moves while more nodes are silent. One zone of three is healed, and so are two nodes of five."""
+    """The percentage of unreachable nodes above which no replica is moved automatically. The default still heals the
+    loss of one zone of three, or of two nodes of five.
+    """
     balance: bool = True
-    """Whether replicas are spread over failure domains and levelled."""
+    """Whether replicas are moved automatically to spread them over failure domains and evenly over the nodes."""
     balance_leaders: bool = True
-    """Whether preferred leaders are levelled, and taken from nodes that lag."""
+    """Whether the shards' preferred leaders are spread evenly over the nodes, and moved off nodes that lag."""
     balance_after_ms: int = MINUTE_MS
-    """Balancing waits this long after a node came or an operator acted. Load is averaged over the same time."""
+    """How long balancing waits after a node has joined or an operator has changed the cluster. Request rates are
+    averaged over the same time.
+    """
     balance_pin_ms: int = DAY_MS
-    """Balancing leaves a shard's replicas alone for this long after an operator placed one."""
+    """How long balancing leaves a shard's replicas alone after an operator has placed one of them."""
     ops_moves_max: int = 8
-    """Changes of replicas that run at once. 0 pauses the queue."""
+    """The maximum number of replica moves that run at once in the cluster. With 0, no new move begins."""
     ops_bytes_per_second: int = 0
-    """What their snapshots may send. 0: no limit but each node's own."""
+    """The limit on the rate at which replica moves send snapshots. With 0, only each node's own limit applies."""
 
 
 @dataclass(slots=True, frozen=True)
 class _SettingFormat:
-    """How operators write a field of `ClusterSettings`."""
+    """The unit and the allowed range of one cluster setting. It converts between the stored value and the text that
+    operators write.
+    """
 
     field: str
+    """The name of the field in `ClusterSettings`."""
     unit: str = "switch"
-    """`switch`, `ms`, `bytes`, `%`, or empty for a number."""
+    """`switch` for on or off, `ms`, `bytes`, `%`, or empty for a plain number."""
     minimum: int = 0
     maximum: int = 1
 
     def format(self, value: int) -> str:
+        """Returns the value as operators write it, such as `on`, `10m` or `40%`."""
         if self.unit == "switch":
             return "on" if value else "off"
         if self.unit == "ms":
@@ -59,7 +73,10 @@ class _SettingFormat:
         return format_size(value) if self.unit == "bytes" else f"{value}{self.unit}"
 
     def to_number(self, text: str) -> int:
-        """Raises: `ValueError`."""
+        """Converts an operator's text into a number in the setting's unit, without checking its range.
+
+        Raises: `ValueError` if the text cannot be parsed.
+        """
         if self.unit == "switch":
             return ["off", "on"].index(text)
         if self.unit == "ms":
@@ -68,6 +85,11 @@ class _SettingFormat:
         return parse_size(text) if self.unit == "bytes" else int(text.removesuffix(self.unit))
 
     def parse(self, name: str, text: str) -> Any:
+        """Converts an operator's text into the value to store for the setting `name`: a bool for a switch, otherwise an
+        int.
+
+        Raises: `InvalidRequest` if the text cannot be parsed or is out of range.
+        """
         with suppress(ValueError):
             number = self.to_number(text)
             if self.minimum <= number <= self.maximum:
@@ -93,6 +115,7 @@ SETTINGS: Final = {
     "ops.moves-max": _SettingFormat("ops_moves_max", "", 0, 256),
     "ops.bytes-per-second": _SettingFormat("ops_bytes_per_second", "bytes", 0, TIB),
 }
+"""The format of every cluster setting, by the name that operators use."""
 DEFAULTS: Final = ClusterSettings()
 
 
@@ -112,7 +135,9 @@ def with_changed_setting(settings: ClusterSettings, *, name: str, value: str) ->
 
 
 def value_as_text(name: str, value: str) -> str:
-    """A valid value with the unit in which it is understood: `20` becomes `20s`."""
+    """Returns a valid value of the setting `name` in its normal form, with the unit. For a duration, `20` becomes
+    `20s`.
+    """
     setting = SETTINGS[name]
     return setting.format(setting.to_number(value))
 
@@ -123,7 +148,7 @@ def encode_settings(settings: ClusterSettings) -> dict[str, Any]:
 
 
 def settings_as_text(settings: ClusterSettings) -> dict[str, str]:
-    """As operators write them."""
+    """Returns the settings that differ from their defaults, with names and values as operators write them."""
     return {name: setting.format(getattr(settings, setting.field)) for name, setting in _non_default(settings).items()}
 
 

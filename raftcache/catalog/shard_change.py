@@ -1,15 +1,13 @@
-"""Changes in progress: what a shard is to become, kept in the directory until its group has got there.
+"""The membership change that a shard has in progress. It stays in the cluster metadata until the shard's Raft group has
+made it.
 
-    directory: `ShardMetadata.change` ──► the shard's leader: next step, from facts ──► ... ──► the directory says it is so
+    `ShardMetadata.change` ──► the shard's leader takes step after step ──► the metadata records the new members
 
 Rules of this file:
-- a change says what is wanted, and never how far it is: that is read from the group's log and the directory each time, so
-  a new leader goes on where the last one stood;
-- a shard has at most one change, and its leader carries it out (`Reconciler`);
+- a change says what is wanted, never how far it is. Progress is read from the group's log and the metadata at each
+  step, so a new leader continues where the last one stopped;
+- a shard has at most one change, and the shard's leader carries it out (`Reconciler`);
 - ids are never used again.
-
-A new kind of change is a class here, a file like `membership.py` that begins it in the directory and decides its next
-step, and a line in `Reconciler._next_step`.
 """
 
 from dataclasses import asdict, dataclass
@@ -20,24 +18,26 @@ from raftcache.ids import NO_REPLICA, ReplicaId
 
 @dataclass(slots=True, frozen=True)
 class ReplicaChange:
-    """Replicas of a shard come and go (`membership`)."""
+    """A shard's membership change in progress, which adds a voter, removes a replica, or does both."""
 
     action: str
-    """`add`, `remove`, `move`, `promote`, `rebuild`; or `cancel`: whatever brings `incoming` is given up, if it is not too late."""
+    """`add`, `remove`, `move`, `promote` or `rebuild`. It becomes `cancel` to ask the leader to remove `incoming`
+    again, unless that is a voter already.
+    """
     incoming: ReplicaId = NO_REPLICA
-    """Becomes a voter (0 = none)."""
+    """The replica that is to become a voter, or `NO_REPLICA`."""
     outgoing: ReplicaId = NO_REPLICA
-    """Leaves the group (0 = none)."""
+    """The replica that is to leave the Raft group, or `NO_REPLICA`."""
     id: int = 0
-    """The id of the op (see `jobs`) that this change belongs to. One op may have changes in many shards."""
+    """The id of the job that this change belongs to. One job may have changes in many shards."""
 
     @property
     def leaving(self) -> ReplicaId:
-        """The replica that is to go, be it one that has only begun to come."""
+        """The replica that this change removes: `outgoing`, or `incoming` if the change was cancelled."""
         return self.incoming if self.action == "cancel" else self.outgoing
 
     def describe(self) -> str:
-        """In words, for operators."""
+        """Returns a description of the change for operators."""
         if self.action == "cancel":
             return f"cancel: replica {self.incoming} is not to come after all"
         parts = [self.action]
@@ -50,14 +50,16 @@ class ReplicaChange:
 
 @dataclass(slots=True, frozen=True)
 class NewShard:
-    """A new shard begins with one replica (`new_shard`)."""
+    """The change in progress of a shard that was added to a running cluster, and whose Raft group has yet to start with
+    one replica.
+    """
 
     founder: ReplicaId
-    """The first replica."""
+    """The replica that starts the Raft group as its only voter."""
     id: int = 0
 
     def describe(self) -> str:
-        """In words, for operators."""
+        """Returns a description of the change for operators."""
         return f"new shard, which begins with replica {self.founder}"
 
 

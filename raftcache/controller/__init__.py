@@ -1,1 +1,12 @@
-"""The background work that the node which leads the catalog does for the whole cluster."""
+"""The background work that the leader of the catalog (shard 0) does for the whole cluster.
+
+- `job_runner`: advances the open jobs, such as replica moves, drains and decommissions.
+- `node_replacement`: replaces a node by a new one, automatically if the new one has its name and address.
+- `quota_allocator`: sends the list of namespaces to the shards, each with its share of the namespaces' limits.
+- `quota_shares`: the arithmetic that divides one limit over the shards.
+- `balancer`: rebuilds lost replicas, and spreads replicas and leaders evenly over the nodes.
+
+Every write is a compare-and-swap, on the cluster metadata or on a shard's quota shares. So a deposed leader does no
+harm, and a new one has nothing to recover. Quota shares are not in the cluster metadata: they change too often, and a
+new leader reads them from the shards.
+"""

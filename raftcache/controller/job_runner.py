@@ -1,8 +1,10 @@
-"""The catalog's leader gathers facts, and writes the next steps of the open ops (`job_steps`) into the directory.
+"""Runs the open jobs on the catalog's leader: it observes the nodes, and writes each job's next step into the cluster
+metadata.
 
 Rules of this file:
-- steps are decided inside the catalog's compare-and-swap, so a deposed leader or an old copy of the directory undoes no cancel;
-- the shards are looked at only when the directory or a fact has changed.
+- steps are decided inside the catalog's compare-and-swap (`advance_jobs`), so neither a deposed leader nor an old copy
+  of the metadata can undo a cancel;
+- the shards are examined only when the metadata or the conditions of the nodes have changed.
 """
 
 import struct
@@ -24,18 +26,26 @@ from raftcache.shard.rpc.kinds import KIND_LEADING
 from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS: Final = 2
-"""As often as shards' leaders take theirs."""
+"""The number of ticks between two steps of the open jobs. The shards' leaders advance their membership changes as
+often.
+"""
 GIVE_UP_AFTER_NS: Final = 60_000 * MS
-"""A move to a node that is away, full, stuck or out of its leader's reach for this long is given up. A restart takes less."""
+"""How long the receiving node of a move may be down, full, stuck or unreachable from the shard's leader before the move
+is given up. A restart takes less.
+"""
 SILENT_ELECTIONS: Final = 3
-"""A node that is away for so many election timeouts counts as leading nothing."""
+"""The number of election timeouts after which an unreachable node is assumed to lead no shard, so that its drain can
+finish.
+"""
 RPC_TIMEOUT_NS: Final = 1_000 * MS
 
 _NUMBER: Final = struct.Struct("<Q")
 
 
 class JobRunner:
-    """See the module. One per node; everything runs on the loop."""
+    """Advances the cluster's open jobs, such as replica moves and decommissions, while this node leads the catalog
+    (shard 0).
+    """
 
     def __init__(
         self,
@@ -52,20 +62,29 @@ class JobRunner:
         self._balancer = balancer
         self._ticks = 0
         self._reported = registry.metadata
-        """The events of its ops are in the log of the node that led then."""
+        """The version of the cluster metadata up to which job events have been logged, by this node or by an earlier
+        leader.
+        """
         self._away_since_ns: dict[NodeId, int] = {}
+        """For each node without a connection, the monotonic time at which that was first seen."""
         self._unable_since_ns: dict[NodeId, int] = {}
-        """Of nodes that are full or stuck."""
+        """For each node that is out of space or whose disk hangs, the monotonic time at which that was first seen."""
         self._blocked_since_ns: dict[tuple[ShardId, NodeId], int] = {}
-        """By shard and receiver: since when the shard's leader has been unable to fill the new replica."""
+        """By `(shard, receiving node)`, the monotonic time since which the shard's leader has been unable to copy the
+        new replica.
+        """
         self._leading: dict[tuple[int, NodeId], int] = {}
-        """See `NodeConditions.leading`."""
+        """The number of shards that a draining node still leads, by `(job id, node)`."""
         self._idle_inputs: tuple[int, NodeConditions] | None = None
-        """With this epoch and these facts, whatever the time, every op waits."""
+        """The metadata epoch and node conditions with which no job could advance. Jobs are not examined again until one
+        of them changes.
+        """
         self._writing = False
 
     def tick(self) -> None:
-        """Takes the next steps, if this node leads the catalog."""
+        """Logs the jobs that began or ended, and writes the next step of every open job to the catalog, if this node
+        leads it.
+        """
         self._ticks += 1
         catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
         before, self._reported = self._reported, metadata
@@ -88,7 +107,7 @@ class JobRunner:
             self._metadata.update(step, self._on_written)
 
     def stalled_jobs(self) -> list[int]:
-        """The ids of the ops that make no progress."""
+        """Returns the ids of the open jobs that have made no progress for a long time."""
         now_ms = self._env.clock.wall_ms()
         return [job.id for job in self._registry.metadata.ops.values() if job.is_stalled(now_ms)]
 
@@ -96,6 +115,7 @@ class JobRunner:
         self._writing = False
 
     def _log_events(self, before: Job | None, job: Job) -> None:
+        """Logs an event if the job is new or has just ended. `before` is its previous version, or None."""
         observer = self._env.observer
         if before is None:
             observer.event("op_filed", op=job.id, what=job.what, by=job.origin.by, reason=job.origin.reason)
@@ -103,7 +123,9 @@ class JobRunner:
             observer.event("op_ended", op=job.id, what=job.what, state=job.state.value, reason=job.note)
 
     def _gather_conditions(self, metadata: ClusterMetadata) -> NodeConditions:
-        """The facts but for the time."""
+        """Returns which nodes are live, full, stuck or unreachable now, with `now_ms` left at 0. It also asks draining
+        nodes how many shards they lead.
+        """
         network, now_ns = self._env.network, self._env.clock.monotonic_ns()
         live = {node for node in metadata.nodes if node == self._registry.node or network.connected(node)}
         self._away_since_ns = {
@@ -147,6 +169,9 @@ class JobRunner:
         return {change for change, since_ns in self._blocked_since_ns.items() if now_ns - since_ns >= GIVE_UP_AFTER_NS}
 
     def _count_leaderships(self, job_id: int, node: NodeId, now_ns: int) -> None:
+        """Updates the number of shards that a draining node leads: by asking it, or as 0 if it has been unreachable for
+        long enough.
+        """
         settings, request = self._env.settings, _NUMBER.pack(job_id)
         if node == self._registry.node:
             self._on_counted(job_id, node, self.on_leading_asked(request))
@@ -163,7 +188,9 @@ class JobRunner:
             self._leading[job_id, node] = _NUMBER.unpack(response)[0]
 
     def on_leading_asked(self, payload: bytes) -> bytes:
-        """See `KIND_LEADING`. Raises: `struct.error`."""
+        """Returns the number of shards that this node leads, or nothing if it has not learned of the given drain job
+        yet.
+        """
         if _NUMBER.unpack(payload)[0] not in self._registry.metadata.ops:
             # Until this node knows of its drain, it still accepts leaderships.
             return b""

@@ -1,13 +1,13 @@
-"""A node is replaced by another one, its *successor*, which gets all its replicas.
+"""Replaces a node by another one, its successor, which gets all its replicas.
 
     an operator names a successor ──┐
-                                    ├──► an op, `ReplaceSpec` ──► one move per shard ──► the old node leaves the directory
+                                    ├──► a replace job ──► one move per shard ──► the old node leaves the cluster
     the catalog's leader finds one ─┘
 
 Rules of this file:
-- replicas move by ordinary changes (`membership`), so each shard needs its majority, and a successor inherits no vote;
-- the cluster chooses a successor by itself only if it answers at the member's own address, under the member's name and in the
-  cluster's realm. The member cannot be running there, and a clone elsewhere is never asked.
+- replicas move by ordinary membership changes, so each shard needs its majority, and a successor inherits no vote;
+- the cluster chooses a successor by itself only if that node answers at the member's own address, has the member's name
+  and is in the cluster's realm. The member cannot be running at that address, and a clone elsewhere is never contacted.
 """
 
 from dataclasses import replace
@@ -29,17 +29,23 @@ from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_JOIN
 from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS = 5
+"""The number of ticks between two searches for new nodes at the addresses of members."""
 RPC_TIMEOUT_NS = 2_000 * MS
 
-# --- In the directory ---------------------------------------------------------------------------------------------
+# --- Changes of the cluster metadata ----------------------------------------------------------------------------------
 
 
 def replace_host(
     metadata: ClusterMetadata, *, old: list[NodeId], new: list[NodeIdentity], origin: JobOrigin, now_ms: int
 ) -> ClusterMetadata:
-    """Replaces a host, all or nothing. All of `new` join, however many they are. Raises: as `replace_node`.
+    """Returns the metadata with one replace job for each of the `old` nodes, whose successors are among the `new` nodes
+    of one host.
 
-    Asked again, it changes nothing: by then some of `old` may have left, and their names may stand for their successors.
+    All of `new` join the cluster, however many they are. A repeated call changes nothing, although by then some of
+    `old` may have left, and their names may refer to their successors.
+
+    Raises: `InvalidRequest` if `old` is empty or has a node that is no member; `PreconditionFailed` if a new node
+    cannot be a successor.
     """
     if not old:
         raise InvalidRequest("name at least one node", metadata={"field": "nodes"})
@@ -49,7 +55,7 @@ def replace_host(
         if keyed or spec.node not in metadata.nodes or find_job(metadata, spec):
             settled.add(spec.node)
     leaving = {metadata.short_name(node): node for node in old if node not in settled}
-    # A node can take a name only from its own predecessor, so namesakes go first.
+    # A node can take over a name only from the node that it replaces, so pair nodes with the same name first.
     namesakes = [found for found in new if found.entry.name in leaving]
     pairs = [(leaving.pop(found.entry.name), found) for found in namesakes]
     pairs += zip(leaving.values(), cycle([found for found in new if found not in namesakes] + namesakes))
@@ -81,7 +87,9 @@ def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
 
 
 def replacements_by(metadata: ClusterMetadata, new: list[NodeIdentity]) -> list[tuple[Job, ReplaceSpec]]:
-    """Open or ended, the oldest first."""
+    """Returns `(job, spec)` for each replace job, open or ended, whose successor is one of the `new` nodes, oldest
+    first.
+    """
     successors = {found.entry.node for found in new}
     jobs = [metadata.ops[number] for number in sorted(metadata.ops)]
     return [(job, job.goal) for job in jobs if isinstance(job.goal, ReplaceSpec) and job.goal.successor in successors]
@@ -90,7 +98,10 @@ def replacements_by(metadata: ClusterMetadata, new: list[NodeIdentity]) -> list[
 def replace_node(
     metadata: ClusterMetadata, *, old: NodeId, new: NodeIdentity, origin: JobOrigin, now_ms: int
 ) -> ClusterMetadata:
-    """Files the replacement of `old`. Nodes that `old` was replacing get the same successor. Asked again, it changes nothing.
+    """Returns the metadata with `new` added to the cluster, and with a job that moves all replicas of `old` to it.
+
+    If `old` was itself the successor of other nodes, `new` becomes their successor too. A repeated call changes
+    nothing.
 
     Raises: `InvalidRequest` if `old` is no member; `PreconditionFailed` if `new` cannot take its place.
     """
@@ -125,6 +136,9 @@ def replace_node(
 
 
 def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
+    """Raises `PreconditionFailed` unless the successor may get a replica of every shard that the replaced node
+    holds.
+    """
     successor = spec.successor
     predecessors = [other.node for _, other in _open_replacements(metadata) if other.successor == successor]
     for shard in metadata.shards_on(spec.nodes):
@@ -137,7 +151,7 @@ def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
 
 
 def _open_replacements(metadata: ClusterMetadata) -> list[tuple[Job, ReplaceSpec]]:
-    """Those that are wanted."""
+    """Returns `(job, spec)` for each open replace job that is not being cancelled."""
     return [
         (job, job.goal)
         for job in metadata.open_jobs()
@@ -146,7 +160,10 @@ def _open_replacements(metadata: ClusterMetadata) -> list[tuple[Job, ReplaceSpec
 
 
 def _is_expected(metadata: ClusterMetadata, successor: NodeId) -> bool:
-    """Whether the node is to join as a successor. If its predecessor held nothing, the op has not waited for it."""
+    """Returns whether the node was chosen to replace another one, and should be invited into the cluster.
+
+    Its job may have ended already: if the replaced node held no replicas, the job did not wait for the successor.
+    """
     if any(spec.successor == successor for _, spec in _open_replacements(metadata)):
         return True
     chosen = any(isinstance(job.goal, ReplaceSpec) and job.goal.successor == successor for job in metadata.ops.values())
@@ -154,7 +171,10 @@ def _is_expected(metadata: ClusterMetadata, successor: NodeId) -> bool:
 
 
 def is_replacing_in_place(metadata: ClusterMetadata, node: NodeId) -> bool:
-    """Whether the node is replacing one that had its address. That one cannot be running, so its shards lack a voter."""
+    """Returns whether `node` is replacing a node that had the same peer address.
+
+    The old node cannot be running then, so its shards lack a voter until the replacement is done.
+    """
     return any(
         spec.successor == node
         and spec.node in metadata.nodes
@@ -165,10 +185,14 @@ def is_replacing_in_place(metadata: ClusterMetadata, node: NodeId) -> bool:
 
 
 def is_automatic_successor(metadata: ClusterMetadata, listed: NodeMetadata, found: NodeIdentity, realm: str) -> bool:
-    """Whether the node that answered at a member's address succeeds that member without an operator's word."""
+    """Returns whether the node `found`, which answered at the address of the member `listed`, replaces that member
+    without an operator.
+
+    It must have the member's name and address, be in the cluster's `realm`, and not be another working member.
+    """
     entry = found.entry
     same_place = (entry.name, entry.peer_address, found.realm) == (listed.name, listed.peer_address, realm)
-    # A node that is being replaced may return: its disk was not mounted for a while.
+    # A node that is being replaced may return, for example if its disk was not mounted for a while.
     return same_place and (
         entry.node not in metadata.nodes or find_job(metadata, ReplaceSpec(entry.node, listed.node)) is not None
     )
@@ -178,7 +202,11 @@ def is_automatic_successor(metadata: ClusterMetadata, listed: NodeMetadata, foun
 
 
 class NodeReplacement:
-    """See the module. One per node; everything runs on the loop."""
+    """Detects, on the catalog's leader, that a member has restarted with an empty disk, and submits the job that
+    replaces it.
+
+    Such a member appears as a new node with the old one's name and address.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, metadata: ReplicatedDocument[ClusterMetadata]) -> None:
         self._env = env
@@ -187,10 +215,12 @@ class NodeReplacement:
         self._metadata = metadata
         self._ticks = 0
         self._reported: set[NodeId] = set()
-        """The members at whose addresses another node answers, and for which that has been logged."""
+        """The members for which an `address_taken` event has been logged, because another node answers at their
+        address.
+        """
 
     def tick(self) -> None:
-        """Looks for successors."""
+        """Asks each unknown node that answers at a member's address who it is, if this node leads the catalog."""
         self._ticks += 1
         catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
         if self._ticks % STEP_EVERY_TICKS or catalog is None or not catalog.is_leader:
@@ -203,6 +233,9 @@ class NodeReplacement:
                 self._ask(listed, KIND_IDENTIFY, b"{}", partial(self._on_identified, listed))
 
     def _on_identified(self, listed: NodeMetadata, response: bytes | RaftCacheError) -> None:
+        """Handles the identity of the node at the address of the member `listed`. If it qualifies as the successor,
+        submits a replace job and invites it.
+        """
         if isinstance(response, IdentityMismatch):
             self._report_stranger(listed, response.message)
         if isinstance(response, RaftCacheError):
@@ -236,7 +269,10 @@ class NodeReplacement:
             self._env.observer.event("address_taken", member=listed.name, address=listed.peer_address, reason=reason)
 
     def _invite(self, entry: NodeMetadata, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """A successor that misses this stays a stranger, so it is asked and invited again."""
+        """Sends the updated cluster metadata to the successor `entry`, which makes it join the cluster.
+
+        If the request is lost, the successor is found and invited again by a later search.
+        """
         if isinstance(outcome, ClusterMetadata) and _is_expected(outcome, entry.node):
             self._env.observer.event("node_replacing", successor=outcome.display_name(entry.node))
             self._ask(entry, KIND_JOIN, pack_document(outcome), lambda _: None)

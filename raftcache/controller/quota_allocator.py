@@ -1,13 +1,16 @@
-"""The catalog's leader brings the directory's namespaces to the shards, and divides their limits (`shares`).
+"""Sends the list of namespaces to the shards, and divides each namespace's limits over them. It runs on the catalog's
+leader.
 
-    ask all nodes ──► reports of the shards' leaders ──► `SetNamespaces` to each shard whose allotment is to change
+An allotment is what one shard gets: the settings of all namespaces, and its share of each limit.
+
+    ask all nodes ──► usage reports of the shards' leaders ──► `SetNamespaces` to each shard whose allotment must change
 
 Rules of this file:
-- an allotment replaces exactly the one that was reported, and none of a later term of the catalog. So old reports and deposed leaders
-  do no harm;
-- shares move only when every shard has confirmed the last allotment that was sent to it in this term: nothing is in flight then.
-  While a shard is silent nobody borrows, but new settings reach the other shards;
-- a changed limit is divided anew at once. It holds when all shards have it;
+- an allotment replaces exactly the one that was reported, and never one from a later term of the catalog. So old
+  reports and deposed leaders do no harm;
+- quota moves between shards only when every shard has confirmed the last allotment that was sent to it in this term, so
+  that none is in flight. While a shard is unreachable no quota moves, but new settings still reach the other shards;
+- a changed limit is divided again at once. It holds as soon as all shards have their new shares;
 - a cluster without limits sends nothing once its shards are up to date.
 """
 
@@ -38,23 +41,33 @@ from raftcache.statemachine.operations import SetNamespaces
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaAllocation, QuotaShare
 
 ROUND_TICKS: Final = 3
-"""Borrowing takes two rounds: one to take away, one to give."""
+"""The number of ticks between two rounds of quota allocation. Moving quota to another shard takes two rounds: one to
+lower a share, one to raise the other.
+"""
 HOLDINGS_PER_TICK: Final = 64
-"""Rounds are rarer where shards times namespaces are many, so that their part of the CPU time stays the same."""
+"""The pause between two rounds of quota allocation grows by one tick for this many pairs of shard and namespace. That
+keeps the allocator's share of CPU time constant.
+"""
 RPC_TIMEOUT_NS: Final = 1_000 * MS
 _LEADERS: Final = b'{"leaders": true}'
 
 
 @dataclass(slots=True, eq=False)
 class UsageRound:
-    """One round of questions."""
+    """One round in which the quota allocator asks all nodes how much of each namespace their shards use."""
 
     awaited: set[NodeId]
+    """The nodes that have neither responded nor timed out yet."""
     reports: list[ReplicaUsageReport]
 
 
 class QuotaAllocator:
-    """See the module. One per node; everything runs on the loop."""
+    """Divides the byte and key limits of each namespace over the shards according to their usage, and sends each shard
+    its shares.
+
+    It also brings new, changed and dropped namespaces to the shards. It works only while this node leads the catalog
+    (shard 0).
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, submit: Callable[[Sequence[Request], ReplySink], None]
@@ -63,19 +76,20 @@ class QuotaAllocator:
         self._registry = registry
         self._submit = submit
         self._term = 0
-        """In which this node leads the catalog; 0: it does not."""
+        """The term in which this node leads the catalog, or 0 if it does not."""
         self._sent: dict[ShardId, int] = {}
-        """The highest count of a stamp that was sent in this term."""
+        """For each shard, the highest sequence number of the allotments that were sent to it in this term."""
         self._in_flight: set[ShardId] = set()
+        """The shards for which a `SetNamespaces` proposal has not completed yet."""
         self._round: UsageRound | None = None
         self._ticks_left = 0
         self._seen_epoch = 0
-        """Of the directory at the last tick."""
+        """The epoch of the cluster metadata at the last tick."""
         self._idle = False
-        """Nothing is to do until the directory changes."""
+        """Whether there is nothing to do until the cluster metadata changes."""
 
     def tick(self) -> None:
-        """Begins a round when one is due."""
+        """Begins a round of quota allocation if one is due."""
         catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
         term = catalog.raft.term if catalog is not None and catalog.is_leader else 0
         if term != self._term:
@@ -89,6 +103,9 @@ class QuotaAllocator:
             self._begin_round()
 
     def _begin_round(self) -> None:
+        """Begins a round of quota allocation by asking all nodes for the namespace usage of the shards that they
+        lead.
+        """
         registry, clock = self._registry, self._env.clock
         others = sorted(node for node in registry.metadata.nodes if node != registry.node)
         round_ = self._round = UsageRound(set(others), read_reports(write_reports(registry, clock, _LEADERS)))
@@ -108,7 +125,7 @@ class QuotaAllocator:
         self._maybe_end_round(round_)
 
     def _maybe_end_round(self, round_: UsageRound) -> None:
-        """Ends the round once all shards have reported, or all nodes have answered."""
+        """Ends the round and allocates quota, once all shards have reported or all nodes have responded."""
         if round_ is not self._round:
             return
         shards = self._registry.metadata.shards.values()
@@ -119,6 +136,11 @@ class QuotaAllocator:
             self._allocate(slots, reports)
 
     def _allocate(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport]) -> None:
+        """Computes new quota shares from the shards' usage `reports`, and sends them to the shards whose shares or
+        namespaces are out of date.
+
+        `slots` has the number of hash slots that each shard owns.
+        """
         listed = self._registry.metadata.namespaces
         confirmed = {
             shard
@@ -138,7 +160,9 @@ class QuotaAllocator:
                     self._send(shard, QuotaAllocation(stamp, listed.epoch, listed.next_number, shares))
 
     def _send(self, shard: ShardId, allotment: QuotaAllocation) -> None:
-        """The next round shows what came of it."""
+        """Proposes new namespace settings and quota shares to a shard. The result is ignored, because the next round's
+        report shows it.
+        """
         self._sent[shard] = max(allotment.stamp[1], self._sent.get(shard, 0))
         self._in_flight.add(shard)
         deadline_ns = self._env.clock.monotonic_ns() + self._env.settings.leader_timeout_ns
@@ -147,7 +171,11 @@ class QuotaAllocator:
 
 
 class _QuotaSplit:
-    """The shares that follow from one round's reports. Its lists are in the order of `slots`."""
+    """Computes every shard's share of a namespace's limits from one round of usage reports.
+
+    All lists have one item per shard, in the order of `slots`. `settled` says that every shard has confirmed its last
+    allotment.
+    """
 
     def __init__(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport], *, settled: bool) -> None:
         self._slots = list(slots.values())
@@ -156,6 +184,7 @@ class _QuotaSplit:
         self._settled = settled
 
     def shares_of(self, namespace: Namespace) -> list[QuotaShare]:
+        """Returns each shard's share of the namespace's byte limit and key limit."""
         nothing = ReplicaNamespaceUsage(QuotaShare(Namespace()))
         held = [holdings.get(namespace.number, nothing) for holdings in self._holdings]
         pairs, evicts = list(zip(self._slots, held, strict=True)), namespace.eviction is not Eviction.NONE
@@ -177,14 +206,16 @@ class _QuotaSplit:
         return [QuotaShare(namespace, size, count) for size, count in zip(of_bytes, of_keys, strict=True)]
 
     def _divide(self, limit: int, known: list[int], claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-        """`known`: the limit as each shard has it."""
+        """Divides one limit over the shards, and returns their shares. `known` has the value of that limit that each
+        shard knows so far.
+        """
         if limit == UNLIMITED:
             return [UNLIMITED] * len(claims)
         if self._settled:
             return next_shares(limit, claims, evicts=evicts)
         if self._complete and limit not in known:
             return ideal_shares(limit, claims, evicts=evicts)
-        # Without a view of all shards, each keeps its proportion.
+        # Without current reports from all shards, each one keeps its proportion of the limit.
         parts = apportion(limit, self._slots)
         return [
             part if old == UNLIMITED else claim.share * limit // old

@@ -1,39 +1,50 @@
-"""How one limit of a namespace, of bytes or of keys, is divided over the shards. Pure arithmetic.
+"""Divides one limit of a namespace, of bytes or of keys, into one share per shard. The functions are pure arithmetic.
 
-Shares begin in proportion to slots, and follow use: keys with one tag lie in one shard, which then borrows what the others leave free.
-A namespace that evicts gives every shard its part back when it needs it. One that does not evict cannot take away what is stored.
+Shares begin in proportion to the shards' slots, and then follow usage. For example, all keys with one hash tag lie in
+one shard, which then borrows the quota that the others leave free. A namespace that evicts gives every shard its fair
+part back when the shard needs it. A namespace that does not evict cannot take away quota that is in use.
 
-Invariant: a shard gets only what others have given up in an earlier step. So the shares never add up to more than the limit,
-whichever shards a step reaches.
+Invariant: a shard gets only quota that others have given up in an earlier step. So the shares never add up to more than
+the limit, whichever shards a step reaches.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
 MARGIN_PARTS: Final = 16
-"""With eviction a shard asks for a sixteenth more than it holds. What a lender keeps free is lost to the cache."""
+"""In a namespace that evicts, a shard asks for its usage plus 1/16 as headroom. More would waste cache space in shards
+that do not grow.
+"""
 GAIN_PARTS: Final = 128
-"""A gain of less than this part of a share is not worth a log entry in every shard."""
+"""Quota is not moved to raise a share by less than 1/128 of it. That is not worth a log entry in every shard."""
 
 
 @dataclass(slots=True)
 class QuotaClaim:
-    """One shard."""
+    """One shard's current share of a namespace's limit, and its demand for it. The amounts are either all bytes or all
+    keys.
+    """
 
     slots: int
+    """The number of hash slots that the shard owns."""
     share: int
     used: int
     wanted: int = 0
-    """What a write would have added that it refused lately, or evicted as larger than its share."""
+    """The amount that a recent write would have added, which the shard refused, or evicted because it exceeded the
+    share.
+    """
     exhausted: bool = False
-    """It has nothing left to evict, so it cannot give back what it holds."""
+    """Whether the shard has nothing left to evict, so that it cannot give back the quota that it uses."""
 
 
 def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-    """One step towards `ideal_shares`; none while no shard is short."""
+    """Returns the shards' next shares of `limit`: one safe step from their current shares towards `ideal_shares`.
+
+    A share grows only by quota that is free already. The shares stay as they are while no shard is short of quota.
+    """
     ideal = ideal_shares(limit, claims, evicts=evicts)
     short = [_is_short(claim, share) for claim, share in zip(claims, ideal, strict=True)]
-    # A lender may have filled its old share before the smaller one reached it.
+    # A shard may have filled its old share before the smaller one reached it.
     held = [claim.share if evicts and not claim.exhausted else max(claim.share, claim.used) for claim in claims]
     free = limit - sum(held)
     shares = [claim.share for claim in claims]
@@ -46,7 +57,11 @@ def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[i
 
 
 def ideal_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-    """What each shard should have. They add up to the limit."""
+    """Returns the share of `limit` that each shard should have, given its usage and its slots. The shares add up to the
+    limit.
+
+    `evicts` says whether the namespace evicts keys, so that a share may be less than the shard's usage.
+    """
     slots, used = [claim.slots for claim in claims], [claim.used for claim in claims]
     if evicts:
         # An empty shard rounds its margin down: there may be more shards than keys.
@@ -58,7 +73,8 @@ def ideal_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[
         return apportion(limit, used)
     else:
         needs = _needs_with_refused_writes(limit, claims)
-    # Half of the rest goes by use, so a lone borrower gets there in a few steps however many shards there are.
+    # Divide half of the rest by usage, so that a single growing shard gets its quota in a few steps however many shards
+    # there are.
     rest = limit - sum(needs)
     by_use = apportion(rest // 2, used) if any(used) else used
     by_slots = apportion(rest - sum(by_use), slots)
@@ -66,7 +82,7 @@ def ideal_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[
 
 
 def apportion(total: int, weights: list[int]) -> list[int]:
-    """Whole parts in proportion to `weights`, which add up to `total`."""
+    """Splits `total` into integers that are proportional to `weights` and add up to `total`."""
     parts, left = [], sum(weights)
     for weight in weights:
         part = total * weight // left if weight else 0
@@ -76,6 +92,9 @@ def apportion(total: int, weights: list[int]) -> list[int]:
 
 
 def _is_short(claim: QuotaClaim, ideal: int) -> bool:
+    """Returns whether raising the shard's share to `ideal` is worthwhile: a refused write would then fit, or the shard
+    has less than half its ideal headroom.
+    """
     headroom, ideal_headroom = claim.share - claim.used, ideal - claim.used
     if claim.wanted and headroom < claim.wanted <= ideal_headroom:
         return True
@@ -83,7 +102,9 @@ def _is_short(claim: QuotaClaim, ideal: int) -> bool:
 
 
 def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int]:
-    """What the shards hold, and room for their refused writes as far as it goes. Who lacks least comes first."""
+    """Returns each shard's usage plus the amount of its refused write, as far as `limit` allows. The shards that lack
+    least are served first.
+    """
     needs = [claim.used for claim in claims]
     free = limit - sum(needs)
     lacks = [claim.used + claim.wanted - claim.share for claim in claims]
@@ -95,7 +116,9 @@ def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int
 
 
 def _max_min_shares(limit: int, needs: list[int], slots: list[int]) -> list[int]:
-    """Max-min fairness: modest shards get what they need, the others divide the rest by their slots."""
+    """Divides `limit` by weighted max-min fairness: shards with small needs get all they need, and the others split the
+    rest by their slots.
+    """
     shares, slots_left = [0] * len(needs), sum(slots)
     for place in sorted(range(len(needs)), key=lambda place: needs[place] / slots[place]):
         shares[place] = min(needs[place], -(-limit * slots[place] // slots_left))

@@ -1,1 +1,10 @@
-"""The shell: replicas, proposals, the directory, and what operators ask."""
+"""One node of a cluster: it puts the shards' parts and the controller together, and is what the gateways and the server
+talk to.
+
+- `node`: the node's life cycle, from an empty data directory to membership in a cluster.
+- `engine`: builds the parts of a member, and steps all its replicas in each event-loop iteration.
+- `status`: what a node reports about itself and its replicas.
+- `relay`: carries messages between the protocol servers, such as the Redis server, of different nodes.
+- `namespaces`: lets a protocol server change the list of namespaces for its clients.
+- `admin`: the calls of operators, which any node answers for the whole cluster.
+"""

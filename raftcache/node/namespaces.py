@@ -1,4 +1,4 @@
-"""The list of namespaces for a front that changes it on behalf of its clients, who wait meanwhile."""
+"""Lets a protocol server change the list of namespaces while a client waits, as Redis' SELECT and FLUSHDB require."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -13,17 +13,20 @@ from raftcache.node.node import Node
 from raftcache.node.relay import RelayCallback
 
 _ALLOCATE_NOW: Final = b"namespaces.hurry"
+"""The relay topic that tells the catalog's leader to send a changed list of namespaces to the shards at once."""
 
 
 class NamespaceUpdater:
-    """See the module. One per node. Its methods raise `Unavailable` outside a cluster."""
+    """Reads and changes the cluster's list of namespaces on behalf of clients. Its methods raise `Unavailable` outside
+    a cluster.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
         node.relay.handlers[_ALLOCATE_NOW] = self._on_allocate_now
 
     def cached(self) -> NamespaceList:
-        """This node's copy, which may be old."""
+        """Returns the list of namespaces from this node's copy of the cluster metadata, which may be out of date."""
         return self._node.require_engine().metadata.namespaces
 
     def update(
@@ -44,7 +47,7 @@ class NamespaceUpdater:
             if isinstance(outcome, RaftCacheError):
                 done(outcome)
                 return
-            # The directory that was just read may no longer list this node.
+            # The metadata that was just read may no longer list this node.
             if not node.not_member_reason():
                 node.relay.send_to_leader(
                     CATALOG_SHARD, _ALLOCATE_NOW, b"", _ignore, node.clock.monotonic_ns() + RPC_TIMEOUT_NS
@@ -54,7 +57,9 @@ class NamespaceUpdater:
         node.require_engine().replicated_metadata.update(transform, updated)
 
     def _on_allocate_now(self, message: bytes, done: RelayCallback) -> None:
-        """An early tick: the shards would otherwise get a new list only at the next one."""
+        """Runs the quota allocator at once, so that the shards get a changed list of namespaces without waiting for the
+        next tick.
+        """
         if self._node.engine is not None:
             self._node.engine.quota_allocator.tick()
         done(b"")

@@ -1,16 +1,17 @@
-"""A node before, while and after it belongs to a cluster: identity, first directory, and the engine once there is one.
+"""A node's life cycle: it starts without a cluster, becomes a member by `init` or `join`, and runs an `Engine` from
+then on.
 
-    empty directory ──serve──► no cluster ──init / join──► engine ──SIGTERM──► closed
-                                               ▲
-    directory with a cluster id ──serve────────┘
+    empty data directory ──serve──► no cluster ──init / join──► engine ──SIGTERM──► closed
+                                                                  ▲
+    data directory with a cluster id ──serve──────────────────────┘
 
 Rules of this file:
-- the cluster id in the data directory makes a node a member. It is written *after* the first replicas are durable, so a node
-  that died during `init` starts again from nothing;
-- a node without a cluster answers only the `KINDS_WITHOUT_CLUSTER`;
-- each first member keeps the plan of its cluster, so that an interrupted `init` can be finished from any of them, with the same
-  plan byte for byte;
-- an error in a request is its refusal. Nothing that another node sends can end this one.
+- the cluster id in the data directory makes a node a member. It is written after the first replicas are durable, so a
+  node that crashed during `init` starts again from nothing;
+- a node without a cluster serves only the RPCs that identify it and make it a member;
+- each first member stores the plan of its cluster, which is the initial cluster metadata. So any of them can finish an
+  interrupted `init` with exactly the same plan;
+- a request that fails gets an error response. Nothing that another node sends can crash this one.
 """
 
 from __future__ import annotations
@@ -59,41 +60,64 @@ from raftcache.storage.wal.wal import Wal
 
 
 class NodeFiles(Protocol):
-    """The data directory, as a host uses it."""
+    """The files in a node's data directory, as `Node` uses them: the cluster id, the saved cluster metadata and the
+    write-ahead log.
+    """
 
     @property
     def cluster(self) -> ClusterId | None:
-        """The cluster that this node is committed to; None before init or join."""
+        """The id of the cluster that this node belongs to, or None before `init` or `join`."""
         ...
 
     @property
-    def boot_ids(self) -> BootHistory: ...
+    def boot_ids(self) -> BootHistory:
+        """The record of this data directory's starts, by which peers detect a stale copy of it."""
 
     @property
-    def files(self) -> SmallFiles: ...
+    def files(self) -> SmallFiles:
+        """The store for small files that the engine's parts keep across restarts."""
 
-    def load_metadata(self) -> ClusterMetadata | None: ...
+    def load_metadata(self) -> ClusterMetadata | None:
+        """Returns the saved copy of the cluster metadata, or None if there is none. Raises: `Corruption` if it is
+        damaged.
+        """
+
     def save_metadata(self, metadata: ClusterMetadata) -> bool:
-        """False if the disk has no room. It is a copy, and may be saved later."""
+        """Saves a copy of the cluster metadata for the next start. Returns False if the disk is full; the caller may
+        try again later.
+        """
         ...
 
-    def load_plan(self) -> ClusterMetadata | None: ...
-    def save_plan(self, plan: ClusterMetadata) -> bool: ...
+    def load_plan(self) -> ClusterMetadata | None:
+        """Returns the initial cluster metadata that was saved during `raftcache init`, or None if there is none."""
+
+    def save_plan(self, plan: ClusterMetadata) -> bool:
+        """Durably saves the initial cluster metadata during `raftcache init`. Returns False if the disk is full."""
+
     def join_cluster(self, cluster: ClusterId) -> None:
-        """This node is a member from here on; durable on return."""
+        """Durably records that this node is a member of `cluster`."""
         ...
 
     def require_level(self, level: int) -> None:
-        """From now on, durably, no release that does not know this feature level starts here. Raises: `StorageFull`."""
+        """Durably records that no release without support for this feature level may start on this data directory.
+
+        Raises: `StorageFull`.
+        """
         ...
 
     def open_wal(self, cluster: ClusterId, *, fresh: bool) -> Wal:
-        """`fresh` removes what a half-done init left."""
+        """Opens the node's write-ahead log. With `fresh`, it first deletes whatever an interrupted `init` left
+        behind.
+        """
         ...
 
 
 class Node:
-    """See the module. One per process; everything runs on the loop."""
+    """One server of a cluster. It handles becoming a member by `init` or `join`, and owns the `Engine` that runs its
+    replicas from then on.
+
+    There is one per process, and all its methods run on the event loop.
+    """
 
     def __init__(
         self,
@@ -106,19 +130,23 @@ class Node:
         notices: Callable[[], dict[str, Any]] = dict,
         siblings: Sequence[str] = (),
     ) -> None:
-        """`entry`: this node as the directory should have it. `notices`: sentences for operators, under `notices` and
-        `health`, with their `codes` and `since` when; see `health`. `siblings`: see `NodeIdentity`."""
+        """`entry` is this node as the cluster metadata should list it. `notices` returns the problems and notices of
+        the process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host.
+        """
         self.node = entry.node
         self.cluster = files.cluster
         self.env = env
         self.network = env.network
         self.clock = env.clock
         self.engine: Engine | None = None
+        """The engine that runs this node's replicas, or None while the node belongs to no cluster."""
         self.initializing_cluster: ClusterId | None = None
-        """The cluster that this node is making for an `init`. Meanwhile it joins no other."""
+        """The id of the cluster that this node is creating for a `raftcache init`, or None. Meanwhile it joins no other
+        cluster.
+        """
         self._init_running = False
         self.address_changed = False
-        """This process has another address than the directory lists for the node."""
+        """Whether this process started with another peer address than the cluster metadata lists for the node."""
         self.entry = entry
         self.siblings = tuple(siblings)
         self._version = version
@@ -139,10 +167,13 @@ class Node:
         }
         """`Engine.answers` comes first."""
 
-    # --- Life ---------------------------------------------------------------------------------------------------------
+    # --- Life cycle ---------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Starts the engine if this node belongs to a cluster. Raises: `RaftCacheError` with what to do."""
+        """Opens the log and the replicas and starts the engine, if this node belongs to a cluster.
+
+        Raises: `RaftCacheError` if the data directory cannot be used; the message says what to do.
+        """
         if self.cluster is None:
             return
         try:
@@ -151,14 +182,15 @@ class Node:
         except Corruption as damage:
             metadata, lost = None, damage.message
         if metadata is None:
-            # It is only a copy: a catalog replica here, or another node, has the directory, and the log lists the replicas here.
+            # It is only a copy. A catalog replica on this or another node has the metadata, and the log lists the local
+            # replicas.
             self.env.observer.event("directory_lost", reason=lost)
             metadata = ClusterMetadata(self.cluster, 0)
         for _ in self._start(metadata, self._files.open_wal(self.cluster, fresh=False)):
             continue
 
     def _start(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
-        """Builds the engine; opens one replica in each step."""
+        """Builds and starts the engine. It is a generator that opens one replica per step."""
         listed = metadata.nodes.get(self.node)
         self.address_changed = listed is not None and listed.peer_address != self.entry.peer_address
         self.network.enable_membership(
@@ -178,7 +210,7 @@ class Node:
         self.engine = engine
 
     def tick(self) -> None:
-        """Called at each tick. An exception of the engine itself, outside any replica, ends the process."""
+        """Advances the engine by one tick of Raft time. An exception that no single replica caused ends the process."""
         if self.engine is None:
             return
         try:
@@ -187,7 +219,9 @@ class Node:
             self.env.fatal(f"{type(error).__name__}: {error}")
 
     def not_member_reason(self) -> str:
-        """Why this node serves nobody: it belongs to no cluster. Empty for a member."""
+        """Returns a message that says why this node is not a member of a cluster and what to do, or "" if it is a
+        member.
+        """
         if self.engine is None:
             return (
                 "this node does not belong to a cluster yet: run `raftcache init` on one of the first nodes, "
@@ -201,13 +235,17 @@ class Node:
         return ""
 
     def require_engine(self) -> Engine:
-        """The engine. Raises: `Unavailable` while this node belongs to no cluster."""
+        """Returns the engine that runs this node's replicas. Raises: `Unavailable` if the node belongs to no cluster,
+        or was removed from it.
+        """
         if self.engine is None or self.engine.registry.removed:
             raise Unavailable(self.not_member_reason())
         return self.engine
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """See `shard.request.Submitter`."""
+        """Routes client requests to their shards. Each gets exactly one reply through `sink`, which is `Unavailable` if
+        this node belongs to no cluster.
+        """
         try:
             engine = self.require_engine()
         except Unavailable as error:
@@ -216,7 +254,9 @@ class Node:
         engine.submit(requests, sink)
 
     def load_plan(self) -> ClusterMetadata | None:
-        """The plan of the cluster of which this node is a first member; None if there is none, or it cannot be read."""
+        """Returns the initial cluster metadata that this node saved during `raftcache init`, or None if there is none
+        or it cannot be read.
+        """
         try:
             return self._files.load_plan()
         except (Corruption, UnsupportedVersion):
@@ -224,11 +264,11 @@ class Node:
             return None
 
     def save_plan(self, plan: ClusterMetadata) -> None:
-        """Durable on return. Raises: `StorageFull`."""
+        """Durably saves the initial metadata of a cluster that is being created. Raises: `StorageFull`."""
         if not self._files.save_plan(plan):
             raise StorageFull("there is no room on the disk for the plan of the new cluster; free some and ask again")
 
-    # --- What other nodes ask -----------------------------------------------------------------------------------------
+    # --- RPCs from other nodes ----------------------------------------------------------------------------------------
 
     def serve(self, kind: int, on_request: OnRequest) -> None:
         """Leaves a kind of request to a part of the process outside the engine."""
@@ -252,9 +292,13 @@ class Node:
             respond(b"")
 
     def _refuse_forwarded(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
+        """Answers forwarded client requests with `Unavailable`, because the engine has not started yet."""
         respond(encode_refusals(payload, Unavailable(f"node {self.node} is starting")))
 
     def _status(self, payload: bytes) -> dict[str, Any]:
+        """Returns the status of this node and its replicas for `raftcache status`. Raises: `Unavailable` outside a
+        cluster.
+        """
         status = local_status(
             self.require_engine(), version=self._version, build=self._build, shards=json.loads(payload).get("shards")
         )
@@ -267,9 +311,14 @@ class Node:
         return status | {"notices": [*status.get("notices", ()), *engine.backups.notices(), *coded]}
 
     def _transfer(self, payload: bytes) -> dict[str, Any]:
+        """Begins the leader transfer that another node has requested for an operator."""
         return self.require_engine().leader_transfers.on_transfer_request(json.loads(payload))
 
     def _require_level(self, payload: bytes) -> dict[str, Any]:
+        """Durably records that no release below the requested feature level may start on this node's data again.
+
+        Raises: `UnsupportedVersion` if this release does not support that level.
+        """
         level = json.loads(payload)["level"]
         if level > NEWEST:
             # This node was restarted with this release after it was asked which one it runs.
@@ -278,6 +327,9 @@ class Node:
         return {}
 
     def _identify(self, payload: bytes) -> dict[str, Any]:
+        """Returns this node's id, addresses, labels and resources to a node that wants to create a cluster with it, or
+        add it to one.
+        """
         entry = self.entry
         with_plan = json.loads(payload).get("plan", False)
         plan = self.load_plan() if with_plan and self.cluster is not None else None
@@ -297,10 +349,12 @@ class Node:
             "realm": self.env.realm,
         }
 
-    # --- Into a cluster -----------------------------------------------------------------------------------------------
+    # --- Becoming a member --------------------------------------------------------------------------------------------
 
     def _on_init(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Becomes a first member."""
+        """Makes this node a first member of the new cluster whose initial metadata is in the request, and responds when
+        that is done.
+        """
         del from_node
         try:
             plan = ClusterMetadata.decode(payload, 1)
@@ -310,7 +364,11 @@ class Node:
             self.finish_init(self.init_steps(plan), respond)
 
     def finish_init(self, steps: Iterator[None], respond: Respond) -> None:
-        """Takes the rest of `init_steps`, one per turn of the loop: many take seconds, and peers must be heard meanwhile."""
+        """Runs the remaining steps of `init_steps`, and then responds.
+
+        It takes one step per event-loop iteration, because many steps take seconds in all, and peers must be served
+        meanwhile.
+        """
 
         def step() -> None:
             try:
@@ -325,10 +383,13 @@ class Node:
         step()
 
     def init_steps(self, plan: ClusterMetadata) -> Generator[None, None, None]:
-        """Makes this node a first member of the plan's cluster. The first steps create one replica each and commit to nothing:
-        until the next one, the caller may give up by throwing an error into it.
+        """Makes this node a first member of the new cluster whose initial metadata is `plan`. It is a generator.
 
-        Raises: `PreconditionFailed`, `InvalidRequest`, `Unavailable` (another `init` is in progress).
+        The first steps create one replica each, and commit the node to nothing. Until the step after those, the caller
+        may abort by throwing an exception into the generator.
+
+        Raises: `PreconditionFailed` if the node belongs to another cluster; `InvalidRequest` if it is not in the plan;
+        `Unavailable` if another `init` is in progress.
         """
         if self.cluster is not None:
             if self.cluster == plan.cluster:
@@ -358,6 +419,12 @@ class Node:
             self._init_running = False
 
     def _on_join(self, payload: bytes) -> dict[str, Any]:
+        """Joins the existing cluster whose metadata is in the request, without replicas. A member of that cluster only
+        adopts the metadata.
+
+        Raises: `PreconditionFailed` if the node belongs to another cluster; `InvalidRequest` if the metadata does not
+        list it; `Unavailable` during an `init`.
+        """
         metadata = ClusterMetadata.decode(*unpack_document(payload))
         if self.cluster is not None:
             if self.cluster == metadata.cluster and self.engine is not None:
@@ -375,7 +442,11 @@ class Node:
         return {}
 
     def _enter_cluster(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
-        """The last steps into a cluster. Raises: `StorageFull`, with nothing done."""
+        """Saves the cluster metadata, durably records the membership, and starts the engine. It is a generator that
+        opens one replica per step.
+
+        Raises: `StorageFull`, in which case the node has not become a member.
+        """
         if not self._files.save_metadata(metadata):
             raise StorageFull("there is no room on the disk for the directory; free some and ask again")
         self._files.require_level(metadata.feature_level)

@@ -1,8 +1,7 @@
-"""Carries opaque messages from a protocol server (front), such as the Redis port, to its counterpart on another
-node.
+"""Carries opaque messages from a protocol server, such as the Redis server, to its counterpart on another node.
 
-A message has a topic, which selects its handler, and gets one answer: bytes, or an error. A definite error means that the message had
-no effect. Nothing is retried here.
+A message has a topic, which selects its handler, and gets one response: bytes, or an error. A definite error means that
+the message had no effect. Nothing is retried here.
 """
 
 from collections.abc import Callable
@@ -17,29 +16,34 @@ from raftcache.shard.rpc.kinds import KIND_RELAY
 from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
 
 RelayCallback = Callable[[bytes | RaftCacheError], None]
+"""A callback that gets the response to a relayed message, or the error."""
 
 _RESPONSE: Final = b"+"
 _ERROR: Final = b"-"
 
 
 class Relay:
-    """See the module. One per node."""
+    """Sends opaque messages between the protocol servers, such as the Redis server, of different nodes. It also tells
+    them which node leads a shard.
+    """
 
     def __init__(self, node: NodeId, env: Env, running: Callable[[], Engine]) -> None:
         self.handlers: dict[bytes, Callable[[bytes, RelayCallback], None]] = {}
-        """By topic, a word. Fronts add theirs."""
+        """The function that handles each topic. A topic is a word without spaces, and protocol servers add their
+        own.
+        """
         self.node = node
         self._network = env.network
         self._clock = env.clock
         self.require_engine = running
-        """Raises `Unavailable` outside a cluster."""
+        """A function that returns this node's engine, and raises `Unavailable` outside a cluster."""
 
     def require_cluster(self) -> None:
         """Raises `Unavailable` unless this node belongs to a cluster."""
         self.require_engine()
 
     def leads(self, shard: ShardId) -> bool:
-        """Whether this node does. Raises: `Unavailable` outside a cluster."""
+        """Returns whether this node leads the shard. Raises: `Unavailable` outside a cluster."""
         replica = self.require_engine().local(shard)
         return replica is not None and replica.is_leader
 
@@ -53,9 +57,9 @@ class Relay:
         engine.registry.update_leader_hint(shard, None, engine.router.retry_soon)
 
     def time_of_day_ms(self, shard: ShardId) -> int:
-        """The time of day by the wall clocks of a majority of the shard's voters, in milliseconds since 1970.
+        """Returns the time of day by the wall clocks of a majority of the shard's voters, in milliseconds since 1970.
 
-        It is the time by which this leader would judge a key that is to expire at a time of day (see `clock_sync`).
+        The shard's leader judges by this time whether a key with an absolute expiry time has expired.
 
         Raises: `Unavailable` unless this node leads the shard and has asked the voters in its term.
         """
@@ -65,11 +69,14 @@ class Relay:
         return replica.clock.time_of_day(self._clock.monotonic_ns())[0]
 
     def is_connected(self, node: NodeId) -> bool:
-        """Whether the connection to another node is up."""
+        """Returns whether this node has a connection to `node`."""
         return self._network.connected(node)
 
     def send(self, node: NodeId, topic: bytes, message: bytes, done: RelayCallback, deadline_ns: int) -> None:
-        """Sends a message to a node. If that is this one, `done` may be called at once."""
+        """Sends a message to the handler of `topic` on `node`, and calls `done` with the response or the error.
+
+        If `node` is this node, `done` may be called before this method returns.
+        """
         if node == self.node:
             self._handle(topic, message, done)
         else:
@@ -94,7 +101,9 @@ class Relay:
             self.send(leader, topic, message, answered, deadline_ns)
 
     def on_request(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Answers `KIND_RELAY`."""
+        """Handles a relayed message from another node: passes it to the handler of its topic, and sends back the
+        response.
+        """
         topic, _, message = payload.partition(b" ")
         self._handle(topic, message, lambda outcome: respond(_wrap(outcome)))
 

@@ -1,10 +1,10 @@
-"""Checks whether replicas fit on the disks that are to receive them. An op (a recorded change of the cluster) is
-checked when it is requested, and when it chooses a node.
+"""Checks whether replicas fit on the disks that are to receive them. A job is checked when it is submitted, and again
+when it chooses a node.
 
 Rules of this file:
-- pure: the caller has asked the nodes for their free space and for the sizes of their shards;
-- the nodes of a host share one disk, and a replica that leaves frees no space before its op has ended;
-- a node that has not reported its free space is assumed to have enough. An op waits for such a node anyway.
+- the functions are pure. The caller has asked the nodes for their free space and for the sizes of their shards;
+- the nodes of a host share one disk, and a replica that leaves frees no space before its job has ended;
+- a node that has not reported its free space is assumed to have enough. A job waits for such a node anyway.
 """
 
 from dataclasses import dataclass, field
@@ -18,12 +18,12 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.shard.settings import MIB
 
 STATE_COPIES: Final = 3
-"""A replica takes the room of its live state and two checkpoints."""
+"""How many times the size of its state a replica needs on disk: for the live state and for two checkpoints."""
 
 
 @dataclass(slots=True, frozen=True)
 class SpaceUsage:
-    """The free space of nodes and the sizes of shards, as far as they are known."""
+    """The free disk space of nodes and the sizes of shards, as far as they were reported."""
 
     free_bytes: dict[NodeId, int] = field(default_factory=dict)
     """The bytes that each node can store before it refuses writes; 0 if it refuses them now, for lack of disk space or
@@ -71,13 +71,13 @@ class DiskBudget:
 
 
 def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: SpaceUsage) -> None:
-    """Checks that there is room for the cluster changes (ops) that the metadata `after` has and `before` has not. Older
-    ops reserve their space first.
+    """Checks that there is enough disk space for the jobs that the metadata `after` has and `before` has not. Older
+    jobs reserve their space first.
 
-    Raises: `PreconditionFailed` if a new op's replicas do not fit, or if a new drain would leave a shard with only full
-    nodes to lead it.
+    Raises: `PreconditionFailed` if a new job's replicas do not fit, or if a new drain would leave a shard with only
+    full nodes to lead it.
     """
-    # The changes that the filing has begun are yet to be checked, so they must not count as reserved.
+    # The changes that the new jobs have begun are yet to be checked, so they must not count as reserved.
     waiting = ClusterMetadata(after.cluster, after.epoch, after.nodes, before.shards)
     budget = DiskBudget(waiting, space)
     for job in after.open_jobs():
@@ -93,8 +93,8 @@ def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: 
 
 
 def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, space: SpaceUsage) -> str:
-    """Reserves space in `budget` for the replicas that the cluster change `job` has yet to create. Returns a message on
-    those that do not fit, or "" if all do.
+    """Reserves space in `budget` for the replicas that the job has yet to create. Returns a message about those that do
+    not fit, or "" if all do.
     """
     localities = {node: listed.locality for node, listed in metadata.nodes.items()}
     active = [node for node in metadata.nodes if metadata.is_active(node)]
@@ -109,7 +109,7 @@ def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, sp
             holders.remove(source)
         if receiver is None:
             if choose_node(localities, dict.fromkeys(active, 0), beside=holders) is None:
-                # Room is not what it lacks: `job_submit` has counted the hosts, and a change in progress occupies one.
+                # This is no lack of space: `job_submit` has counted the hosts, and a change in progress occupies one.
                 continue
             fitting = [node for node in active if budget.fits(shard.shard, node)]
             ranks = {node: -budget.left_bytes(node) if node in space.free_bytes else 0 for node in fitting}
@@ -129,9 +129,9 @@ def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, sp
 
 
 def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMetadata, NodeId | None, NodeId | None]]:
-    """Returns `(shard, source node, receiving node)` for each replica that the cluster change `job` has yet to create.
+    """Returns `(shard, source node, receiving node)` for each replica that the job has yet to create.
 
-    The source is None if the op names a single shard. The receiver is None if it will be chosen later.
+    The source is None if the job is for a single replica. The receiver is None if it will be chosen later.
     """
     spec = job.goal
     if isinstance(spec, ReplicaChangeSpec):

@@ -1,15 +1,18 @@
-"""Decides the next step of every unfinished op (a recorded change of the cluster). It is a pure function of the cluster
-metadata and a few facts about the nodes.
+"""Decides the next step of every open job. It is a pure function of the cluster metadata and the current conditions of
+the nodes.
 
 Rules of this file:
-- nothing is remembered between two steps, so the catalog's next leader goes on where the last one stood;
-- at most `ops.moves-max` replicas are filled at once. A change that waits for a dead, full or stuck node, or for a broken link, does
-  not count: it would block healing;
-- one replica may always move off a dead node, unless the limit is 0: the other moves may be stuck for a reason that is not seen here;
-- single changes go first, because healing is made of them; then nodes that are down, then the others, the oldest op first;
-- a change begins only if its shard has a live majority and its receiver is live. Voters only *move* off a leaving node, so no
-  shard has fewer live voters afterwards;
-- a receiver is judged by the shard's leader, which must fill it, and not only by the catalog's leader.
+- nothing is remembered between two steps, so the catalog's next leader continues where the last one stopped;
+- at most `jobs.moves-max` replicas are copied at once. A change that waits for a dead, full or stuck node, or for a
+  broken link, does not count, because it would block healing;
+- one replica may always move off a dead node, unless the limit is 0. The other moves may be stuck for a reason that is
+  not visible here;
+- jobs for single replicas go first, because healing consists of them. Then come jobs for nodes that are down, then the
+  others, oldest first;
+- a change begins only if its shard has a live majority and its receiving node is live. Voters on a leaving node are
+  moved, never just removed, so no shard has fewer live voters afterwards;
+- a receiving node must be reachable from the shard's leader, which sends it the snapshot, and not only from the
+  catalog's leader.
 """
 
 from collections import defaultdict
@@ -44,32 +47,41 @@ from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
 WAITS_FOR_MOVE_SLOT: Final = "its turn (ops.moves-max)"
+"""The note of a job that waits because the maximum number of replica moves is running."""
 
 
 @dataclass(slots=True, frozen=True)
 class NodeConditions:
-    """What the directory does not know."""
+    """The current conditions of the nodes, which jobs depend on and the cluster metadata does not hold: who is up, full
+    or unreachable.
+    """
 
     now_ms: int
     live: set[NodeId]
+    """The nodes that the catalog's leader is connected to, and its own node."""
     gone: set[NodeId] = field(default_factory=set)
-    """Nodes that have been away, full or stuck for so long that moves to them are given up."""
+    """The nodes that have been unreachable, full or stuck for so long that moves to them are given up."""
     leading: dict[tuple[int, NodeId], int] = field(default_factory=dict)
-    """By drain and node: how many shards the node leads, counted after it has heard of that drain."""
+    """The number of shards that a draining node still leads, by `(job id, node)`. It is counted only after the node has
+    learned of that drain job.
+    """
     full: set[NodeId] = field(default_factory=set)
-    """Nodes that refuse writes for lack of disk or memory."""
+    """The nodes that refuse writes for lack of disk space or memory."""
     stuck: set[NodeId] = field(default_factory=set)
-    """Nodes that answer while their disks do not."""
+    """The nodes that respond to other nodes while writes to their disks hang."""
     last_resorts: set[NodeId] = field(default_factory=set)
     """The nodes that are nearly full, or on which a replica failed recently. They get a replica only if no other node
     can take it."""
     space: SpaceUsage = field(default_factory=SpaceUsage)
-    """The free space of nodes and the sizes of shards. An op never chooses a node on which the replica would not
-    fit."""
+    """The free disk space of nodes and the sizes of shards. A job never chooses a node on which the replica would not
+    fit.
+    """
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
     """For each shard, the nodes to which its leader cannot copy a replica, each with the reason in words."""
     blocked_for_long: set[tuple[ShardId, NodeId]] = field(default_factory=set)
-    """Shard and receiver of the changes that have been blocked for so long that they are given up."""
+    """`(shard, receiving node)` of each move that the shard's leader has been unable to copy for so long that it is
+    given up.
+    """
 
     def give_up_reason(self, shard: ShardId, receiver: NodeMetadata) -> str:
         """Returns the reason to give up copying a replica of `shard` to `receiver`, or "" if the copy should go on."""
@@ -81,7 +93,9 @@ class NodeConditions:
 
 
 def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> ClusterMetadata:
-    """Takes the next step of every op. Returns the same directory if all of them wait."""
+    """Returns the cluster metadata after every open job has taken its next step, or `metadata` itself if all of them
+    must wait.
+    """
     for shard in metadata.shards.values():
         if isinstance(shard.change, ReplicaChange) and shard.change.action != "cancel":
             metadata = _with_job_for_change(metadata, shard, shard.change, conditions.now_ms)
@@ -93,7 +107,11 @@ def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> Clust
 
 
 def _priority(job: Job, conditions: NodeConditions) -> int:
-    """The lowest gets the free moves. The planner does not heal a leaving node: its op does."""
+    """Returns a job's priority for free move slots, lowest first: single replicas, then leaving nodes that are down,
+    then live ones.
+
+    Leaving nodes that are down are urgent, because the balancer leaves their healing to their job.
+    """
     if isinstance(job.goal, (DecommissionSpec, ReplaceSpec)):
         return 2 if conditions.live.issuperset(job.goal.nodes) else 1
     return 0
@@ -102,11 +120,10 @@ def _priority(job: Job, conditions: NodeConditions) -> int:
 def _with_job_for_change(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the cluster metadata with an op for `change` added. An op is the record by which operators see and cancel
-    a change.
+    """Returns the metadata with a job added for the shard's `change`, so that operators can see and cancel it.
 
-    A repair that a shard's leader began by itself has no op at first. The metadata is returned unchanged if the change
-    already has an op, has no id, or names no listed replica.
+    A repair that a shard's leader began by itself has no job at first. Nothing changes if the change has a job already,
+    has no id, or names no listed replica.
     """
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
     if not change.id or change.id in metadata.ops or not ends:
@@ -119,7 +136,11 @@ def _with_job_for_change(
 def _cancel_if_hopeless(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, conditions: NodeConditions
 ) -> ClusterMetadata:
-    """Cancels a change that would block its shard for ever. An op of a whole node then chooses again."""
+    """Returns the metadata with the shard's `change` cancelled if its receiving node is leaving, or has long been
+    unable to take the replica.
+
+    Such a change would block its shard for ever. A job for a whole node then chooses another target.
+    """
     coming = shard.replica(change.incoming)
     if coming is None or change.action == "rebuild":
         return metadata
@@ -127,7 +148,7 @@ def _cancel_if_hopeless(
     leaves = receiver.state is NodeState.LEAVING
     why = f"node {receiver.name} is leaving" if leaves else conditions.give_up_reason(shard.shard, receiver)
     job = metadata.ops.get(change.id)
-    # A repair waits: nothing else records that the shard lacks a voter.
+    # Keep a repair waiting: nothing else records that the shard lacks a voter.
     repairs = change.action != "move" and (job is None or job.origin.by != OPERATOR.by)
     if not why or (repairs and not leaves):
         return metadata
@@ -137,26 +158,35 @@ def _cancel_if_hopeless(
 
 
 def has_majority(shard: ShardMetadata, live: set[NodeId], *, without: NodeId | None = None) -> bool:
-    """Whether most of the shard's voters are on live nodes."""
+    """Returns whether a majority of the shard's voters is on `live` nodes, as if the voter on the node `without` were
+    removed.
+    """
     voters = {voter.node for voter in shard.voters() if voter.node != without}
     return 2 * len(voters & live) > len(voters)
 
 
 class JobStepper:
-    """One round of steps. They share the limit, and each sees the `metadata` that the last one left."""
+    """Advances open jobs by one step each. The jobs share the limit on concurrent replica moves and the free disk
+    space.
+    """
 
     def __init__(self, metadata: ClusterMetadata, conditions: NodeConditions) -> None:
         self.metadata = metadata
+        """The cluster metadata with the steps taken so far."""
         self._conditions = conditions
         self._moves_left = metadata.settings.ops_moves_max
         self._healing_slot_free = self._moves_left > 0
+        """Whether one more replica may move off a dead node even if the limit on concurrent moves is reached."""
         self._localities = {node.node: node.locality for node in metadata.nodes.values()}
         self._eligible_nodes = [
             node for node in conditions.live - conditions.full - conditions.stuck if metadata.is_active(node)
         ]
+        """The nodes that may get replicas: they are live and active, and neither full nor stuck."""
         self._budget = DiskBudget(metadata, conditions.space)
         self._shards_by_node: defaultdict[NodeId, list[ShardId]] = defaultdict(list)
-        """Found in one pass for all ops: a host that is replaced has an op per node."""
+        """The shards with a replica on each node. It is computed once for all jobs, because replacing a host makes one
+        job per node.
+        """
         for shard in metadata.shards.values():
             for placed in shard.replicas:
                 self._shards_by_node[placed.node].append(shard.shard)
@@ -166,11 +196,12 @@ class JobStepper:
                 self._count_move(receiver if outgoing is None else outgoing.node)
 
     def advance(self, job: Job) -> None:
-        """Takes the op's next step, and records what became of it."""
+        """Takes the job's next step, and stores the updated job in `self.metadata`."""
         stepped = self._step(job)
         self.metadata = self.metadata.with_job(stepped)
 
     def _step(self, job: Job) -> Job:
+        """Takes the job's next step, and returns the job with its new state and note."""
         match spec := job.goal:
             case ReplicaChangeSpec():
                 return (
@@ -185,23 +216,32 @@ class JobStepper:
             case ReplaceSpec():
                 return self._evacuate(job, spec.nodes, spec.successor)
             case _:
-                # A command drives it.
+                # A CLI command drives a restore or a rolling restart.
                 return job
 
     def _has_move_slot(self, source: NodeId) -> bool:
+        """Returns whether the limit on concurrent replica moves allows one more move off the node `source`."""
         return self._moves_left > 0 or (self._healing_slot_free and source not in self._conditions.live)
 
     def _count_move(self, source: NodeId) -> None:
+        """Counts one move off the node `source` against the limit on concurrent replica moves."""
         self._moves_left -= 1
         if source not in self._conditions.live:
             self._healing_slot_free = False
 
     def _add_replica(self, shard: ShardId, node: NodeId) -> None:
+        """Accounts for a new replica of the shard on `node`: in the node's number of replicas, and in its disk
+        space.
+        """
         self._shards_by_node[node].append(shard)
         self._budget.reserve(shard, node)
 
     def _obstacle(self, shard: ShardMetadata, receiver: NodeId | None) -> str:
-        """The nodes that a change of the shard would wait for, in words."""
+        """Returns what a membership change of the shard would have to wait for, as text for operators, or "" if it can
+        proceed.
+
+        It needs a live majority. The node that gets a replica, `receiver`, must be live, reachable and able to write.
+        """
         if not has_majority(shard, self._conditions.live):
             return f"a majority of shard {shard.shard} to answer"
         if receiver is not None and receiver not in self._conditions.live:
@@ -215,7 +255,11 @@ class JobStepper:
     # --- One replica ----------------------------------------------------------------------------------------------------
 
     def _begin_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """The cluster may have changed while the op was queued, so everything is checked again."""
+        """Begins the membership change of a queued job if it can, and returns the job as running, still queued, done or
+        failed.
+
+        The cluster may have changed while the job was queued, so everything is validated again.
+        """
         shard, conditions, receiver = self.metadata.shards[spec.shard], self._conditions, spec.receiver
         if shard.change is not None:
             return replace(job, note=f"op {shard.change.id} to finish with shard {shard.shard}")
@@ -246,7 +290,11 @@ class JobStepper:
         return self._follow_replica_change(job, spec)
 
     def _follow_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """The shard's leader ends the op, together with the change (`membership.with_change_finished`)."""
+        """Returns a running single-replica job with its note updated. A rebuild that cannot succeed on its node is
+        moved to another one.
+
+        The job is not ended here: the shard's leader ends it together with the membership change.
+        """
         if job.state is JobState.CANCELLING:
             return job
         shard = self.metadata.shards[spec.shard]
@@ -261,10 +309,10 @@ class JobStepper:
         )
 
     def _rebuild_elsewhere(self, job: Job, spec: ReplicaChangeSpec, why: str) -> Job:
-        """Cancels `job`, which rebuilds a replica on its own node, queues a new op for `spec`, and returns the cancelled
-        op.
+        """Cancels `job`, which rebuilds a replica on its own node, queues a new job for `spec`, and returns the
+        cancelled job.
 
-        The old voter has already left, so cancelling alone would leave the shard one voter short.
+        The old voter has left already, so a cancel alone would leave the shard one voter short.
         """
         metadata, now_ms = cancel_job(self.metadata, job.id, self._conditions.now_ms, why), self._conditions.now_ms
         queued = Job(
@@ -276,6 +324,7 @@ class JobStepper:
     # --- Whole nodes ----------------------------------------------------------------------------------------------------
 
     def _drain(self, job: Job, spec: DrainSpec) -> Job:
+        """Returns a drain job with its progress updated. It is done once its nodes lead no shard."""
         conditions, nodes = self._conditions, still_drained(self.metadata, spec)
         if not nodes:
             return job.with_end(JobState.CANCELLED, conditions.now_ms, "its nodes were undrained, or leave the cluster")
@@ -290,6 +339,11 @@ class JobStepper:
         )
 
     def _evacuate(self, job: Job, nodes: tuple[NodeId, ...], successor: NodeId | None) -> Job:
+        """Advances a decommission or replacement, and returns the updated job.
+
+        It begins moves of replicas off `nodes`, to `successor` if there is one. Once the nodes are empty it removes
+        them from the cluster.
+        """
         now_ms, listed = self._conditions.now_ms, self.metadata.nodes
         if job.state is not JobState.CANCELLING:
             # A node may have been removed by hand, and have joined again.
@@ -315,12 +369,14 @@ class JobStepper:
         )
 
     def _move_off(self, job: Job, shard: ShardMetadata, nodes: tuple[NodeId, ...], successor: NodeId | None) -> str:
-        """Sees to it that one replica of the shard is on its way off `nodes`; else returns what that waits for."""
+        """Makes sure that one replica of the shard is moving off `nodes` for the job. Returns "" if so, or else what
+        the move waits for.
+        """
         if shard.change is not None:
             if shard.change.id != job.id:
                 return f"op {shard.change.id} to finish with shard {shard.shard}"
             return self._obstacle(shard, shard.receiving_node())
-        # A dead replica goes first: its move gives the shard a live voter more.
+        # Move a dead replica first: that gives the shard one more live voter.
         source = min([r for r in shard.replicas if r.node in nodes], key=lambda r: r.node in self._conditions.live)
         if not self._has_move_slot(source.node):
             return WAITS_FOR_MOVE_SLOT
@@ -347,7 +403,11 @@ class JobStepper:
         return ""
 
     def _choose_target(self, shard: ShardMetadata, source: NodeId, *, successor: NodeId | None) -> NodeId | None:
-        """For the replica on `source`: the successor if there is one that may have it, else where `placement` says."""
+        """Returns the node to which the shard's replica on `source` should move, or None if no node can take it.
+
+        It is `successor` if that node may have the replica. Otherwise the placement rules choose among the nodes with
+        enough space.
+        """
         if successor is not None and successor in self.metadata.nodes and not shard.on_node(successor):
             if not receiver_refusal(self.metadata, shard, receiver=successor, source=source):
                 return successor

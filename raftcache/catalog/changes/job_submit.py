@@ -1,9 +1,10 @@
-"""Ops are filed and cancelled.
+"""Submits and cancels jobs, the recorded changes of the cluster.
 
 Rules of this file:
-- pure: these functions run inside the catalog's compare-and-swap, so the second of two operators sees what the first has filed;
-- an op that could never end is refused;
-- asked again, a function returns the same directory.
+- the functions are pure and run inside the catalog's compare-and-swap, so the second of two operators sees the first
+  one's job;
+- a job that could never finish is refused;
+- every function is idempotent: a repeated call returns the metadata unchanged.
 """
 
 from dataclasses import replace
@@ -30,16 +31,25 @@ from raftcache.ids import NodeId, ShardId
 from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
 
 OPEN_JOBS_MAX: Final = 256
-"""Every node holds all open ops, some 400 bytes each. The moves of a whole node are one op."""
+"""The maximum number of open jobs in a cluster. Every node holds all of them, at some 400 bytes each. All moves off one
+node are one job.
+"""
 CANCELLED_BY_OPERATOR: Final = "cancelled by an operator"
-"""The planner knows by this note that it must not file the op again."""
+"""The note of a job that an operator has cancelled. The balancer recognizes it, and does not submit the same job
+again.
+"""
 REASON_CHARACTERS_MAX: Final = 300
+"""The length to which a job's reason or note is cut before it is stored."""
 
 
 def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_ms: int) -> ClusterMetadata:
-    """Files an op, unless `find_job` finds it or nothing is to do.
+    """Returns the metadata with a new job for `spec`, and with the changes that take effect at once, such as a node's
+    state.
 
-    Raises: `InvalidRequest` for a goal that makes no sense; `PreconditionFailed` for one that the cluster cannot reach now.
+    Returns `metadata` itself if there is nothing to do, or if the job exists already with the same idempotency key or
+    as an open job.
+
+    Raises: `InvalidRequest` for an invalid spec or key; `PreconditionFailed` if the cluster cannot do the job now.
     """
     if origin.key and (origin.key.isdigit() or not is_valid_label(origin.key)):
         raise InvalidRequest(f"the id of an op has {LABEL_RULE}, and is no number", metadata={"field": "key"})
@@ -56,14 +66,16 @@ def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_
 
 
 def find_job(metadata: ClusterMetadata, spec: JobSpec, key: str = "") -> Job | None:
-    """The op with this key, else the one that is on its way to this goal."""
+    """Returns the job with the idempotency key `key`, or else an open job with this spec that is not being cancelled,
+    or else None.
+    """
     keyed = [job for job in metadata.ops.values() if key and job.origin.key == key]
     found = keyed or [job for job in metadata.open_jobs() if job.goal == spec and job.state is not JobState.CANCELLING]
     return found[0] if found else None
 
 
 def busy_shards(metadata: ClusterMetadata) -> set[ShardId]:
-    """The shards that have a change, or wait in the queue for one."""
+    """Returns the shards that have a membership change in progress, or a queued job that will begin one."""
     queued = {job.goal.shard for job in metadata.open_jobs() if isinstance(job.goal, ReplicaChangeSpec)}
     return queued | {shard.shard for shard in metadata.shards.values() if shard.change is not None}
 
@@ -71,7 +83,11 @@ def busy_shards(metadata: ClusterMetadata) -> set[ShardId]:
 def receiver_refusal(
     metadata: ClusterMetadata, shard: ShardMetadata, *, receiver: NodeId, source: NodeId | None
 ) -> str:
-    """Why `receiver` must not get a replica of the shard, in place of the one on `source`; empty if it may."""
+    """Returns the reason why the node `receiver` must not get a replica of the shard, or "" if it may.
+
+    `source` is the node whose replica the new one would replace, if any. The receiver must be active, and its host must
+    hold no other replica of the shard.
+    """
     listed = metadata.nodes[receiver]
     if listed.state is not NodeState.ACTIVE:
         return f"node {listed.name} is {listed.state.value} and gets no replicas"
@@ -83,7 +99,11 @@ def receiver_refusal(
 
 
 def begin_replica_change(metadata: ClusterMetadata, spec: ReplicaChangeSpec, job_id: int = 0) -> ClusterMetadata:
-    """Gives the shard its change. Raises: as `with_replica_change`; `PreconditionFailed` if the receiver is `receiver_refusal`."""
+    """Returns the metadata with the membership change for `spec` begun in its shard, on behalf of the job `job_id`.
+
+    Raises: `InvalidRequest` for an unknown shard, node or action; `PreconditionFailed` if the shard cannot make the
+    change now, or the receiving node must not get the replica.
+    """
     begun = with_replica_change(
         metadata, spec.shard, action=spec.action, node=spec.node, target=spec.target, job_id=job_id
     )
@@ -95,7 +115,7 @@ def begin_replica_change(metadata: ClusterMetadata, spec: ReplicaChangeSpec, job
 
 
 def with_node_state(metadata: ClusterMetadata, nodes: tuple[NodeId, ...], state: NodeState) -> ClusterMetadata:
-    """Nodes that have left the cluster are passed over."""
+    """Returns the metadata with the nodes set to `state`. Nodes that have left the cluster are skipped."""
     changed = {node: replace(metadata.nodes[node], state=state) for node in nodes if node in metadata.nodes}
     return replace(metadata, nodes=metadata.nodes | changed)
 
@@ -104,7 +124,9 @@ def with_node_state(metadata: ClusterMetadata, nodes: tuple[NodeId, ...], state:
 
 
 def _admit(metadata: ClusterMetadata, job: Job) -> ClusterMetadata:
-    """With the op and what it changes at once; the same directory if nothing is to do."""
+    """Validates a new job, and returns the metadata with the job and its immediate effects, or `metadata` itself if
+    there is nothing to do.
+    """
     match spec := job.goal:
         case ReplicaChangeSpec():
             return _admit_replicas(metadata, job, spec)
@@ -121,11 +143,14 @@ def _admit(metadata: ClusterMetadata, job: Job) -> ClusterMetadata:
         case ReplaceSpec():
             return _admit_leaving(metadata, job, spec.nodes)
         case _:
-            # A command drives it, and records its progress.
+            # A CLI command drives a restore or a rolling restart, and records its progress.
             return metadata.with_job(replace(job, state=JobState.RUNNING))
 
 
 def _admit_replicas(metadata: ClusterMetadata, job: Job, spec: ReplicaChangeSpec) -> ClusterMetadata:
+    """Returns the metadata with a job queued that changes one replica. Raises: `PreconditionFailed` if the shard has
+    such a job already.
+    """
     if begin_replica_change(metadata, spec) is metadata:
         return metadata
     for other in metadata.open_jobs():
@@ -135,6 +160,10 @@ def _admit_replicas(metadata: ClusterMetadata, job: Job, spec: ReplicaChangeSpec
 
 
 def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> ClusterMetadata:
+    """Returns the metadata with the nodes marked as drained and the job queued.
+
+    Raises: `PreconditionFailed` if a shard would have no voter on an active node to lead it.
+    """
     _check_not_leaving(metadata, spec.nodes)
     metadata = with_node_state(metadata, spec.nodes, NodeState.DRAINED)
     leaderless = [
@@ -148,6 +177,7 @@ def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> Cluste
 
 
 def _admit_undrain(metadata: ClusterMetadata, job: Job, spec: UndrainSpec) -> ClusterMetadata:
+    """Returns the metadata with the nodes active again, and with the job recorded as done."""
     _check_not_leaving(metadata, spec.nodes)
     if all(metadata.is_active(node) for node in spec.nodes):
         return metadata
@@ -155,6 +185,9 @@ def _admit_undrain(metadata: ClusterMetadata, job: Job, spec: UndrainSpec) -> Cl
 
 
 def _admit_label(metadata: ClusterMetadata, job: Job, spec: LabelSpec) -> ClusterMetadata:
+    """Returns the metadata with the nodes' labels set, and with the job recorded as done. Raises: `InvalidRequest` for
+    an invalid label.
+    """
     _check_members(metadata, spec.nodes)
     for name, value in spec.labels.items():
         if name not in LABELS or (value and not is_valid_label(value)):
@@ -168,12 +201,14 @@ def _admit_label(metadata: ClusterMetadata, job: Job, spec: LabelSpec) -> Cluste
 
 
 def _admit_leaving(metadata: ClusterMetadata, job: Job, nodes: tuple[NodeId, ...]) -> ClusterMetadata:
+    """Returns the metadata with the nodes marked as leaving, and with the job queued that moves their replicas away."""
     _check_not_leaving(metadata, nodes)
     total = sum(placed.node in nodes for shard in metadata.shards.values() for placed in shard.replicas)
     return with_node_state(metadata, nodes, NodeState.LEAVING).with_job(replace(job, total=total))
 
 
 def _check_members(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> None:
+    """Raises `InvalidRequest` if `nodes` is empty or has a node that is not in the cluster."""
     if not nodes:
         raise InvalidRequest("name at least one node", metadata={"field": "nodes"})
     for node in nodes:
@@ -182,6 +217,9 @@ def _check_members(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> None
 
 
 def _check_not_leaving(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> None:
+    """Raises `PreconditionFailed` if a job is decommissioning or replacing one of the nodes, and `InvalidRequest` if
+    one is not a member.
+    """
     _check_members(metadata, nodes)
     for job in metadata.open_jobs():
         spec = job.goal
@@ -192,7 +230,9 @@ def _check_not_leaving(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> 
 
 
 def _check_enough_hosts(metadata: ClusterMetadata) -> None:
-    """Every voter on a leaving node needs a host to go to: those of other ops, too."""
+    """Raises `PreconditionFailed` unless every voter on every leaving node has an active host to move to that holds no
+    other voter of its shard.
+    """
     hosts = {node.host_key for node in metadata.nodes.values() if node.state is NodeState.ACTIVE}
     cramped = []
     for shard in metadata.shards.values():
@@ -207,6 +247,7 @@ def _check_enough_hosts(metadata: ClusterMetadata) -> None:
 
 
 def _describe_conflict(job: Job) -> str:
+    """Returns the end of an error message, which names the conflicting job and says how to wait for it or cancel it."""
     return f"op {job.id} ({job.what}). Wait for it, or run `raftcache ops cancel {job.id}`"
 
 
@@ -216,9 +257,14 @@ def _describe_conflict(job: Job) -> str:
 def cancel_job(
     metadata: ClusterMetadata, job_id: int, now_ms: int, why: str = CANCELLED_BY_OPERATOR
 ) -> ClusterMetadata:
-    """Stops an op. Its nodes are active again at once; replicas that vote in their new place stay there.
+    """Returns the metadata with the job cancelled, or marked as cancelling while shards still have to undo their
+    changes.
 
-    Raises: `InvalidRequest` for an unknown op; `PreconditionFailed` if it is too late.
+    The job's nodes are active again at once. Replicas that are voters on their new nodes already stay there. `why`
+    becomes the job's note.
+
+    Raises: `InvalidRequest` for an unknown job; `PreconditionFailed` if the job has ended, or its current step cannot
+    be undone.
     """
     job = metadata.ops.get(job_id)
     if job is None:
@@ -228,7 +274,7 @@ def cancel_job(
     if not job.is_open:
         raise PreconditionFailed(f"op {job.id} ({job.what}) has ended already: {job.state.value}")
     spec = job.goal
-    # The shard's leader may have proposed the removal; shards may have left their restore.
+    # It is too late if the shard's leader may have proposed the removal, or if shards may have finished their restore.
     removing = isinstance(spec, ReplicaChangeSpec) and spec.receiver is None and job.state is JobState.RUNNING
     if removing or (isinstance(spec, RestoreSpec) and spec.stage > RestoreStage.LOADING):
         raise PreconditionFailed(f"op {job.id} ({job.what}) is in its last step, which cannot be taken back")
@@ -256,6 +302,6 @@ def cancel_job(
 
 
 def still_drained(metadata: ClusterMetadata, spec: DrainSpec) -> tuple[NodeId, ...]:
-    """The nodes of a drain that no later op has given another state."""
+    """Returns the nodes of a drain job that are still drained. A later job may have undrained or removed the others."""
     listed = metadata.nodes
     return tuple(node for node in spec.nodes if node in listed and listed[node].state is NodeState.DRAINED)

@@ -1,17 +1,19 @@
-"""Replicas of a shard are added, removed and moved: how such a change begins in the directory, and which step comes next.
+"""Adds, removes and moves the replicas of a shard: begins such a change in the cluster metadata, and decides its next
+step.
 
-    joining ──add learner──► learner ──caught up──► joint: in with the new, out with the old ──► done: the directory says so
-       └──────── cancelled ─────┴───────────────────────────────────────────────────────────────► done: as it was before
+    joining ──add learner──► learner ──caught up──► joint consensus: new one in, old one out ──► recorded in the metadata
+       └──────── cancelled ─────┴──────────────────────────────────────────────────────────────► as it was before
 
 Rules of this file:
-- a replica becomes a voter only when it has caught up (thesis §4.2.1), and old and new change places in *one* joint
-  change (thesis §4.3), so no quorum is ever smaller than before and after;
-- a stopped voter that is rebuilt on its own node leaves first, because a node has one replica of a shard. It was no live voter anyway;
-- a voter is removed only while a majority of the others answers;
-- a leader that is to go hands over first; its successor does the rest;
-- a cancelled change is undone while the newcomer has no vote, and finished once it has one;
-- if the group has other members than the directory lists, and no change is in progress, the directory is right: first missing
-  replicas are replaced, then unlisted ones removed.
+- a replica becomes a voter only when it has caught up (thesis §4.2.1). The old and the new voter are exchanged in one
+  joint configuration (thesis §4.3), so no quorum is ever smaller than before and after;
+- a stopped voter that is rebuilt on its own node is removed first, because a node holds at most one replica of a shard.
+  It was not a live voter anyway;
+- a voter is removed only while a majority of the other voters responds;
+- a leader that is to be removed transfers its leadership first, and the next leader does the rest;
+- a cancelled change is undone if the new replica has no vote yet, and finished if it has one;
+- if the Raft group has other members than the metadata lists, and no change is in progress, the metadata is right.
+  Missing replicas are replaced first, then unlisted ones are removed.
 """
 
 from dataclasses import dataclass, replace
@@ -33,7 +35,7 @@ from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import Configuration
 
-# --- In the directory ---------------------------------------------------------------------------------------------
+# --- Changes of the cluster metadata ----------------------------------------------------------------------------------
 
 
 def with_replica_change(
@@ -45,10 +47,14 @@ def with_replica_change(
     target: NodeId | None = None,
     job_id: int = 0,
 ) -> ClusterMetadata:
-    """Begins a change, which the shard's leader carries out. Returns the same document where nothing is to do, or the change is in
-    progress.
+    """Returns the metadata with a membership change begun in the shard, for the shard's leader to carry out.
 
-    Raises: `InvalidRequest` (unknown shard, node or action), `PreconditionFailed` (another change is in progress, ...).
+    `action` is `add`, `remove`, `move`, `promote` or `rebuild`, and applies to the replica on `node`. `target` is the
+    destination of a move. Removing a replica that is still being added cancels that change. Returns `metadata` itself
+    if there is nothing to do, or if the same change is in progress.
+
+    Raises: `InvalidRequest` for an unknown shard, node or action; `PreconditionFailed` if another change is in
+    progress, or if the shard's replicas do not allow this one.
     """
     shard = metadata.shards.get(shard_id)
     if shard is None:
@@ -101,7 +107,10 @@ def _with_rebuild(metadata: ClusterMetadata, shard: ShardMetadata, node: NodeId,
 
 
 def with_change_cancelled(metadata: ClusterMetadata, shard: ShardMetadata) -> ClusterMetadata:
-    """The shard's leader carries that out: a replica that votes already stays."""
+    """Returns the metadata with the shard's membership change marked as cancelled.
+
+    The shard's leader then removes the new replica, unless that is a voter already.
+    """
     change = shard.change
     assert isinstance(change, ReplicaChange), f"shard {shard.shard} has no change of replicas to cancel: {change}"
     if change.action == "cancel":
@@ -112,7 +121,11 @@ def with_change_cancelled(metadata: ClusterMetadata, shard: ShardMetadata) -> Cl
 def _receiver_and_outgoing(
     metadata: ClusterMetadata, shard: ShardMetadata, action: str, node: NodeId, target: NodeId | None
 ) -> tuple[NodeId | None, ReplicaMetadata | None]:
-    """The node that gets a voter, and the replica that leaves; (None, None) where nothing is left to do."""
+    """Validates a replica change, and returns the node that gets a voter and the replica that is removed. Either may be
+    None; both are if there is nothing to do.
+
+    Raises: `InvalidRequest` or `PreconditionFailed` if the change is not possible.
+    """
     here = shard.on_node(node)
     match action:
         case "add" | "promote":
@@ -162,11 +175,14 @@ def with_change_finished(
     now_ms: int = 0,
     failure: str = "",
 ) -> ClusterMetadata:
-    """Ends the change, if it still is the shard's, and records the members that the group's log now has.
+    """Returns the metadata with the shard's `change` ended, and with the Raft configuration `members` recorded as its
+    replicas.
 
-    A new replica takes the old one's place in the list, whose first replica is the preferred leader: so leaders stay spread over
-    the nodes. Replicas of a new shard that have yet to join stay listed. An op that consists of this change ends with it; `failure` says why it
-    was given up.
+    Nothing changes if `change` is no longer the shard's change. The new replica takes the old one's position in the
+    list. The first position is the preferred leader, so leaders stay spread over the nodes. Replicas of a new shard
+    that have yet to join stay listed.
+
+    A job that consists of only this change ends with it. A non-empty `failure` ends it as failed, with that reason.
     """
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:
@@ -197,10 +213,12 @@ def with_change_finished(
 def with_missing_replica_repaired(
     metadata: ClusterMetadata, *, shard: ShardMetadata, missing: ReplicaId
 ) -> ClusterMetadata:
-    """Repairs the list where the group lacks a replica of it, if `shard` is still listed so. A replica of a new shard joins now; a voter
-    is replaced by a new replica on its node; a learner is taken off the list.
+    """Returns the metadata repaired for a replica, `missing`, that it lists but the shard's Raft group does not have.
 
-    Raises: `PreconditionFailed` where the shard has too many voters.
+    A replica of a new shard begins to join, a voter is replaced by a new replica on its node, and a learner is removed
+    from the list. Nothing changes if the shard's entry is no longer equal to `shard`.
+
+    Raises: `PreconditionFailed` if the shard has too many voters.
     """
     placed = shard.replica(missing)
     if placed is None or metadata.shards.get(shard.shard) != shard:
@@ -213,13 +231,17 @@ def with_missing_replica_repaired(
     return with_replica_change(metadata, shard.shard, action="add", node=placed.node)
 
 
-# --- In the group -------------------------------------------------------------------------------------------------
+# --- Steps of the shard's leader --------------------------------------------------------------------------------------
 
 
 def next_step(
     change: ReplicaChange, shard: ShardId, raft: Raft, *, own: ReplicaId, lag_entries_max: int, now_ms: int
 ) -> ChangeStep:
-    """What the leader `own` does next for `change`, in a group whose configuration is settled."""
+    """Returns the next step that the shard's leader, replica `own`, must take for the membership change.
+
+    The group's configuration must be committed and not joint. A learner is promoted once it is at most
+    `lag_entries_max` entries behind.
+    """
     voters, learners = raft.configuration.voters, raft.configuration.learners
     incoming, outgoing = change.incoming, change.outgoing
     recorded = partial(with_change_finished, shard_id=shard, change=change, members=raft.configuration, now_ms=now_ms)
@@ -237,11 +259,12 @@ def next_step(
             return WaitStep(behind)
         if outgoing == own and len(voters) > 1:
             return TransferLeaderStep()
-        # A sole voter cannot hand over to a learner: bring the new one in first, then go.
+        # A sole voter cannot transfer its leadership to a learner. Promote the new replica first, and leave afterwards.
         exchange = ConfigurationChange(add_voters=(incoming,), remove=(outgoing,) if leaves and outgoing != own else ())
         return ReconfigureStep(exchange, "the new configuration to be committed")
     if change.action == "remove" and _has_majority(raft) and not _has_majority(raft, without=outgoing):
-        # To wait would keep the shard from healing, and a removal cannot be cancelled.
+        # Fail instead of waiting: a waiting change would block the healing of the shard, and a removal cannot be
+        # cancelled.
         failure = f"shard {shard} would be left without a quorum"
         return UpdateMetadataStep(partial(recorded, failure=failure), "the removal to be given up")
     if leaves:
@@ -250,24 +273,29 @@ def next_step(
 
 
 def _removal_step(member: ReplicaId, raft: Raft) -> ChangeStep:
-    """The member leaves; nobody comes."""
-    # A configuration counts once it is appended: one without a live majority stops the shard.
+    """Returns the step that removes `member` from the Raft group, or a step that waits if the rest would have no live
+    majority.
+    """
+    # A configuration takes effect when it is appended, so one without a live majority would stop the shard.
     if not _has_majority(raft, without=member):
         return WaitStep(f"a majority of the voters without replica {member} to answer")
     return ReconfigureStep(ConfigurationChange(remove=(member,)), f"the removal of replica {member} to be committed")
 
 
 def _has_majority(raft: Raft, *, without: ReplicaId = NO_REPLICA) -> bool:
-    """Whether most of the voters answer their leader."""
+    """Returns whether a majority of the voters responds to this leader, as if the voter `without` were removed from the
+    group.
+    """
     live = {raft.id, *[peer for peer, progress in raft.progress.items() if progress.responsive]}
     return failure_tolerance(set(raft.configuration.voters) - {without}, live) >= 0
 
 
 def next_repair_step(shard: ShardMetadata, raft: Raft, *, own: ReplicaId, next_replica: ReplicaId) -> ChangeStep | None:
-    """The next step towards the members that the directory lists; None where the group has exactly these.
+    """Returns the leader's next step to make the Raft group's members match the cluster metadata, or None if they
+    match.
 
-    Missing replicas come first, so that no voter leaves before its successor is there. A member that is newer than this copy of the
-    directory is left alone: a newer copy will list it.
+    Missing replicas are handled first, so that no voter leaves before its replacement is there. A member whose id is at
+    least `next_replica` is left alone: it is newer than this copy of the metadata, and a newer copy will list it.
     """
     members = {*raft.configuration.voters, *raft.configuration.learners}
     listed = {placed.replica for placed in shard.replicas}
@@ -282,7 +310,9 @@ def next_repair_step(shard: ShardMetadata, raft: Raft, *, own: ReplicaId, next_r
 
 
 def pending_configuration(raft: Raft) -> str:
-    """What must happen before the configuration in force is final; empty where it is."""
+    """Returns what the leader must wait for before the current Raft configuration is final, as text for operators, or
+    "" if it is final.
+    """
     if raft.configuration.voters_outgoing:
         return "the joint configuration to be left"
     if raft.configuration_index > raft.commit:
@@ -292,7 +322,9 @@ def pending_configuration(raft: Raft) -> str:
 
 
 def learner_lag(raft: Raft, learner: ReplicaId, lag_entries_max: int) -> str:
-    """What the learner lacks to become a voter; empty where it has caught up."""
+    """Returns what the leader must wait for before it can promote the learner, as text for operators, or "" if the
+    learner has caught up.
+    """
     progress = raft.progress.get(learner)
     if progress is None or progress.match == 0:
         return f"learner {learner} to receive its first snapshot"
@@ -306,19 +338,24 @@ def learner_lag(raft: Raft, learner: ReplicaId, lag_entries_max: int) -> str:
 
 @dataclass(slots=True, frozen=True)
 class FailureTolerance:
-    """How many more voters may fail: of the configuration now, and after the change."""
+    """How many more voters of a shard may fail without a loss of quorum, before and after a membership change."""
 
     before: int
     after: int
 
 
 def failure_tolerance(voters: set[ReplicaId], live: set[ReplicaId]) -> int:
-    """Live voters beyond a majority of all; negative where the group has no quorum."""
+    """Returns how many more of the `live` voters may fail without a loss of quorum. It is negative if the quorum is
+    lost already.
+    """
     return len(voters & live) - (len(voters) // 2 + 1)
 
 
 def tolerance_of(configuration: Configuration, change: ReplicaChange, live: set[ReplicaId]) -> FailureTolerance:
-    """The failure tolerance before and after `change`. An incoming replica counts as live: it votes only once it has caught up."""
+    """Returns how many more voters may fail without a loss of quorum, before and after `change`.
+
+    An incoming replica counts as live, because it votes only once it has caught up.
+    """
     before = set(configuration.voters)
     if change.action == "cancel":
         return FailureTolerance(failure_tolerance(before, live), failure_tolerance(before, live))

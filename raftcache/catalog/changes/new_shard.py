@@ -1,17 +1,18 @@
-"""A shard that is born while the cluster runs.
+"""Adds a shard to a running cluster. Its Raft group starts with one replica, the founder, and then grows.
 
-    directory lists it ──► its founder's node creates the first replica, the only voter ──► the directory calls it a voter
-                       ──► the others join, one by one: learner, then voter ──► done
+    the metadata lists the shard ──► the founder's node creates it as the only voter ──► the metadata lists it as a voter
+                                 ──► the other replicas join one by one, first as learners ──► done
 
 Rules of this file:
-- the shard begins with *one* replica. Several first members would have to agree on which of them was created before it
-  voted; one needs nobody's agreement;
-- its node creates it only while the directory does not call it a voter (`ReplicaLifecycle`). Until then the group has no other member
-  and owns no slots, so a founder that is created again has forgotten nothing that anybody relies on;
-- a new shard owns no slots. Its leader gets some for it (`SetOwnership`).
+- the group starts with one replica. Several first members would have to agree on which of them was created before it
+  voted; one needs no agreement;
+- the node creates the founder only while the metadata does not list it as a voter. Until then the group has no other
+  member and owns no slots, so a founder that is created again after a crash has lost nothing that anybody relies on;
+- a new shard owns no slots. Its leader is given some later (`SetOwnership`).
 
-Caveat: a birth cannot be cancelled yet. If the founder's node is lost first, the shard waits for ever. Another founder is no way
-out, because the first one might return and lead its group of one: the shard has to be given up for good, with its number.
+Caveat: adding a shard cannot be cancelled yet. If the founder's node is lost first, the shard waits for ever. Choosing
+another founder is unsafe, because the first one might return and lead its group of one. The shard and its id would have
+to be given up for good.
 """
 
 from dataclasses import replace
@@ -47,14 +48,19 @@ def with_new_shard(metadata: ClusterMetadata, shard: ShardId, nodes: list[NodeId
 
 
 def next_step(change: NewShard, shard: ShardId) -> ChangeStep:
-    """What the founder does as soon as it leads."""
+    """Returns the step that the first replica of a new shard takes once it leads: it records itself as a voter in the
+    cluster metadata.
+    """
     return UpdateMetadataStep(
         partial(_with_founder_as_voter, shard_id=shard, change=change), "the directory to call the founder a voter"
     )
 
 
 def _with_founder_as_voter(metadata: ClusterMetadata, *, shard_id: ShardId, change: NewShard) -> ClusterMetadata:
-    """From now on nobody creates the founder again, and the group may get other members and slots."""
+    """Returns the metadata with the first replica of a new shard listed as a voter, and with the shard's change ended.
+
+    From then on that replica is never created again, and the group may get other members and slots.
+    """
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:
         return metadata

@@ -1,9 +1,11 @@
-"""The op of a rolling restart or upgrade. A command drives it (`cli.upgrade.runner`), because no node can restart another.
+"""Records the progress of a rolling restart or upgrade in a job. A CLI command drives it, because no node can restart
+another.
 
 Rules of this file:
-- pure: it runs inside the catalog's compare-and-swap;
-- at most one roll is open, and one command drives it: two would stop two hosts at once;
-- a command that stops marks the roll as paused. The next one continues it, or cancels it if it wants another release.
+- the functions are pure, and run inside the catalog's compare-and-swap;
+- at most one rolling restart is open, and one command drives it. Two would stop two hosts at once;
+- a command that stops marks the job as paused. The next command continues the job, or cancels it if it wants another
+  release.
 """
 
 from dataclasses import replace
@@ -17,7 +19,14 @@ from raftcache.errors import PreconditionFailed
 def record_rolling_restart(
     metadata: ClusterMetadata, restart: RollingRestartSpec, *, note: str, finished: bool, now_ms: int
 ) -> ClusterMetadata:
-    """Records how far a command has come. Raises: `PreconditionFailed` if it must stop."""
+    """Returns the metadata with the progress of a rolling restart recorded. The first call of a command creates the
+    job, or takes over a paused one.
+
+    `note` says what the command waits for, and `finished` ends the job.
+
+    Raises: `PreconditionFailed` if the command must stop, because its job was cancelled or another command drives a
+    rolling restart.
+    """
     if find_rolling_restart(metadata, restart.runner) is None:
         metadata = _with_runner(metadata, restart, now_ms)
     job = find_rolling_restart(metadata, restart.runner)
@@ -27,7 +36,7 @@ def record_rolling_restart(
         if finished or job.state is JobState.DONE:
             return metadata
         raise PreconditionFailed(f"op {job.id} ({job.what}) was cancelled: stop no further host")
-    # Each node tells its release. That it has restarted, only the record remembers.
+    # In an upgrade each node reports its release. In a plain restart only the job remembers which nodes are done.
     done = metadata.nodes.keys() & (restart.done if restart.release else restart.done + job.goal.done)
     job = replace(job, goal=replace(restart, done=tuple(sorted(done))), total=len(metadata.nodes))
     note = note[:REASON_CHARACTERS_MAX]
@@ -37,7 +46,7 @@ def record_rolling_restart(
 
 
 def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
-    """The op that this command drives, or drove."""
+    """Returns the rolling restart job, open or ended, of the CLI command that has the random id `runner`, or None."""
     return next(
         (
             job
@@ -49,6 +58,11 @@ def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
 
 
 def _with_runner(metadata: ClusterMetadata, restart: RollingRestartSpec, now_ms: int) -> ClusterMetadata:
+    """Returns the metadata with a rolling restart job that the command `restart.runner` drives: a paused one for the
+    same release, or a new one.
+
+    Raises: `PreconditionFailed` if another command is driving one.
+    """
     for job in metadata.open_jobs():
         spec = job.goal
         if not isinstance(spec, RollingRestartSpec):

@@ -1,7 +1,7 @@
-"""The steps that changes in progress are made of: what a shard's leader can do next.
+"""The actions that a shard's leader can take next to carry out a membership change.
 
-A kind of change decides which step comes next; `Reconciler` takes it. Each step but `TransferLeaderStep` says what the change then waits
-for, in words for operators.
+Each kind of change has a function that chooses the step, and `Reconciler` takes it. A step's `waits_for` tells
+operators what the change is waiting for afterwards.
 """
 
 from collections.abc import Callable
@@ -13,14 +13,14 @@ from raftcache.raft.configuration import ConfigurationChange
 
 @dataclass(slots=True, frozen=True)
 class WaitStep:
-    """Nothing to do now."""
+    """A step of a membership change in which the leader does nothing, because it must wait for `waits_for`."""
 
     waits_for: str
 
 
 @dataclass(slots=True, frozen=True)
 class ReconfigureStep:
-    """Change the members of the group."""
+    """A step of a membership change in which the leader proposes a new Raft configuration."""
 
     change: ConfigurationChange
     waits_for: str
@@ -28,12 +28,16 @@ class ReconfigureStep:
 
 @dataclass(slots=True, frozen=True)
 class TransferLeaderStep:
-    """This leader is to go: let another voter lead first."""
+    """A step of a membership change in which the leader transfers its leadership, because it is the replica to be
+    removed.
+    """
 
 
 @dataclass(slots=True, frozen=True)
 class UpdateMetadataStep:
-    """Write down in the directory what has become so."""
+    """A step of a membership change in which the leader applies `transform` to the cluster metadata, to record an
+    outcome.
+    """
 
     transform: Callable[[ClusterMetadata], ClusterMetadata]
     waits_for: str

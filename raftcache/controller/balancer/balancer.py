@@ -1,11 +1,12 @@
-"""The catalog's leader runs the planner, round after round.
+"""Runs the balancer's rounds on the catalog's leader.
 
-    ask all nodes ──► `ClusterStats` ──► picture ──► `plan`, in slices ──► ops and preferred leaders, in one write
+    ask all nodes ──► `ClusterStats` ──► `ClusterView` ──► `plan`, in slices ──► jobs and preferred leaders, in one write
 
 Rules of this file:
-- one round at a time. All that a round knows belongs to one term of the catalog. A new leader knows only how long it has had no
-  connection to each node: without that, nothing would heal while leaders change more often than `heal.after`;
-- time is counted in ticks, which stand still while this process does;
+- one round runs at a time, and all that it knows belongs to one term of the catalog. A new leader knows only how long
+  it has had no connection to each node. Without that, nothing would heal while leaders change more often than
+  `heal.after`;
+- time is counted in ticks, which stand still while this process is paused;
 - requests are served between two slices of planning.
 """
 
@@ -38,61 +39,79 @@ from raftcache.shard.rpc.kinds import KIND_LOAD
 from raftcache.shard.settings import MS
 
 ROUND_MS: Final = 5_000
-"""Between two rounds in a cluster at rest."""
+"""The time between two balancing rounds while no replica is moving."""
 BUSY_ROUND_MS: Final = 1_000
-"""While the planner has work: a small replica moves within this time."""
+"""The time between two balancing rounds while the balancer has moves in progress. A small replica moves within this
+time.
+"""
 ROUNDS_PER_WAIT: Final = 4
-"""Rounds are more frequent if `heal.after` or `balance.after` would have fewer."""
+"""The minimum number of balancing rounds within `heal.after` and within `balance.after`. Short settings make the rounds
+more frequent.
+"""
 RPC_TIMEOUT_NS: Final = 2_000 * MS
 PAUSES_PER_SLICE: Final = 16
-"""A few milliseconds with 100 nodes (`benchmarks.operations.planner`)."""
+"""The number of items taken from the planner's generator in one event-loop iteration. It takes a few milliseconds with
+100 nodes.
+"""
 
 
 @dataclass(slots=True, frozen=True)
 class ReceiverInfo:
-    """What the planner's last survey found out about the nodes' ability to receive replicas. Changes such as a
-    decommission use it to choose target nodes.
+    """What the balancer's last round found out about the nodes' ability to receive replicas. Jobs use it to choose
+    target nodes.
     """
 
     last_resorts: set[NodeId] = field(default_factory=set)
-    """The nodes that get a replica only if no other node can; see `convert.last_resorts`."""
+    """The nodes that get a replica only if no other node can, because they are nearly full or a replica failed on them
+    recently.
+    """
     blocked: dict[ShardId, dict[NodeId, str]] = field(default_factory=dict)
-    """By shard: the nodes on which its leader cannot fill a replica; see `convert.blocked_receivers`."""
+    """For each shard, the nodes to which its leader cannot copy a replica, each with the reason in words."""
     space: SpaceUsage = field(default_factory=SpaceUsage)
 
 
 @dataclass(slots=True, eq=False)
 class TermState:
-    """What this node knows as the catalog's leader in one term."""
+    """What the balancer has learned during one term in which this node leads the catalog."""
 
     term: int
     stats: ClusterStats
     passed_ms: int = 0
-    """Since the last round began."""
+    """The time since the last balancing round began."""
     in_round: bool = False
     busy: bool = False
+    """Whether moves that the balancer began are in progress, so that rounds run more often."""
     operator_activity: tuple[list[NodeId], list[Job]] | None = None
-    """The nodes, and the ops of others, at the last round."""
+    """The cluster's nodes and the jobs that the balancer did not submit, as of the last round. A difference shows that
+    somebody else is changing the cluster.
+    """
     quiet_ms: int = 0
-    """Since those changed, or one of the ops was open."""
+    """The time since a node last joined or left, or a job that the balancer did not submit last changed or was open."""
     receivers: ReceiverInfo = field(default_factory=ReceiverInfo)
     notices: list[str] = field(default_factory=list)
+    """The messages of the last round about what the balancer should do and cannot."""
 
 
 @dataclass(slots=True, eq=False)
 class BalanceRound:
-    """One round, from its questions to its write."""
+    """The state of one balancing round, from the requests for load reports to the write of its decisions."""
 
     term_state: TermState
     passed_ms: int
+    """The time between the start of the previous round and the start of this one."""
     nodes_asked: int
     reports: dict[NodeId, LoadReport | None] = field(default_factory=dict)
+    """The load reports so far, with None for a node that did not respond."""
     steps: list[MoveReplica | PreferLeader | CancelMove] = field(default_factory=list)
     notices: list[str] = field(default_factory=list)
 
 
 class Balancer:
-    """See the module. One per node; everything runs on the loop."""
+    """Periodically collects load reports from all nodes, plans replica moves and leader changes, and writes them to the
+    cluster metadata.
+
+    It works only while this node leads the catalog (shard 0).
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, reporter: LoadReporter, metadata: ReplicatedDocument[ClusterMetadata]
@@ -103,31 +122,33 @@ class Balancer:
         self._metadata = metadata
         self._term_state: TermState | None = None
         self._away_ms: dict[NodeId, int] = {}
-        """By node: for how long this one has had no connection to it."""
+        """For each node to which this one has no connection, how long that has lasted."""
 
     def notices(self) -> list[str]:
-        """For `raftcache status`: what the planner should do, and cannot."""
+        """Returns messages for `raftcache status` about what the balancer should do and cannot, such as rebuilding a
+        dead node's replicas.
+        """
         return [] if self._term_state is None else self._term_state.notices
 
     def receivers(self) -> ReceiverInfo:
-        """Returns what the last survey found out about the nodes' ability to receive replicas. The result is empty
-        before the first survey.
+        """Returns what the last round found out about the nodes' ability to receive replicas. The result is empty
+        before the first round.
         """
         return ReceiverInfo() if self._term_state is None else self._term_state.receivers
 
     def close(self) -> None:
-        """A round that is under way changes nothing any more."""
+        """Stops the balancer. A round that is in progress will change nothing."""
         self._term_state = None
 
     def tick(self) -> None:
-        """Begins a round when one is due."""
+        """Begins a balancing round if one is due."""
         catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
         if catalog is not None:
             self._count_absences(in_touch=catalog.raft.leader != NO_REPLICA)
         elif self._away_ms:
             self._away_ms = {}
         settings = metadata.settings
-        # Open ops need the survey even if the planner is off.
+        # Open jobs need the load reports even if healing and balancing are off.
         wanted = settings.heal or settings.balance or settings.balance_leaders or bool(metadata.open_jobs())
         if catalog is None or not catalog.is_leader or not wanted:
             self._term_state = None
@@ -142,7 +163,11 @@ class Balancer:
             self._begin_round(term_state)
 
     def _count_absences(self, *, in_touch: bool) -> None:
-        """Time counts only while this node is `in_touch` with the catalog's leader. Otherwise it may be the absent one itself."""
+        """Adds one tick to the time for which each disconnected node has been unreachable.
+
+        Time counts only while this node is `in_touch` with the catalog's leader. Otherwise this node may be the one
+        that is cut off.
+        """
         passed_ms = self._env.settings.tick_ns // MS if in_touch else 0
         self._away_ms = {
             node: self._away_ms.get(node, 0) + passed_ms
@@ -151,6 +176,7 @@ class Balancer:
         }
 
     def _begin_round(self, term_state: TermState) -> None:
+        """Begins a balancing round by asking all nodes for their load reports."""
         others = sorted(node for node in self._registry.metadata.nodes if node != self._registry.node)
         round_ = BalanceRound(term_state, term_state.passed_ms, nodes_asked=len(others) + 1)
         term_state.passed_ms, term_state.in_round = 0, True
@@ -169,12 +195,18 @@ class Balancer:
         self._on_report(round_, node, report)
 
     def _on_report(self, round_: BalanceRound, node: NodeId, report: LoadReport | None) -> None:
+        """Stores a node's load report, or None if it sent none. After the last node, updates the statistics and
+        schedules the planning.
+        """
         round_.reports[node] = report
         if len(round_.reports) == round_.nodes_asked:
             round_.term_state.stats.record_round(round_.reports, round_.passed_ms, self._registry.metadata.settings)
             self._env.scheduler.call_soon(partial(self._begin_planning, round_))
 
     def _begin_planning(self, round_: BalanceRound) -> None:
+        """Builds the planner's view of the cluster from the round's reports, and schedules the first slice of
+        planning.
+        """
         term_state, metadata = round_.term_state, self._registry.metadata
         jobs = [job for _, job in sorted(metadata.ops.items()) if job.origin.by != BY_PLANNER]
         before, term_state.operator_activity = term_state.operator_activity, (sorted(metadata.nodes), jobs)
@@ -190,6 +222,11 @@ class Balancer:
         self._env.scheduler.call_soon(partial(self._plan_slice, round_, metadata, plan(view)))
 
     def _plan_slice(self, round_: BalanceRound, seen: ClusterMetadata, steps: Decisions) -> None:
+        """Runs the planner for a few milliseconds and collects its decisions. Then it schedules the next slice, or
+        applies the finished plan.
+
+        `seen` is the cluster metadata on which the plan is based.
+        """
         if round_.term_state is not self._term_state:
             return
         decisions = list(islice(steps, PAUSES_PER_SLICE))
@@ -204,6 +241,9 @@ class Balancer:
             self._apply_plan(round_, seen)
 
     def _apply_plan(self, round_: BalanceRound, seen: ClusterMetadata) -> None:
+        """Logs what the planner could not do, and writes its decisions to the cluster metadata. They were based on the
+        metadata `seen`.
+        """
         term_state = round_.term_state
         for reason in round_.notices:
             if reason not in term_state.notices:
@@ -215,7 +255,9 @@ class Balancer:
             self._metadata.update(transform, partial(self._on_written, round_))
 
     def _on_written(self, round_: BalanceRound, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Moves and cancels are ops, which have events of their own."""
+        """Ends the round once its decisions are written, and logs each change of a preferred leader. Moves and cancels
+        are logged as jobs.
+        """
         round_.term_state.in_round = False
         if isinstance(outcome, RaftCacheError):
             return

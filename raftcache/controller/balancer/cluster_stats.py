@@ -1,12 +1,13 @@
-"""What one leader of the catalog has learned from the nodes' reports: who can be relied on, and how busy each shard is.
+"""Accumulates the nodes' load reports into the health of each node and the request rate of each shard.
 
-    UNPROVEN ──well for its probation──► STEADY ──no answer──► SILENT ──`heal.after`──► DEAD
-        ▲                                   └──loses time──► LAGGING
-        └──────────────────── well again, from any state; the probation doubles
+    UNPROVEN ──healthy for its probation──► STEADY ──no response──► SILENT ──`heal.after`──► DEAD
+        ▲                                      └──event loop runs late──► LAGGING
+        └──────────────────── healthy again, from any state; the probation doubles
 
 Rules of this file:
-- pure: time passes by rounds of questions. A node is silent only for as long as it was out of reach or asked in vain, so a leader
-  that was paused declares nobody dead. A new leader asks `ROUNDS_TO_FAIL` times before it does;
+- it reads no clock: time passes by rounds of reports. A node counts as silent only for as long as it was unreachable or
+  did not respond, so a leader that was paused declares no node dead. A new leader asks `ROUNDS_TO_FAIL` times before it
+  does;
 - a node that keeps failing waits longer each time before it gets work again.
 """
 
@@ -20,36 +21,51 @@ from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.ids import NodeId, ReplicaId, ShardId
 
 ROUNDS_TO_FAIL: Final = 3
-"""So many bad rounds in a row are a failure. One may be a lost message, or a checkpoint."""
+"""The number of consecutive bad rounds of load reports after which a node or link has failed. A single one may be a
+lost message or a checkpoint.
+"""
 DOUBLINGS_MAX: Final = 5
-"""The longest probation is 32 times `balance.after`. A node that is well for twice as long is forgiven."""
+"""How often a failing node's probation doubles, up to 32 times `balance.after`. A node that is healthy for twice that
+long starts afresh.
+"""
 LAGGING_PERCENT: Final = 25
-"""Of its time that an event loop loses beyond the median node's. Nodes that lag alike keep their leaderships."""
+"""A node is lagging if its event loop loses this percentage of its time more than the median node's. So nodes that lag
+equally keep their leaderships.
+"""
 CALM_PERCENT: Final = 10
-"""A loop that loses more gets no more work."""
+"""A node gets no more work if its event loop loses this percentage of its time more than the median node's."""
 STOPPED_MS: Final = 3_000
-"""A replica that is stopped for this long has failed. One that rebuilds a damaged state usually runs again sooner."""
+"""How long a replica must be stopped to count as failed. One that is rebuilding a damaged state usually runs again
+sooner.
+"""
 SUSPECT_WAITS: Final = 10
 """A node on which a replica has failed is avoided as a target of moves for this many times `balance.after`."""
 
 
 @dataclass(slots=True)
 class NodeStats:
-    """One node."""
+    """The balancer's statistics of one node: its latest load report, and how long it has been healthy, lagging or
+    silent.
+    """
 
     report: LoadReport | None = None
-    """The latest."""
+    """The node's latest load report, or None if it has sent none."""
     silent_ms: int = 0
+    """How long the node has not responded."""
     healthy_ms: int = 0
-    """Since its last failure."""
+    """How long the node has been healthy since its last failure."""
     silent_rounds: int = 0
     lagging_rounds: int = 0
     bad_rounds: int = 0
+    """The number of consecutive rounds in which the node was silent or slow."""
     failures: int = 0
+    """The number of the node's recent failures. Each one doubles the time for which it must be healthy before it gets
+    work again.
+    """
     suspect_ms: int = 0
     """For how much longer the node is avoided because a replica failed on it."""
     unreachable_rounds: dict[NodeId, int] = field(default_factory=dict)
-    """For each live node that this node cannot reach, the number of consecutive surveys in which that was so."""
+    """For each live node that this node cannot reach, the number of consecutive rounds in which that was so."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
         """Returns the replicas that the node reported in the last round as stopped for at least this long."""
@@ -58,6 +74,9 @@ class NodeStats:
         return {replica for replica, stopped_ms in self.report.stopped_ms.items() if stopped_ms >= duration_ms}
 
     def health(self, settings: ClusterSettings) -> NodeHealth:
+        """Returns whether the node is steady, unproven, lagging, silent or dead, by the cluster's `heal.after` and
+        `balance.after`.
+        """
         if self.silent_rounds >= ROUNDS_TO_FAIL:
             return NodeHealth.DEAD if self.silent_ms >= settings.heal_after_ms else NodeHealth.SILENT
         if self.lagging_rounds >= ROUNDS_TO_FAIL:
@@ -66,17 +85,23 @@ class NodeStats:
         return NodeHealth.STEADY if proven and not self.bad_rounds else NodeHealth.UNPROVEN
 
     def lost_percent(self, report: LoadReport) -> int:
-        """Of its time since the last report."""
+        """Returns the percentage of the time between the node's previous report and `report` that its event loop lost
+        to stalls.
+        """
         last = self.report or report
         return 100 * max(0, report.lost_ms - last.lost_ms) // max(1, abs(report.at_ms - last.at_ms))
 
     def record_round(
         self, report: LoadReport | None, passed_ms: int, settings: ClusterSettings, *, usual_percent: int
     ) -> None:
-        """The outcome of a round; None if the node did not answer. `usual_percent`: the time that the median node lost."""
+        """Updates the statistics with the node's `report` of one round, which is None if it did not respond.
+
+        `passed_ms` is the time since the last round. `usual_percent` is the percentage of its time that the median
+        node's event loop lost.
+        """
         well = False
         if report is None:
-            # It may have run until just before the first question that it missed.
+            # The node may have been running until just before the first request that it missed.
             self.silent_ms += passed_ms if self.silent_rounds else 0
             self.silent_rounds += 1
         else:
@@ -97,28 +122,35 @@ class NodeStats:
 
 @dataclass(slots=True)
 class ShardStats:
-    """One shard."""
+    """The balancer's statistics of one shard: its leader's latest report, and its average request rate."""
 
     report: ShardLoad
-    """The latest report of its newest leader."""
+    """The latest report of the shard's newest leader."""
     at_ms: int
-    """By that leader's clock."""
+    """The time of that report, by the monotonic clock of the shard's leader."""
     round: int
+    """The number of the balancing round in which the shard's leader last reported."""
     load: float = 0.0
-    """Requests per second: a running mean over `balance.after`."""
+    """The shard's requests per second, as a moving average over `balance.after`."""
 
 
 class ClusterStats:
-    """See the module."""
+    """The health of all nodes and the load of all shards, accumulated from rounds of load reports during one term of
+    the catalog's leader.
+    """
 
     def __init__(self, away_ms: dict[NodeId, int] | None = None) -> None:
-        """`away_ms`: for how long nodes have been out of reach before the first round."""
+        """`away_ms` says how long each disconnected node has been unreachable before the first round."""
         self.nodes = {node: NodeStats(silent_ms=silent_ms) for node, silent_ms in (away_ms or {}).items()}
         self.shards: dict[ShardId, ShardStats] = {}
         self.round = 0
 
     def record_round(self, reports: dict[NodeId, LoadReport | None], passed_ms: int, settings: ClusterSettings) -> None:
-        """The outcome of a round, for all nodes of the cluster. `passed_ms`: since the last one."""
+        """Updates the statistics with one round of load reports. `reports` has every node of the cluster, with None if
+        it did not respond.
+
+        `passed_ms` is the time since the last round.
+        """
         self.round += 1
         self.nodes = {node: self.nodes.get(node) or NodeStats() for node in reports}
         lost = [self.nodes[node].lost_percent(report) for node, report in reports.items() if report is not None]
@@ -134,7 +166,7 @@ class ClusterStats:
 
     def broken_links(self) -> dict[NodeId, set[NodeId]]:
         """Returns, for each node with a broken link, the live nodes at the other ends. A link is broken if either
-        direction has been down for `ROUNDS_TO_FAIL` surveys.
+        direction has been down for `ROUNDS_TO_FAIL` rounds.
         """
         broken: dict[NodeId, set[NodeId]] = {}
         for node, stats in self.nodes.items():
@@ -145,6 +177,9 @@ class ClusterStats:
         return broken
 
     def _measure(self, led: ShardLoad, at_ms: int, mean_ms: int) -> None:
+        """Stores a leader's report on its shard, and updates the shard's request rate as a moving average over
+        `mean_ms`. A report from an older term is ignored.
+        """
         known = self.shards.get(led.shard)
         if known is None:
             self.shards[led.shard] = ShardStats(led, at_ms, self.round)

@@ -1,4 +1,6 @@
-"""What the planner sees of a cluster, and what it decides. Plain data: tests draw clusters of any size without Raft."""
+"""The planner's input, a view of the cluster, and its output, the decisions. They are plain data, so tests can build
+clusters of any size without Raft.
+"""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -9,45 +11,47 @@ from raftcache.ids import NodeId, ShardId
 
 
 class NodeHealth(Enum):
-    """How far a node can be relied on; see `cluster_stats`."""
+    """How far the balancer can rely on a node, judged by its recent load reports."""
 
     STEADY = "steady"
-    """It has answered for `balance.after`, and longer if it failed lately."""
+    """The node has been healthy for `balance.after`, or for longer if it failed recently."""
     UNPROVEN = "unproven"
-    """It answers, but not for long enough, or it is slow."""
+    """The node responds, but it has not been healthy for long enough, or it is slow."""
     LAGGING = "lagging"
-    """It answers, and its event loop keeps losing time."""
+    """The node responds, but its event loop keeps running late."""
     SILENT = "silent"
+    """The node does not respond."""
     DEAD = "dead"
-    """Silent for longer than `heal.after`."""
+    """The node has not responded for `heal.after`, so its replicas are rebuilt elsewhere."""
 
 
 @dataclass(slots=True, frozen=True)
 class NodeView:
-    """One node."""
+    """What the balancer's planner knows about one node: its failure domains, health and disk space."""
 
     name: str
     locality: Locality
     health: NodeHealth
     spare_bytes: int
-    """Free disk space beyond a reserve. Negative: replicas should leave."""
+    """The node's free disk space beyond a reserve. If it is negative, replicas should move off the node."""
     accepts_replicas: bool = True
-    """It may get replicas and leaderships: it is not drained, and takes writes."""
+    """Whether the node may get replicas and leaderships: it is not drained, and it accepts writes."""
     leaving: bool = False
-    """An operator has decided where its replicas go."""
+    """Whether a decommission or replacement is moving the node's replicas, so that the balancer must not heal them."""
     suspect: bool = False
     """Whether a replica failed on this node recently. If so, the node gets replicas only if no other node can take
     them."""
 
     @property
     def responsive(self) -> bool:
+        """Whether the node responds to the balancer's requests for load reports."""
         return self.health is not NodeHealth.SILENT and self.health is not NodeHealth.DEAD
 
 
 @dataclass(slots=True, frozen=True)
 class MoveReplica:
-    """A planned move of one replica between nodes. If source and target are the same node, the replica is rebuilt
-    there.
+    """The planner's decision to move one replica between nodes. If source and target are the same node, the replica is
+    rebuilt there.
     """
 
     shard: ShardId
@@ -58,7 +62,9 @@ class MoveReplica:
 
 @dataclass(slots=True, frozen=True)
 class PreferLeader:
-    """Another voter becomes the preferred leader."""
+    """The planner's decision to make the voter on `target` the shard's preferred leader, in place of the one on
+    `source`.
+    """
 
     shard: ShardId
     source: NodeId
@@ -68,7 +74,7 @@ class PreferLeader:
 
 @dataclass(slots=True, frozen=True)
 class CancelMove:
-    """One of the planner's own moves is given up."""
+    """The planner's decision to cancel a replica move that it began earlier."""
 
     shard: ShardId
     source: NodeId
@@ -78,7 +84,9 @@ class CancelMove:
 
 @dataclass(slots=True, frozen=True)
 class CannotAct:
-    """Something should be done and is not. The reason tells operators what would help."""
+    """The planner's notice that it should heal or balance something and cannot. The reason tells operators what would
+    help.
+    """
 
     reason: str
 
@@ -88,34 +96,42 @@ Decision = MoveReplica | PreferLeader | CancelMove | CannotAct
 
 @dataclass(slots=True)
 class ShardView:
-    """One shard, or the catalog."""
+    """What the balancer's planner knows about one shard: where its voters are, its size and load, and whether it may be
+    changed.
+    """
 
     shard: ShardId
     voters: tuple[NodeId, ...]
-    """The preferred leader first."""
+    """The nodes of the shard's voters, with the preferred leader first."""
     live_voters: tuple[NodeId, ...]
-    """The voters that its leader hears, itself included. Empty without a leader."""
+    """The nodes of the voters that the shard's leader is in contact with, its own included. It is empty if the shard
+    has no leader.
+    """
     state_bytes: int = 0
     load: int = 0
-    """Requests per second."""
+    """The shard's requests per second."""
     busy: bool = False
-    """It has a change, or one was cancelled a moment ago."""
+    """Whether the shard has a membership change queued or in progress, or an operator has recently cancelled the
+    balancer's move.
+    """
     moving: MoveReplica | None = None
-    """That change, if it is the planner's."""
+    """The shard's queued or running replica move, if the balancer submitted it."""
     pinned: bool = False
-    """An operator has placed its replicas."""
+    """Whether an operator has recently placed the shard's replicas, so that balancing leaves them alone."""
     stopped: tuple[NodeId, ...] = ()
-    """The nodes that answer, and whose voter has been stopped for `heal.after`."""
+    """The nodes that respond, but whose voter of this shard has been stopped for `heal.after`."""
     blocked: dict[NodeId, str] = field(default_factory=dict)
     """The live nodes to which the shard's leader cannot copy a replica, each with the reason in words."""
 
 
 @dataclass(slots=True, frozen=True)
 class ClusterView:
-    """The cluster at one moment."""
+    """The input of the balancer's planner: the settings, nodes and shards of the cluster at one moment."""
 
     settings: ClusterSettings
     nodes: dict[NodeId, NodeView]
     shards: list[ShardView]
     operator_active: bool = False
-    """An operator is changing the cluster, or was a moment ago."""
+    """Whether an operator is changing the cluster or did so recently. Balancing waits meanwhile, and healing does
+    not.
+    """

@@ -1,9 +1,9 @@
-"""Between the directory and the planner: the picture that it gets, and what its decisions change.
+"""Converts between the cluster metadata and the planner: builds the planner's view, and applies its decisions.
 
 Rules of this file:
-- pure. The planner files and cancels the same ops as operators, and cancels only its own;
-- what operators did is read from the history of ops, so the catalog's next leader respects it too;
-- a decision is dropped if the directory has changed under it. The next round decides anew.
+- the functions are pure. The balancer submits and cancels the same jobs as operators do, and cancels only its own;
+- what operators did is read from the job history, so the catalog's next leader respects it too;
+- a decision is dropped if the metadata has changed since it was made. The next round decides again.
 """
 
 from contextlib import suppress
@@ -29,12 +29,16 @@ from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
 BY_PLANNER: Final = "planner"
+"""The value of `JobOrigin.by` in the jobs that the balancer submits."""
 
 
 def build_cluster_view(
     metadata: ClusterMetadata, stats: ClusterStats, *, now_ms: int, operator_active: bool
 ) -> ClusterView:
-    """`now_ms`: by the wall clock."""
+    """Returns the planner's input, built from the cluster metadata and the statistics of the nodes' load reports.
+
+    `now_ms` is the wall-clock time. `operator_active` says that an operator is changing the cluster or did so recently.
+    """
     return ClusterView(
         metadata.settings, _node_views(metadata, stats), _shard_views(metadata, stats, now_ms), operator_active
     )
@@ -83,6 +87,11 @@ def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[Sh
 
 
 def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, NodeView]:
+    """Returns the planner's view of each node.
+
+    A node that is being replaced does not count as leaving if its successor is dead or takes no replicas, so that the
+    balancer heals it.
+    """
     views = {}
     for node, listed in metadata.nodes.items():
         node_stats = stats.nodes.get(node) or NodeStats()
@@ -105,6 +114,9 @@ def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, 
 
 
 def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) -> list[ShardView]:
+    """Returns the planner's view of each shard, in the order of their ids. The job history determines which are pinned,
+    busy or moving.
+    """
     settings, busy = metadata.settings, busy_shards(metadata)
     pinned: set[ShardId] = set()
     moving: dict[ShardId, MoveReplica] = {}
@@ -151,7 +163,12 @@ def apply_decisions(
     seen: ClusterMetadata,
     now_ms: int,
 ) -> ClusterMetadata:
-    """Takes the steps that were decided by the directory `seen`."""
+    """Returns the metadata with the planner's decisions applied: moves are submitted as jobs or cancelled, and
+    preferred leaders are set.
+
+    `seen` is the version on which the decisions were based. All are dropped if nodes or settings have changed or a job
+    was submitted since, and one is dropped if its shard has changed.
+    """
     if (metadata.next_change, metadata.settings, metadata.nodes) != (seen.next_change, seen.settings, seen.nodes):
         return metadata
     for step in steps:

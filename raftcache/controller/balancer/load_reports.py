@@ -1,6 +1,7 @@
-"""What a node tells the catalog's leader about its load, space and health (`KIND_LOAD`).
+"""What each node reports to the balancer about its load, disk space and health.
 
-Counters only grow, and the one who asks computes the rates. So a lost answer loses nothing, and a report wakes no group.
+Counters only grow, and the balancer computes the rates. So a lost response loses nothing, and a report wakes no
+quiesced Raft group.
 """
 
 from dataclasses import dataclass, field
@@ -21,28 +22,37 @@ STOPPED_EVERY_TICKS = 10
 
 
 class ShardLoad(NamedTuple):
-    """A shard, as its leader sees it."""
+    """A leader's report to the balancer on its shard: the size of the state, the request count, and which voters are
+    live.
+    """
 
     shard: ShardId
     term: int
     state_bytes: int
     requests: int
+    """The number of requests that the leader's replica has received so far."""
     live_voters: list[NodeId]
-    """The nodes whose voters answer, the leader's first."""
+    """The nodes whose voters respond to the leader, with the leader's own node first."""
 
 
 @dataclass(slots=True, frozen=True)
 class LoadReport:
-    """See the module."""
+    """One node's report to the balancer on its event-loop lag, disk space, connections, and the shards that it
+    leads.
+    """
 
     at_ms: int
-    """By the node's monotonic clock."""
+    """The time of the report, by the node's monotonic clock."""
     lost_ms: int
-    """Time by which its ticks were late though the process did not compute: it was throttled, swapped out or blocked."""
+    """The total time by which the node's ticks were late while the process used no CPU, because it was throttled,
+    swapped out or blocked.
+    """
     spare_bytes: int
-    """Free disk space beyond twice `storage.disk_free_bytes_min`."""
+    """The node's free disk space beyond twice `storage.disk_free_bytes_min`. It may be negative."""
     accepts_work: bool
-    """It takes writes, its disk is not stuck, and it is not about to stop."""
+    """Whether the node may get replicas and leaderships: it accepts writes, its disk does not hang, and it is not
+    shutting down.
+    """
     slow_disk: bool
     led_shards: list[ShardLoad]
     free_bytes: int = 0
@@ -76,7 +86,9 @@ def read_report(document: dict[str, Any]) -> LoadReport:
 
 
 class LoadReporter:
-    """Writes this node's reports. One per node; everything runs on the loop."""
+    """Measures this node's event-loop lag and its stopped replicas, and builds the load reports that the balancer asks
+    for.
+    """
 
     def __init__(
         self,
@@ -116,7 +128,7 @@ class LoadReporter:
             }
 
     def report(self, payload: bytes = b"") -> dict[str, Any]:
-        """The answer to `KIND_LOAD`."""
+        """Returns this node's current load report for the balancer."""
         del payload
         env, registry, network = self._env, self._registry, self._env.network
         others = [node for node in registry.metadata.nodes if node != registry.node]
@@ -133,6 +145,7 @@ class LoadReporter:
         }
 
     def _shard_load(self, replica: Replica) -> ShardLoad:
+        """Returns the load report on the shard that `replica` leads."""
         raft, heard = replica.raft, [self._registry.node]
         for peer in raft.configuration.voters:
             node = self._registry.node_of(peer)

@@ -1,19 +1,22 @@
-"""The planner: a pure function from a picture of the cluster to a few next steps. By urgency:
+"""The planner: a pure function from a view of the cluster to a few replica moves and leader changes. Its goals, most
+urgent first:
 
-    cancel     its own moves to nodes that have failed, or that the shard's leader does not reach
-    heal       replicas of dead nodes and stopped replicas are rebuilt, the catalog's first
-    relieve    leaderships leave a lagging node, replicas a disk that fills
-    spread     replicas of a shard leave a host, zone or rack that they share
-    level      replicas by number and size, then leaderships by number and load
+    cancel     its own moves to nodes that have failed, or that the shard's leader cannot reach
+    heal       rebuild the replicas of dead nodes and stopped replicas, the catalog's first
+    relieve    move leaders off a lagging node, and replicas off a disk that is filling up
+    spread     move replicas of a shard out of a host, zone or rack that they share
+    balance    even out replicas by number and size, then leaders by number and load
 
 Rules of this file:
-- every step exchanges one voter for another, so a shard keeps its number of voters;
-- no step undoes a more urgent one, and each levelling step lowers the sum of squares on its `LoadScore`. So planning comes to an end;
-- moves under way count as done: otherwise every round would send more replicas to the emptiest node;
-- a replica is lost only if its shard's leader misses it too. While many nodes are silent nothing moves: the network is the likelier
-  cause, and the other nodes have enough to do;
-- replicas are spread over zones or racks only when all nodes have that label: the first labelled nodes would get every shard;
-- load moves leaderships and never data: it changes faster than a replica is copied.
+- every move exchanges one voter for another, so a shard keeps its number of voters;
+- no step undoes a more urgent one, and each balancing step lowers the sum of the squares of the nodes' scores
+  (`LoadScore`). So planning converges;
+- moves in progress count as done. Otherwise every round would send more replicas to the emptiest node;
+- a replica counts as lost only if its shard's leader has lost contact with it too. While many nodes are unreachable
+  nothing moves: the network is the likelier cause, and the other nodes have enough to do;
+- replicas are spread over zones or racks only when all nodes have that label. Otherwise the first labelled nodes would
+  get every shard;
+- request load moves leaders and never data, because it changes faster than a replica is copied.
 """
 
 from collections import Counter
@@ -37,26 +40,45 @@ from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.settings import MIB
 
 HEALS_MAX: Final = 16
-"""Moves under way beyond which healing waits. The queue of operations limits how many copy data at once."""
+"""The number of the balancer's moves in progress at which it plans no further healing. `jobs.moves-max` limits how many
+of them copy data at once.
+"""
 MOVES_MAX: Final = 4
-"""The same for all other moves: they can wait, and leave room for healing."""
+"""The number of the balancer's moves in progress at which it plans no further moves but those that heal. Balancing can
+wait.
+"""
 LEADER_CHANGES_MAX: Final = 8
-"""In one plan. Each hand-over delays its shard's writes by two round trips."""
+"""The maximum number of leader changes in one plan. Each leader transfer delays its shard's writes by two round
+trips.
+"""
 SPARE_BYTES: Final = 256 * MIB
-"""Room that a move leaves on its target unless it heals, so that the replica does not have to leave again soon."""
+"""The disk space that a move must leave free on its target, unless it heals. It keeps the replica from having to move
+again soon.
+"""
 SMALL_BYTES: Final = 64 * MIB
-"""The size of a smaller shard counts for less than its being there."""
+"""The smallest unit of shard size in a node's load score. For a smaller shard, the size weighs less than the replica
+itself.
+"""
 SMALL_LOAD: Final = 500
-"""The same for requests per second: a few per cent of a core."""
+"""The smallest unit of requests per second in a node's load score. It is a few per cent of what one core can serve."""
 SIZE_NOISE: Final = 0.1
+"""The fraction by which a node's stored bytes vary by chance. A difference between nodes below that causes no move."""
 LOAD_NOISE: Final = 0.2
+"""The fraction by which a node's request rate varies by chance. A difference between nodes below that causes no leader
+change.
+"""
 
 Decisions = Iterator[Decision | None]
-"""None: a pause, after about one pass over the nodes. Whoever plans on an event loop may do something else here."""
+"""The planner's output. None marks a pause after about one pass over the nodes, at which the caller may let the event
+loop run.
+"""
 
 
 def plan(cluster: ClusterView) -> Decisions:
-    """See the module."""
+    """Yields the next replica moves, leader changes and cancels that heal and balance the cluster, most urgent first.
+
+    It also yields a `CannotAct` for what it should do and cannot, and None wherever the caller may pause.
+    """
     planner, settings = _Planner(cluster), cluster.settings
     yield from planner.cancel_failed_moves()
     if outage := _wide_outage(cluster):
@@ -81,7 +103,11 @@ def dead_node_reason(name: str) -> str:
 
 
 def _wide_outage(cluster: ClusterView) -> str:
-    """Empty unless more than `heal.limit` of the nodes are silent. One host is never too many, and empty nodes are not missed."""
+    """Returns a message for operators if more than `heal.limit` of the nodes are unreachable, so that nothing may move;
+    otherwise "".
+
+    The loss of a single host never exceeds the limit, and unreachable nodes without replicas are not counted.
+    """
     holders = {node for shard in cluster.shards for node in shard.voters}
     counted = [view for node, view in cluster.nodes.items() if view.responsive or node in holders]
     silent = [view for view in counted if not view.responsive]
@@ -95,24 +121,34 @@ def _wide_outage(cluster: ClusterView) -> str:
 
 
 class _Planner:
-    """The cluster as it will be after the steps so far."""
+    """Makes one plan. It tracks the replicas, leaders and disk space of each node as they will be after the decisions
+    so far.
+    """
 
     def __init__(self, cluster: ClusterView) -> None:
         self.moves = 0
+        """The number of the balancer's replica moves: those in progress, and those of this plan."""
         self._leads = 0
         self._settings, self._nodes, self._shards = cluster.settings, cluster.nodes, cluster.shards
         self._localities = {node: view.locality for node, view in cluster.nodes.items()}
         self._spare_bytes = {node: view.spare_bytes for node, view in cluster.nodes.items()}
-        """Less the replicas that come. Those that go give no room before their files are deleted."""
+        """Each node's disk space beyond its reserve, minus the replicas that are moving there. A replica that leaves
+        frees none until its files are deleted.
+        """
         self._excess_bytes = {node: -spare for node, spare in self._spare_bytes.items()}
-        """Bytes that have yet to be sent away."""
+        """The bytes that must still move off each node to restore its reserve of disk space. It is not positive if the
+        node has enough.
+        """
         self._answering = {node for node, view in cluster.nodes.items() if view.responsive}
         self._steady = {node for node, view in cluster.nodes.items() if view.health is NodeHealth.STEADY}
         self._eligible_nodes = {
             node for node in self._steady if cluster.nodes[node].accepts_replicas and not cluster.nodes[node].suspect
         }
+        """The nodes that may get replicas and leaders for the sake of balance: steady, willing, and without a recent
+        failure of a replica.
+        """
         self._busy_shards = {shard.shard for shard in cluster.shards if shard.busy}
-        """Shards that get no further step."""
+        """The shards that get no further decision in this plan, because they have one already or are changing."""
         self._by_id = {shard.shard: shard for shard in cluster.shards}
         self._replicas = LoadScore(
             {shard.shard: shard.state_bytes for shard in cluster.shards}, small=SMALL_BYTES, noise=SIZE_NOISE
@@ -132,8 +168,12 @@ class _Planner:
     # --- Failures -----------------------------------------------------------------------------------------------------
 
     def cancel_failed_moves(self) -> Decisions:
+        """Yields a cancel for each of the balancer's moves whose target is down, takes no replicas, or cannot be
+        reached by the shard's leader.
+        """
         for shard in self._shards:
-            # A replica that is rebuilt on its own node has nothing to go back to; see `job_steps`.
+            # A rebuild on the same node cannot be undone, because the old replica is gone. `job_steps` handles its
+            # failure.
             if (move := shard.moving) is not None and move.source != move.target:
                 target = self._nodes[move.target]
                 if not target.responsive or not target.accepts_replicas:
@@ -145,6 +185,9 @@ class _Planner:
                     )
 
     def heal(self) -> Decisions:
+        """Yields moves that rebuild stopped replicas and the replicas of dead nodes, and a `CannotAct` for each node
+        where that is impossible.
+        """
         dead = {node for node, view in self._nodes.items() if view.health is NodeHealth.DEAD}
         hurt = [
             shard for shard in self._shards if not shard.busy and (shard.stopped or not dead.isdisjoint(shard.voters))
@@ -179,6 +222,9 @@ class _Planner:
             yield CannotAct(f"{which} node {self._name(node)} are not rebuilt, because {obstacle}")
 
     def relieve_lagging_nodes(self) -> Decisions:
+        """Yields a new preferred leader for each shard whose preferred leader is on a node with a lagging event
+        loop.
+        """
         for shard in self._shards:
             if self._leads >= LEADER_CHANGES_MAX:
                 return
@@ -189,6 +235,7 @@ class _Planner:
                     )
 
     def relieve_full_disks(self) -> Decisions:
+        """Yields moves of replicas off nodes whose disks are nearly full, the largest replicas first."""
         for node in sorted(node for node, lacking in self._excess_bytes.items() if lacking > 0):
             for number in self._replicas.shards_on(node):
                 if self._excess_bytes[node] <= 0 or not self._may_move(number):
@@ -202,6 +249,9 @@ class _Planner:
     # --- Balance ------------------------------------------------------------------------------------------------------
 
     def spread_over_domains(self) -> Decisions:
+        """Yields moves that take replicas out of a host, zone or rack that they share with another replica of their
+        shard.
+        """
         staying = [
             node for node, view in self._nodes.items() if view.health is not NodeHealth.DEAD and not view.leaving
         ]
@@ -227,12 +277,13 @@ class _Planner:
                 yield None
 
     def balance_replicas(self) -> Decisions:
+        """Yields moves from the nodes with the most and largest replicas to those with the fewest."""
         scores = self._replicas
         sources, takers = scores.ascending(self._answering), scores.ascending(self._eligible_nodes)
         while sources and takers and self.moves < MOVES_MAX:
             source = sources.pop()
             for number in scores.shards_on(source):
-                # The catalog is small, and a new leader of it would have to watch all nodes anew.
+                # Skip the catalog: it is small, and a new leader of it would have to observe all nodes from scratch.
                 if (
                     number == CATALOG_SHARD
                     or not scores.move_improves(number, source, takers[0])
@@ -250,6 +301,9 @@ class _Planner:
             yield None
 
     def balance_leaders(self) -> Decisions:
+        """Yields changes of preferred leaders, from the nodes that lead the most and busiest shards to those that lead
+        the fewest.
+        """
         scores = self._leaders
         sources = scores.ascending(self._eligible_nodes)
         while sources and self._leads < LEADER_CHANGES_MAX:
@@ -274,15 +328,23 @@ class _Planner:
     # --- Choices ------------------------------------------------------------------------------------------------------
 
     def _is_healthy_and_idle(self, shard: ShardView) -> bool:
+        """Returns whether all voters of the shard respond, and the shard has neither a change in progress nor a
+        decision in this plan.
+        """
         whole = len(shard.live_voters) == len(shard.voters) and self._answering.issuperset(shard.voters)
         return whole and shard.shard not in self._busy_shards
 
     def _may_move(self, number: ShardId) -> bool:
+        """Returns whether a replica of the shard may move for the sake of balance: the shard is healthy and not pinned,
+        and the limit on moves is not reached.
+        """
         shard = self._by_id[number]
         return self.moves < MOVES_MAX and not shard.pinned and self._is_healthy_and_idle(shard)
 
     def _well_spread(self, shard: ShardView, *, zones: int, racks: int) -> bool:
-        """Whether no search is needed, in a cluster with so many zones and racks."""
+        """Returns whether the shard's voters are on different hosts, and spread as evenly as possible over that many
+        zones and racks.
+        """
         localities = [self._localities[node] for node in shard.voters]
         hosts = [locality.host for locality in localities if locality.host]
         return (
@@ -292,10 +354,15 @@ class _Planner:
         )
 
     def _overlap(self, shard: ShardView, source: NodeId, at: NodeId) -> DomainOverlap:
-        """Of the replica on `source`, if it were `at` this node."""
+        """Returns how many failure domains the shard's replica on `source` would share with its other voters if it were
+        on the node `at`.
+        """
         return domain_overlap(self._localities[at], [self._localities[node] for node in shard.voters if node != source])
 
     def _fits(self, shard: ShardView, node: NodeId, spare_bytes: int) -> bool:
+        """Returns whether `node` can get a replica of the shard: it has none, the leader reaches it, and `spare_bytes`
+        would remain free.
+        """
         return (
             node not in shard.voters
             and node not in shard.blocked
@@ -305,7 +372,10 @@ class _Planner:
     def _choose_target(
         self, shard: ShardView, source: NodeId, among: set[NodeId], *, spare_bytes: int = SPARE_BYTES
     ) -> NodeId | None:
-        """The best place for the replica on `source`: by failure domains, then steady nodes first, then the lightest."""
+        """Returns the best node of `among` for the shard's replica on `source`, or None if none fits.
+
+        Separate failure domains count most, then whether the node is steady, then the lowest load score.
+        """
         fitting = {node for node in among if self._fits(shard, node, spare_bytes)}
         ranked = self._replicas.ascending(fitting & self._steady) + self._replicas.ascending(fitting - self._steady)
         beside = [node for node in shard.voters if node != source]
@@ -325,9 +395,13 @@ class _Planner:
         return target if target is not None else self._choose_target(shard, lost, willing - trusted, spare_bytes=0)
 
     def _lighter_node(self, shard: ShardView, source: NodeId, ascending: list[NodeId]) -> NodeId | None:
-        """The lightest node that is worth a move from `source`, and no worse a place."""
+        """Returns the least loaded node of `ascending` to which moving the shard's replica from `source` improves the
+        balance, or None.
+
+        The node must not share more failure domains with the other voters than `source` does.
+        """
         here = self._overlap(shard, source, source)
-        # Nodes of a small zone are heavier for good, so this search fails in every round. It must fail fast.
+        # Nodes of a small zone always carry more, so this search fails for them in every round. It must fail fast.
         closed = [] if any(here) else [self._localities[node].zone for node in shard.voters if node != source]
         for node in ascending:
             if self._localities[node].zone in closed:
@@ -340,13 +414,16 @@ class _Planner:
         return None
 
     def _next_leader(self, shard: ShardView) -> NodeId | None:
-        """The voter that would best take the leadership."""
+        """Returns the node, among the shard's other live voters, that has the lowest leader load and may lead, or
+        None.
+        """
         able = {node for node in shard.voters[1:] if node in self._eligible_nodes and node in shard.live_voters}
         return self._leaders.ascending(able)[0] if able else None
 
     # --- Steps --------------------------------------------------------------------------------------------------------
 
     def _move(self, shard: ShardView, source: NodeId, target: NodeId, reason: str) -> MoveReplica:
+        """Accounts for a replica move in the plan's scores and disk space, and returns it as a decision."""
         self.moves += 1
         self._busy_shards.add(shard.shard)
         self._replicas.move(shard.shard, source, target)
@@ -357,6 +434,7 @@ class _Planner:
         return MoveReplica(shard.shard, source, target, reason)
 
     def _prefer_leader(self, shard: ShardView, target: NodeId, reason: str) -> PreferLeader:
+        """Accounts for a change of the shard's preferred leader in the plan's scores, and returns it as a decision."""
         self._leads += 1
         self._busy_shards.add(shard.shard)
         if shard.shard != CATALOG_SHARD:
@@ -364,6 +442,7 @@ class _Planner:
         return PreferLeader(shard.shard, shard.voters[0], target, reason)
 
     def _sharing_disk(self, node: NodeId) -> list[NodeId]:
+        """Returns the nodes on the same host as `node`, itself included. They are assumed to share one disk."""
         host = self._localities[node].host
         return [other for other, locality in self._localities.items() if locality.host == host] if host else [node]
 
@@ -380,12 +459,16 @@ class _Planner:
 
 
 def _urgency(shard: ShardView) -> tuple[bool, int, ShardId]:
-    """Nothing heals without the catalog. Then come the shards that are nearest to losing their majority."""
+    """Returns the sort key for healing: the catalog first, because nothing heals without it, then the shards closest to
+    losing their majority.
+    """
     return shard.shard != CATALOG_SHARD, 2 * len(shard.live_voters) - len(shard.voters), shard.shard
 
 
 def _is_evenly_spread(used: list[tuple[str, str]], domains: int) -> bool:
-    """Whether replicas in the `used` domains are spread evenly over all that there are."""
+    """Returns whether replicas are spread as evenly as possible over `domains` failure domains. `used` has the domain
+    of each replica.
+    """
     if domains == 1 or len(set(used)) == len(used):
         return True
     counts = Counter(used).values()

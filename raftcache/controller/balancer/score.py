@@ -1,6 +1,7 @@
-"""How much each node carries, as one number: levelling by count and by size in turn would move shards back and forth.
+"""Scores the load of each node as one number. Balancing by count and by size in turn would move shards back and forth.
 
-A shard weighs 1, plus its measure (bytes, or requests per second) in units of a quarter of the average shard's.
+A shard weighs 1 plus its measure, which is bytes or requests per second, in units of a quarter of the average shard's
+measure.
 """
 
 from collections import defaultdict
@@ -9,16 +10,25 @@ from typing import Final
 from raftcache.ids import NodeId, ShardId
 
 UNITS_PER_AVERAGE: Final = 4
-"""Where shards are large or busy, that makes four fifths of a node's weight, and their number the rest."""
+"""The weight that an average shard gets for its size or request rate, in addition to 1 for existing. So with large or
+busy shards, four fifths of a node's score come from their size or rate.
+"""
 MARGIN: Final = 1.25
-"""Two nodes differ by this many times a shard's weight before it moves. At 1 the move would only exchange their roles."""
+"""A shard moves only if the scores of two nodes differ by this many times its weight. At 1 the move would only swap
+their scores.
+"""
 
 
 class LoadScore:
-    """See the module."""
+    """Tracks which shards each node carries, and scores each node by their number and by their size or request rate.
+
+    The planner uses one instance for replicas and one for leaders.
+    """
 
     def __init__(self, measures: dict[ShardId, int], *, small: int, noise: float) -> None:
-        """`small`: the least unit. `noise`: the share by which a node's measure varies without a reason."""
+        """`measures` has each shard's size or request rate. `small` is the smallest amount of it that weighs as much as
+        one more shard. `noise` is the fraction by which a node's total varies by chance.
+        """
         self._measures = measures
         self._unit = max(small, sum(measures.values()) // max(1, UNITS_PER_AVERAGE * len(measures)))
         self._noise = noise
@@ -35,22 +45,24 @@ class LoadScore:
         self.add(shard, target)
 
     def score(self, node: NodeId) -> float:
-        """The weight of the node's shards."""
+        """Returns the node's score: the number of its shards plus their weighted sizes or request rates."""
         return len(self._shards[node]) + self._sums[node] / self._unit
 
     def totals(self, node: NodeId) -> tuple[int, int]:
-        """The number of the node's shards, and the sum of their measures."""
+        """Returns the number of the node's shards, and the sum of their sizes or request rates."""
         return len(self._shards[node]), self._sums[node]
 
     def shards_on(self, node: NodeId) -> list[ShardId]:
-        """The node's shards, the heaviest first."""
+        """Returns the node's shards, the largest or busiest first."""
         return [shard for _, shard in sorted([(-self._measures[shard], shard) for shard in self._shards[node]])]
 
     def ascending(self, nodes: set[NodeId]) -> list[NodeId]:
-        """The lightest first."""
+        """Returns the nodes sorted by their load scores, the lowest first."""
         return [node for _, node in sorted([(self.score(node), node) for node in nodes])]
 
     def move_improves(self, shard: ShardId, source: NodeId, target: NodeId) -> bool:
-        """Whether moving the shard levels the two nodes by more than noise could undo."""
+        """Returns whether moving the shard from `source` to `target` evens out their scores by more than random
+        variation could undo.
+        """
         weight = 1 + self._measures[shard] / self._unit
         return self.score(source) - self.score(target) > MARGIN * weight + self._noise * self._sums[source] / self._unit

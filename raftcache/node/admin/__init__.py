@@ -1,1 +1,27 @@
-"""The calls of operators, which any node answers for the whole cluster."""
+"""The calls of operators. Any node answers them for the whole cluster, and asks the other nodes itself.
+
+The calls:
+
+- `cluster`: status, joining and removing nodes, replica changes, leader transfers, settings and upgrades.
+- `bootstrap`: creates a cluster (`raftcache init`).
+- `join`: what `raftcache node join` changes in the cluster metadata, and what it reports.
+- `jobs`: submits, lists and cancels jobs.
+- `namespaces`: creates, changes, drops and lists namespaces.
+- `backup`: copies shards for a backup, and restores one.
+- `diagnostics`: lists the cluster's events, and fetches one node's facts for `raftcache doctor`.
+
+What they are built from:
+
+- `model`: the plain data that the calls return.
+- `peer_client`: RPCs to other nodes, as coroutines.
+- `health`: finds the cluster's problems in the nodes' status reports.
+- `failure_domains`: finds missing labels, and shards that depend on one zone, rack or host.
+- `findings`: the code of each problem, and the advice for it.
+- `event_replication`: copies each node's events to a few other nodes.
+
+Every call is idempotent: repeated after a lost response, it reports the state that it finds. With `dry_run`, a change
+is checked and described but not made.
+
+A new kind of problem needs a `Finding` in `health`, its advice in `findings`, and an entry in `telemetry.problem_times` for
+the time at which it began.
+"""

@@ -1,13 +1,16 @@
-"""The calls of `raftcache backup save` and `raftcache backup restore`, answered by any node.
+"""The admin calls behind `raftcache backup save` and `raftcache backup restore`.
 
-A restore goes through the log of a new cluster, so the numbers of nodes and shards do not matter. Its op keeps the stage:
+A restore writes the keys through the log of a new cluster. That is slower than copying files, but the numbers of nodes
+and shards do not matter. The restore's job records its stage:
 
     [init ──► AWAITED ──►] begin ──► LOADING ──keys, ...──► finish ──► LOADED ──each shard refuses more keys──► DONE
 
-Until DONE every step may be repeated, and clients are refused: they would miss keys, and get fencing tokens that are too low.
-So a cancelled restore leaves the cluster closed; to begin it again resumes it. Only a cancel at AWAITED opens the cluster.
+Until DONE every step may be repeated, and clients are refused: they would miss keys, and get fencing tokens that are
+too low. So a cancelled restore leaves the cluster closed, and beginning it again resumes it. Only a cancel at AWAITED
+opens the cluster.
 
-A cluster that is open takes a restore if it holds no keys and no leases. Its revisions do not matter: those of a restore are higher.
+An open cluster accepts a restore if it holds no keys and no leases. Its revisions do not matter, because those of a
+restore are higher.
 """
 
 import json
@@ -43,13 +46,11 @@ from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 from raftcache.statemachine.tables.leases import FENCES, LEASES
 
 REQUEST_TIMEOUT_NS: Final = 10_000 * MS
-"""As for a client's call without a deadline."""
+"""The timeout of one read or write for a backup or restore. A client's call without a deadline gets the same."""
 
 
 class BackupAdmin:
-    """Serves the admin calls that save and restore backups on this node. It implements
-    `node.admin.model.BackupAdministration`.
-    """
+    """Serves the admin calls that copy shards for a backup, and that restore a backup into a new cluster."""
 
     def __init__(self, host: Node) -> None:
         self._node = host
@@ -58,9 +59,13 @@ class BackupAdmin:
     # --- Saving -------------------------------------------------------------------------------------------------------
 
     async def copy(self, backup: int, shard: ShardId, node: NodeId) -> tuple[int, int]:
-        """Has `node` copy the shard, with all writes that were acknowledged before the first such call.
+        """Asks `node` to copy its replica of the shard for a backup, with all writes that were acknowledged before the
+        first such call.
 
-        Returns the copy's id and its age in ms; the id is 0 until it is made. Raises: `PreconditionFailed` if this node cannot.
+        Returns the copy's id and its age in milliseconds. The id is 0 until the copy is ready, and the caller asks
+        again.
+
+        Raises: `PreconditionFailed` if that node cannot make the copy.
         """
         self._check_copy(backup, shard, node)
         index_min = (await self._read_barrier(shard)).index
@@ -68,7 +73,11 @@ class BackupAdmin:
         return response["copy"], response["age_ms"]
 
     async def read(self, backup: int, shard: ShardId, node: NodeId, *, copy: int, offset: int) -> bytes:
-        """See `BackupCopy.read`. Raises: `PreconditionFailed` if the copy is gone or damaged."""
+        """Returns the next bytes of a shard's backup copy on `node`, from `offset` on. Empty bytes mean that the caller
+        should ask again in a moment.
+
+        Raises: `PreconditionFailed` if the copy is gone or damaged.
+        """
         self._check_copy(backup, shard, node)
         payload = json.dumps({"backup": backup, "shard": shard, "copy": copy, "offset": offset}).encode()
         response = await self._peers.ask_bytes(node, KIND_READ_COPY, payload, REQUEST_TIMEOUT_NS)
@@ -77,7 +86,7 @@ class BackupAdmin:
         return response[len(DATA) :]
 
     async def release(self, backup: int, shard: ShardId, node: NodeId) -> None:
-        """Frees the copy."""
+        """Tells `node` to delete the copy of the shard that it made for the backup."""
         self._check_copy(backup, shard, node)
         await self._peers.ask(node, KIND_RELEASE_COPY, {"backup": backup, "shard": shard})
 
@@ -122,7 +131,12 @@ class BackupAdmin:
         return spec
 
     async def restore(self, backup: int, namespace: str | None, keys: list[SavedKey]) -> None:
-        """Writes keys of a namespace; None: fences. Raises: `InvalidRequest`, `PreconditionFailed`, what a write raises."""
+        """Writes a batch of a backup's keys into `namespace`. If that is None, the keys are the backup's records of
+        fencing tokens.
+
+        Raises: `PreconditionFailed` if the restore of this backup is not in progress; `InvalidRequest`; any error of a
+        write.
+        """
         engine = self._node.require_engine()
         metadata = engine.metadata
         job = metadata.restore_job
@@ -146,7 +160,11 @@ class BackupAdmin:
                 raise PreconditionFailed(f"shard {shard} takes no more keys of a backup: its restore has ended")
 
     async def finish_restore(self, backup: int) -> None:
-        """All keys are written: opens the cluster to clients. Raises: `PreconditionFailed`, what a write raises."""
+        """Ends the restore after all keys are written: the shards accept no more restored keys, and the cluster opens
+        to clients.
+
+        Raises: `PreconditionFailed` if the restore of this backup has not begun or was cancelled; any error of a write.
+        """
         metadata = await self._update(
             partial(_with_restore_stage, backup, RestoreStage.LOADED, self._node.clock.wall_ms())
         )
@@ -175,6 +193,7 @@ class BackupAdmin:
     # --- The cluster --------------------------------------------------------------------------------------------------
 
     def _shards(self) -> list[ShardId]:
+        """Returns the shards that own slots, and so can hold keys."""
         return [shard.shard for shard in self._node.require_engine().metadata.shards.values() if shard.ranges]
 
     async def _read_barrier(self, shard: ShardId) -> Reply:
@@ -184,6 +203,7 @@ class BackupAdmin:
         return await self._submit(shard, Scan(b"", b"\0", limit=1, bytes_max=1))
 
     async def _submit(self, shard: ShardId, operation: Operation) -> Reply:
+        """Runs an internal operation on a whole shard, and returns the reply. An error in the reply is raised."""
         deadline_ns = self._node.clock.monotonic_ns() + REQUEST_TIMEOUT_NS
         request = Request(None, operation, SHARD_WIDE, deadline_ns, shard=shard)
         reply: Reply = await wait_for_callback(lambda done: self._node.submit([request], CallbackSink(done)))
@@ -206,6 +226,10 @@ def _check_backup(backup: int) -> None:
 
 
 def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
+    """Returns the spec and stage of the cluster's restore of `backup`.
+
+    Raises: `PreconditionFailed` if no restore has begun, if it restores another backup, or if it was cancelled.
+    """
     job = metadata.restore_job
     if job is None or not isinstance(job.goal, RestoreSpec) or job.goal == RESTORE_AWAITED:
         raise PreconditionFailed("no restore has begun in this cluster")
@@ -219,6 +243,9 @@ def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
 
 
 def _with_restore_begun(spec: RestoreSpec, now_ms: int, metadata: ClusterMetadata) -> ClusterMetadata:
+    """Returns the metadata with a running restore job for `spec`: a new job, the one that `init --for-restore` made, or
+    a cancelled one resumed.
+    """
     job = metadata.restore_job
     if job is None:
         metadata = submit_job(metadata, spec, OPERATOR, now_ms)
@@ -230,6 +257,9 @@ def _with_restore_begun(spec: RestoreSpec, now_ms: int, metadata: ClusterMetadat
 
 
 def _with_restore_stage(backup: int, stage: RestoreStage, now_ms: int, metadata: ClusterMetadata) -> ClusterMetadata:
+    """Returns the metadata with the restore job of `backup` advanced to `stage`. A job that is further already stays as
+    it is.
+    """
     old, job = _restore_spec(metadata, backup), metadata.restore_job
     if job is None or not job.is_open or old.stage > stage:
         return metadata

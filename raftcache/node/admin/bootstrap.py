@@ -1,9 +1,10 @@
-"""Makes a cluster of fresh nodes: one of them writes the plan, and each carries it out.
+"""Creates a cluster from fresh nodes (`raftcache init`). One node writes the plan, which is the initial cluster
+metadata, and every node creates its replicas from it.
 
-    identify the nodes ──► the plan, durable here ──► the other nodes become members ──► this node becomes one
+    identify the nodes ──► save the plan on this node ──► the other nodes become members ──► this node becomes one
 
-This node creates its replicas while the others do. It enters last, so that its being a member proves that all are.
-If a node dies on the way, the same call to any of the nodes continues with the same plan.
+This node creates its replicas while the others do. It becomes a member last, so its membership proves that all nodes
+are members. If a node crashes on the way, the same call to any of the nodes continues with the same plan.
 """
 
 import asyncio
@@ -27,24 +28,33 @@ from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_INIT
 from raftcache.shard.settings import MS
 
 INIT_TIMEOUT_NS = 20_000 * MS
-"""For a node to answer, and the handful of syncs of its first replica."""
+"""How long a node gets to become a member of a cluster, including the handful of disk syncs for its first replica."""
 INIT_SHARD_TIMEOUT_NS = 500 * MS
-"""For each further one: a dozen syncs, on a slow disk that its peers may share (seen: 150 ms)."""
+"""The time per shard that is added to the timeout of `init`. A replica takes a dozen syncs; 150 ms were seen on a slow,
+shared disk.
+"""
 SHARDS_MIN = 8
-"""Of a cluster that picks their number: enough to spread over three to five nodes."""
+"""The minimum number of shards if `init` chooses the number itself. It is enough to spread over three to five nodes."""
 GROWTH_MAX = 8
-"""Cores that run no node yet count up to so many for each node: more shards would slow down the nodes that do run."""
+"""The maximum number of CPU cores per node that `init` counts when it chooses the number of shards. More shards would
+slow down the nodes that run now.
+"""
 
 
 def pick_shards(members: Sequence[NodeIdentity]) -> int:
-    """A power of two that gives each node two shards to lead, and one to each core that may get a node later."""
+    """Returns the default number of shards for a new cluster of these nodes.
+
+    It is a power of two that gives each node two shards to lead, and one to each CPU core that may get a node later.
+    """
     cores = sum({member.entry.host_key: member.cores for member in members}.values())
     wanted = max(SHARDS_MIN, 2 * len(members), min(cores, GROWTH_MAX * len(members)))
     return min(1 << (wanted - 1).bit_length(), SHARDS_MAX)
 
 
 class ClusterBootstrap:
-    """See the module."""
+    """Coordinates `raftcache init`: it writes the initial cluster metadata, and makes each of the given nodes a
+    member.
+    """
 
     def __init__(self, host: Node, peers: PeerClient) -> None:
         self._node = host
@@ -110,7 +120,9 @@ class ClusterBootstrap:
         return plan.cluster
 
     async def _make_member(self, address: str, payload: bytes, give_up_ns: int) -> None:
-        """Has the node carry the plan out. Where an earlier call is still at work, waits for its end and asks again."""
+        """Sends the initial cluster metadata to the node at `address`, and waits until it is a member. It retries while
+        that node is busy with an earlier request.
+        """
         clock = self._node.clock
         while True:
             try:
@@ -123,7 +135,11 @@ class ClusterBootstrap:
                 return
 
     async def _first_members(self, peer_addresses: list[str]) -> dict[NodeId, NodeIdentity]:
-        """The nodes at the addresses, this node, and their siblings. Raises: `InvalidRequest` where two addresses lead to one node."""
+        """Returns the identities of the new cluster's nodes: those at the addresses, this node, and the other nodes on
+        their hosts.
+
+        Raises: `InvalidRequest` if two addresses lead to the same node.
+        """
         members: dict[NodeId, NodeIdentity] = {}
         for address in peer_addresses:
             found = await self._peers.identify(address)
@@ -145,9 +161,11 @@ class ClusterBootstrap:
     async def _plan_for(
         self, members: dict[NodeId, NodeIdentity], shards: int, *, for_restore: bool
     ) -> ClusterMetadata:
-        """The plan that these nodes have begun to carry out, or else a new one, durable here.
+        """Returns the initial cluster metadata: that of an interrupted `init` of the same nodes, or else a new one,
+        which is saved on this node.
 
-        Raises: `PreconditionFailed` where a node belongs to another cluster than the one that is made of exactly these nodes.
+        Raises: `PreconditionFailed` if a node belongs to another cluster, or an `init` with other options has begun;
+        `InvalidRequest` if two nodes have the same name.
         """
         host = self._node
         made = {member.cluster: member for member in members.values() if member.cluster is not None}
@@ -191,6 +209,9 @@ class ClusterBootstrap:
         return plan
 
     async def _plan_of(self, member: NodeIdentity) -> ClusterMetadata | None:
+        """Fetches the initial cluster metadata that `member` saved in an earlier `init`. Returns None if it has
+        none.
+        """
         response = await self._peers.ask_address(member.entry.peer_address, KIND_IDENTIFY, b'{"plan":true}')
         plan: str = response.get("plan", "")
         return ClusterMetadata.decode(plan.encode(), 1) if plan else None

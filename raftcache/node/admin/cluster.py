@@ -1,10 +1,11 @@
-"""The calls of operators, answered by any node of the cluster: init, join, status, upgrade, replicas, leadership.
+"""The admin calls for the cluster, its nodes and its shards: status, join, replace, remove, replica changes, leader
+transfer, settings and upgrade.
 
 Rules of this file:
-- the node that gets the call asks the other nodes; the caller needs one endpoint;
-- a change is checked twice: here against the cluster's present state, and again by a pure function where it is written
-  (`job_submit.submit_job` inside the catalog's compare-and-swap);
-- every call is idempotent: repeated after a lost answer, it reports what it finds.
+- the node that gets the call asks the other nodes, so the caller needs only one endpoint;
+- a change is checked twice: here against the cluster's current status, and again by a pure function inside the
+  catalog's compare-and-swap (`submit_job`);
+- every call is idempotent: repeated after a lost response, it reports the state that it finds.
 """
 
 import asyncio
@@ -60,12 +61,14 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 
 TRANSFER_TIMEOUT_NS = 3_000 * MS
-"""A hand-over takes two round trips, and is given up by its leader after an election timeout."""
+"""How long an admin call waits for a shard to get a new leader. A leader transfer takes two round trips, and is aborted
+after an election timeout.
+"""
 
 
 class ClusterAdmin:
-    """Serves the admin calls that concern the cluster and its nodes on this node. It implements
-    `node.admin.model.Administration`.
+    """Serves operators' calls on this node. Its methods concern the cluster, nodes and shards; its attributes serve
+    jobs, namespaces, backups and diagnostics.
     """
 
     def __init__(self, host: Node) -> None:
@@ -80,12 +83,13 @@ class ClusterAdmin:
         """See `ClusterBootstrap.init`."""
         return await ClusterBootstrap(self._node, self._peers).init(peer_addresses, shards, for_restore=for_restore)
 
-    # --- Looking ------------------------------------------------------------------------------------------------------
+    # --- Status -------------------------------------------------------------------------------------------------------
 
     async def cluster(self, *, patient: bool = False) -> ClusterInfo:
-        """The whole cluster as its nodes report it now; waits at most `ASK_TIMEOUT_NS` for those that are down.
+        """Asks all nodes for their status, and returns the status of the whole cluster. A node that does not respond
+        within 1.5 s counts as down.
 
-        `patient`: nodes that refuse connections are waited for as well; they may be starting.
+        With `patient`, a node that refuses connections is retried for that long too, because it may be starting.
         """
         request = self._peers.ask_with_retry if patient else self._peers.ask
         metadata = self._node.require_engine().metadata
@@ -106,7 +110,7 @@ class ClusterAdmin:
         return info
 
     def locate(self, key: bytes) -> tuple[Slot, ShardId]:
-        """The key's slot and the shard that owns it, by this node's directory."""
+        """Returns the key's hash slot and the shard that owns it, by this node's copy of the cluster metadata."""
         slot = slot_of(key)
         return slot, self._node.require_engine().owner(slot)
 
@@ -143,11 +147,11 @@ class ClusterAdmin:
         """Starts moving all replicas of `nodes` to the fresh node at `peer_address`, or to the nodes of that host. The
         old nodes are removed afterwards.
 
-        Returns a description of each replacement with its op, the record that tracks its progress. `origin` says who
-        asked and why. With `dry_run` nothing is changed.
+        Returns a description and a job for each replacement. `origin` says who asked and why. With `dry_run` nothing is
+        changed.
 
         Raises: `InvalidRequest` if `nodes` is empty; `PreconditionFailed` if the fresh node holds replicas or lacks
-        room, or, without `force`, if one of `nodes` is up and holds replicas.
+        disk space, or, without `force`, if one of `nodes` is up and holds replicas.
         """
         before = await self._update(lambda metadata: metadata)
         fresh = await self._identify_host(peer_address)
@@ -173,7 +177,7 @@ class ClusterAdmin:
         return submitted or [SubmitResult(f"these nodes are at {peer_address} already: nothing to do")]
 
     async def _identify_host(self, peer_address: str) -> list[NodeIdentity]:
-        """All nodes for which the address stands."""
+        """Returns the identity of the node at `peer_address`, followed by those of the other nodes on its host."""
         first = await self._peers.identify(peer_address)
         nodes = [first]
         for address in first.siblings:
@@ -182,12 +186,16 @@ class ClusterAdmin:
         return nodes
 
     async def _invite(self, nodes: list[NodeIdentity], metadata: ClusterMetadata) -> None:
+        """Sends the cluster metadata to each of the new nodes, which makes them join the cluster."""
         invitation = pack_document(metadata)
         for found in nodes:
             await self._peers.ask_address(found.entry.peer_address, KIND_JOIN, invitation, INIT_TIMEOUT_NS)
 
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str:
-        """Forgets a node that holds no replicas. Raises: `PreconditionFailed` while it does, with the commands to move them."""
+        """Removes a node that holds no replicas from the cluster, and returns a message for the operator.
+
+        Raises: `PreconditionFailed` if it holds replicas; the message has the commands that move them.
+        """
         engine = self._node.require_engine()
         await self._update(lambda metadata: metadata)
         if node not in engine.metadata.nodes:
@@ -200,7 +208,14 @@ class ClusterAdmin:
         return f"node {name} ({node}) was removed"
 
     async def raise_feature_level(self, *, dry_run: bool = False) -> str:
-        """See `feature_level`. Raises: `PreconditionFailed` with the nodes that hold it up."""
+        """Finishes an upgrade by raising the cluster's feature level to the newest that this release supports. Returns
+        a message for the operator.
+
+        Afterwards no node can go back to an older release.
+
+        Raises: `PreconditionFailed`, naming the nodes that are down or run an older release; `Unavailable` if a node
+        fails meanwhile.
+        """
         present = (await self._update(lambda metadata: metadata)).feature_level
         if present >= NEWEST:
             return f"the cluster has feature level {present}: nothing to do"
@@ -225,7 +240,12 @@ class ClusterAdmin:
         return f"the cluster has feature level {NEWEST} now; no node can go back to an older release"
 
     async def change_setting(self, name: str, value: str) -> str:
-        """See `ClusterSettings`. Raises: as `with_setting`; `PreconditionFailed` while nodes differ in what leases rely on."""
+        """Changes one cluster setting, and returns a message for the operator. `name` and `value` are as operators
+        write them.
+
+        Raises: `InvalidRequest` for an unknown setting or invalid value; `PreconditionFailed` if `read-leases` is
+        turned on while the nodes have different election timeouts.
+        """
         if (name, value) == ("read-leases", "on") and (uneven := uneven_timeouts(await self.cluster())):
             raise PreconditionFailed(uneven[0])
         await self._update(lambda metadata: with_setting(metadata, name, value))
@@ -239,13 +259,17 @@ class ClusterAdmin:
     async def change_replicas(
         self, spec: ReplicaChangeSpec, origin: JobOrigin = OPERATOR, *, dry_run: bool = False
     ) -> SubmitResult:
-        """Files a change of a shard's replicas. It begins at once if the queue has room.
+        """Submits a job that adds, removes, moves or promotes one replica. It begins at once if the limit on concurrent
+        moves allows.
 
-        `remove` of the replica that a change in progress adds cancels that change, for example because its node never starts.
+        Removing a replica that is still being added cancels that change, which helps if its node never starts.
+
+        Raises: `PreconditionFailed` if the change would put the quorum at risk, or the receiving node is down;
+        `InvalidRequest`; `Unavailable`.
         """
         unconfirmed: RaftCacheError | None = None
         try:
-            # The copy here may be old.
+            # Refresh this node's copy of the metadata, which may be out of date.
             await self._update(lambda metadata: metadata)
         except RaftCacheError as error:
             # Nothing can be changed without the catalog. But if the shard refuses the change as well, its reason tells more.
@@ -291,7 +315,9 @@ class ClusterAdmin:
         return SubmitResult(summary if job is None else f"{summary} (op {job.id}, {job.state.value})", job)
 
     async def _wait_for_leader(self, shard: ShardId) -> ClusterInfo:
-        """The cluster as soon as `shard` has a leader: an election or a hand-over ends by itself."""
+        """Returns the cluster's status as soon as `shard` has a leader, or after `TRANSFER_TIMEOUT_NS`. An election or
+        leader transfer ends by itself.
+        """
         give_up_ns = self._node.clock.monotonic_ns() + TRANSFER_TIMEOUT_NS
         while True:
             info = await self.cluster()
@@ -301,7 +327,12 @@ class ClusterAdmin:
             await asyncio.sleep(POLL_SECONDS)
 
     async def transfer_leader(self, shard: ShardId, target: NodeId | None) -> str:
-        """Hands leadership over, to `target` or to the most up-to-date voter, and waits until somebody else leads."""
+        """Transfers the shard's leadership to the node `target`, or to the most up-to-date voter if that is None.
+        Returns a message once the new leader leads.
+
+        Raises: `InvalidRequest` for an unknown shard; `Unavailable` if it has no leader; `PreconditionFailed` if the
+        leader refuses; `OutcomeUnknown` after a timeout.
+        """
         engine = self._node.require_engine()
         found = engine.metadata.shards.get(shard)
         if found is None:
@@ -339,7 +370,11 @@ def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
 
 
 def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metadata: ClusterMetadata) -> ClusterMetadata:
-    """Raises: `PreconditionFailed` if what was checked as a cancel would now remove a voter."""
+    """Returns the metadata with the removal `spec` applied, which the caller has `checked` to be the cancel of an
+    unfinished change.
+
+    Raises: `PreconditionFailed` if the shard has changed meanwhile, so that it would now remove a voter.
+    """
     changed = begin_replica_change(metadata, spec)
     change = changed.shards[spec.shard].change
     if changed is not metadata and isinstance(change, ReplicaChange) and change.action != checked.action:
@@ -350,7 +385,9 @@ def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metada
 def _submit_and_begin(
     spec: ReplicaChangeSpec, origin: JobOrigin, conditions: NodeConditions, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Files the op, and lets the single changes in the queue take their steps: those that were there before it go first."""
+    """Returns the metadata with a job for `spec` submitted, and with all single-replica jobs advanced by one step,
+    oldest first.
+    """
     steps = JobStepper(submit_job(metadata, spec, origin, conditions.now_ms), conditions)
     for job in steps.metadata.open_jobs():
         if isinstance(job.goal, ReplicaChangeSpec):
@@ -359,6 +396,7 @@ def _submit_and_begin(
 
 
 def _shard_info(info: ClusterInfo, shard: ShardId) -> ShardInfo:
+    """Returns the status of one shard. Raises: `Unavailable` if the cluster's status does not have that shard yet."""
     found = next((each for each in info.shards if each.shard == shard), None)
     if found is None:
         raise Unavailable(f"shard {shard} is not in the directory of epoch {info.epoch}; ask again")
@@ -366,7 +404,9 @@ def _shard_info(info: ClusterInfo, shard: ShardId) -> ShardInfo:
 
 
 def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: ReplicaChange) -> None:
-    """Raises: `PreconditionFailed` where the node of the new replica does not answer: the change would wait for it, and block others."""
+    """Raises `PreconditionFailed` if the node that is to get the new replica is down. The change would wait for it, and
+    block other changes.
+    """
     placed = shard.replica(change.incoming)
     node = next((each for each in info.nodes if placed is not None and each.node == placed.node), None)
     if node is not None and not node.alive:
@@ -376,13 +416,17 @@ def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: Repli
 
 
 def _tolerance(listed: ShardInfo, change: ReplicaChange) -> FailureTolerance:
+    """Returns how many more voters of the shard may fail before and after `change`, by the shard's current status."""
     voters = tuple(sorted(r.replica for r in listed.replicas if r.votes))
     live = {r.replica for r in listed.replicas if r.role != "unknown"}
     return tolerance_of(Configuration(voters=voters), change, live)
 
 
 def _check_quorum(listed: ShardInfo, change: ReplicaChange) -> None:
-    """Raises: `PreconditionFailed`, with the failure tolerance before and after, where the change would risk the quorum."""
+    """Checks that the shard can commit `change`, and that the change does not put its quorum at risk.
+
+    Raises: `PreconditionFailed`, with the failure tolerance before and after; `Unavailable` if the shard has no leader.
+    """
     tolerance = _tolerance(listed, change)
     before, after = tolerance.before, tolerance.after
     if before < 0:

@@ -1,4 +1,6 @@
-"""The calls of operators that look for a cause: the cluster's events, and the facts about one node. Neither needs a quorum."""
+"""The admin calls that help to find the cause of a problem: the cluster's events, and the facts about one node. Neither
+needs a quorum.
+"""
 
 import asyncio
 from dataclasses import asdict
@@ -16,16 +18,16 @@ from raftcache.telemetry.journal import BYTES_MAX, newest_lines
 
 
 class DiagnosticsAdmin:
-    """Serves the diagnostic admin calls on this node, such as the event list. It implements
-    `node.admin.model.Diagnosis`.
-    """
+    """Serves the admin calls behind `raftcache events` and `raftcache doctor`."""
 
     def __init__(self, host: Node) -> None:
         self._node = host
         self._peers = PeerClient(host)
 
     async def events(self, wanted: EventFilter) -> tuple[list[JournalEvent], list[str]]:
-        """The events, oldest first, and the names of the nodes that were asked in vain."""
+        """Returns the cluster's newest events that match `wanted`, oldest first, and the names of the nodes that did
+        not respond.
+        """
         metadata = self._node.require_engine().metadata
         lines: set[str] = set()
         silent: list[str] = []
@@ -44,7 +46,9 @@ class DiagnosticsAdmin:
         return _decode_events(newest_lines(lines, 2 * BYTES_MAX)[: wanted.limit], metadata), sorted(silent)
 
     def _sources(self, metadata: ClusterMetadata) -> set[NodeId]:
-        """While all keepers are in reach, a hundred other nodes have nothing to add."""
+        """Returns the nodes to ask for events: this node and the few that keep copies of all events, or every node if
+        one of those is unreachable.
+        """
         here = {self._node.node}
         others = set(keeper_nodes(metadata)) - here
         if all(map(self._node.network.connected, others)):
@@ -52,14 +56,19 @@ class DiagnosticsAdmin:
         return set(metadata.nodes) | here
 
     async def examine(self, node: NodeId, *, metrics: bool) -> dict[str, Any]:
-        """The node's answer to `KIND_EXAMINE`. Raises: `RaftCacheError`."""
+        """Asks a node for the facts about its settings and machine, and with `metrics` also for its metrics.
+
+        Raises: `InvalidRequest` for an unknown node; another `RaftCacheError` if it does not respond.
+        """
         if node not in self._node.require_engine().metadata.nodes:
             raise InvalidRequest(f"the cluster has no node {node}; `raftcache node list` names them")
         return await self._peers.ask(node, KIND_EXAMINE, {"metrics": metrics})
 
 
 def _decode_events(newest_first: list[str], metadata: ClusterMetadata) -> list[JournalEvent]:
-    """The transport knows other nodes by id only; people know them by name."""
+    """Decodes journal lines into events, oldest first. It replaces the node id in an event's `peer` field by the node's
+    name.
+    """
     names = {str(node): entry.name for node, entry in metadata.nodes.items()}
     events = [JournalEvent.decode(line) for line in reversed(newest_first)]
     for event in events:

@@ -1,10 +1,13 @@
-"""Events outlive their node: every node gives all that its journal holds to the *keepers*, the nodes of the catalog.
+"""Copies each node's events to a few keeper nodes, normally those of the catalog, so that the events survive the loss
+of their node.
 
-Keepers do so, too. So a new keeper gets the history from the others, and one with a damaged file gets its events back.
+Keepers send their events to each other too. So a new keeper gets the history from the others, and one with a damaged
+file gets its events back. An event is an immutable line, so merging two journals is a union of sets.
 
 Rules of this file:
-- events never go through Raft. They are needed most when the catalog has no quorum, and a storm of them must not delay it;
-- one page a second goes to each keeper, the newest events first. Without new events nothing is sent.
+- events never go through Raft. They are needed most when the catalog has no quorum, and a storm of them must not delay
+  it;
+- each keeper gets at most one page per second, the newest events first. Without new events nothing is sent.
 """
 
 import json
@@ -23,13 +26,20 @@ from raftcache.telemetry.events import LINE_BYTES_MAX, EventFilter
 from raftcache.telemetry.journal import EventJournal, newest_lines
 
 KEEPERS_MIN = 3
+"""The minimum number of nodes that keep copies of all events, if the cluster has that many."""
 PAGE_BYTES = LINE_BYTES_MAX
-"""Some 150 events; a whole journal takes half a minute."""
+"""The maximum bytes of events in one request to a keeper node. That is some 150 events, so a whole journal takes half a
+minute.
+"""
 TIMEOUT_NS = 2_000 * MS
 
 
 def keeper_nodes(metadata: ClusterMetadata) -> list[NodeId]:
-    """The nodes of the catalog, which placement spreads over failure domains; further nodes if those are too few."""
+    """Returns the nodes that keep copies of all events: those with a replica of the catalog, and further nodes if these
+    are fewer than three.
+
+    The catalog's replicas are spread over failure domains already.
+    """
     catalog = metadata.shards.get(CATALOG_SHARD)
     found = [placed.node for placed in catalog.replicas] if catalog is not None else []
     if len(found) < KEEPERS_MIN:
@@ -39,16 +49,21 @@ def keeper_nodes(metadata: ClusterMetadata) -> list[NodeId]:
 
 @dataclass(slots=True)
 class _KeeperProgress:
+    """Which of this node's events another node, which keeps copies of them, has confirmed."""
+
     run: str = ""
-    """The process that confirmed `stored`. The next one may have lost some of it."""
+    """The id of the keeper's process that confirmed `stored`. After a restart the keeper may have lost some events."""
     stored: set[str] = field(default_factory=set)
+    """The event lines that the keeper has confirmed."""
     version: int = 0
-    """Of the journal, when the keeper last lacked nothing."""
+    """The version of this node's journal at which the keeper last had all its events."""
     in_flight: bool = False
 
 
 class EventReplicator:
-    """See the module. One per node; everything runs on the loop."""
+    """Sends this node's events to the nodes that keep copies of them, stores the events of other nodes, and serves
+    queries for events.
+    """
 
     def __init__(self, host: Node, journal: EventJournal) -> None:
         self._node = host
@@ -58,7 +73,7 @@ class EventReplicator:
         host.serve(KIND_KEEP_EVENTS, as_document(self._on_page))
 
     def tick(self) -> None:
-        """Called once a second."""
+        """Sends one page of events to each keeper node that lacks some. It must be called once a second."""
         self._journal.end_round()
         host, engine = self._node, self._node.engine
         if engine is None:
@@ -70,6 +85,7 @@ class EventReplicator:
                 self._send_page(node, keeper)
 
     def _send_page(self, node: NodeId, keeper: _KeeperProgress) -> None:
+        """Sends the keeper `node` one page of the newest events that it has not confirmed."""
         version, lines = self._journal.version, self._journal.lines()
         keeper.stored &= lines
         page = newest_lines(lines - keeper.stored, PAGE_BYTES)
@@ -83,6 +99,9 @@ class EventReplicator:
         )
 
     def _on_page_stored(self, keeper: _KeeperProgress, page: list[str], response: bytes | RaftCacheError) -> None:
+        """Records that the keeper has stored `page`. If the keeper has restarted, its earlier confirmations are
+        forgotten.
+        """
         keeper.in_flight = False
         if isinstance(response, RaftCacheError):
             return
@@ -95,8 +114,10 @@ class EventReplicator:
         keeper.stored.update(page)
 
     def _on_page(self, payload: bytes) -> dict[str, Any]:
+        """Merges a page of another node's events into this node's journal, and returns the id of this process."""
         self._journal.merge(json.loads(payload)["lines"])
         return {"run": self._journal.run}
 
     def _on_list_events(self, payload: bytes) -> dict[str, Any]:
+        """Returns the events in this node's journal that match the request's filter."""
         return {"lines": self._journal.select(EventFilter(**json.loads(payload)))}

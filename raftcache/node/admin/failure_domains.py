@@ -1,4 +1,6 @@
-"""What `raftcache status` says about failure domains: labels that are missing, and shards that depend on one zone, rack or host."""
+"""Finds what `raftcache status` reports about failure domains: missing labels, and shards that depend on one zone, rack
+or host.
+"""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,6 @@
-"""What `raftcache status` can find, and what an operator does about each. Codes are added, never renamed."""
+"""The problems and notices that `raftcache status` can report, each with advice for operators. Scripts rely on the
+codes, so they are never renamed.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -26,7 +28,7 @@ PROBLEMS: Final = {
     "restoring": "run `raftcache backup restore LOCATION`, or wait if it is running: docs/operating/restore.md",
     "node_problem": "`raftcache events` and the node's log say more",
 }
-"""These make the cluster unhealthy."""
+"""The advice for each code of a problem. A problem makes the cluster unhealthy."""
 
 NOTICES: Final = {
     "disk_outpaced": "nothing, if that disk is meant to be slower: docs/operating/slow-disk.md",
@@ -41,24 +43,26 @@ NOTICES: Final = {
     "upgrade_unfinished": "finish it once you will not go back: docs/operating/upgrade.md",
     "node_notice": "",
 }
+"""The advice for each code of a notice. A notice needs attention, but the cluster still counts as healthy."""
 
 
 @dataclass(slots=True)
 class Finding:
-    """One thing that is wrong, or will be."""
+    """One problem or notice in `raftcache status`: a stable code, a message, and the node or shard that it concerns."""
 
     code: str
     text: str
     node: NodeId = NodeId(0)
     shard: int = -1
     since_ms: int = 0
-    """When a node that still runs first saw it, by that node's wall clock; 0 = unknown."""
+    """When a node that is still running first saw the condition, by that node's wall clock, or 0 if that is unknown."""
 
     @property
     def severity(self) -> str:
+        """`problem` if the finding makes the cluster unhealthy, otherwise `notice`."""
         return "problem" if self.code in PROBLEMS else "notice"
 
     @property
     def advice(self) -> str:
-        """Empty where the text says it all."""
+        """What an operator should do about the finding, or "" if its text says so already."""
         return PROBLEMS.get(self.code) or NOTICES[self.code]

@@ -1,6 +1,7 @@
-"""What is wrong with a cluster, and since when: a pure function of the nodes' answers to `KIND_STATUS`.
+"""Finds what is wrong with a cluster, and since when. It is a pure function of the cluster metadata and the nodes'
+status reports.
 
-A node leaves out the keys about which it has nothing to report. Times come from `telemetry.problem_times`.
+The times come from `telemetry.problem_times` on each node.
 """
 
 from collections.abc import Iterator
@@ -25,7 +26,11 @@ ReplicaStatuses = dict[ReplicaId, dict[str, Any]]
 def find_problems(
     metadata: ClusterMetadata, info: ClusterInfo, responses: NodeStatuses, reports: ReplicaStatuses
 ) -> list[Finding]:
-    """All problems and notices. They quote no keys: the admin port and support bundles show them."""
+    """Returns all problems and notices of the cluster, given the status reports of the nodes that responded and of
+    their replicas.
+
+    The texts quote no keys, because the admin port and support bundles show them.
+    """
     found = list(_absent_node_findings(metadata, responses))
     for shard in info.shards:
         # Nothing depends on a shard without slots.
@@ -53,12 +58,16 @@ def uneven_timeouts(info: ClusterInfo) -> list[str]:
 
 
 def _earliest_onset(witnesses: list[dict[str, Any]], *keys: str) -> int:
-    """The earliest time that these answers give: a node that restarted has seen only the end."""
+    """Returns the earliest time at which any of these nodes first saw one of the conditions `keys`, or 0 if none has.
+
+    The earliest counts, because a node that has restarted saw only the end.
+    """
     times: list[int] = [each["since"][key] for each in witnesses for key in keys if key in each.get("since", ())]
     return min(times, default=0)
 
 
 def _absent_node_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
+    """Yields a problem for each node that did not respond, and for each node whose connections the others refuse."""
     everybody = list(responses.values())
     refused = {int(other): why for response in everybody for other, why in response.get("refused", {}).items()}
     displaced = {node for response in everybody for node in response.get("displaced", ())}
@@ -107,6 +116,9 @@ def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, displaced:
 
 
 def _node_findings(node: NodeId, name: str, response: dict[str, Any]) -> Iterator[Finding]:
+    """Yields the problems and notices that one node reports about itself, such as a full disk or a replica that cannot
+    be opened.
+    """
     told: list[tuple[str, str]] = []
     if refusing := response.get("refusing"):
         told.append(("memory_full" if refusing.startswith("the memory") else "disk_full", refusing))
@@ -127,7 +139,9 @@ def _node_findings(node: NodeId, name: str, response: dict[str, Any]) -> Iterato
 
 
 def _slow_disk_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
-    """Disks that are slow enough to lose their leaderships, or as slow as `STUCK_NS`."""
+    """Yields a problem for each node whose log writes hang, or are so much slower than the best other node's that it
+    gives up its leaderships.
+    """
     delays = {node: response["log_delay_ms"] for node, response in responses.items() if "log_delay_ms" in response}
     for node, (now_ms, _) in delays.items():
         best_ms = min((told for other, (_, told) in delays.items() if other != node), default=now_ms)
@@ -137,9 +151,12 @@ def _slow_disk_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> I
 
 
 def _shard_findings(shard: ShardInfo, responses: NodeStatuses, reports: ReplicaStatuses) -> Iterator[Finding]:
+    """Yields the problems of one shard, such as a lost quorum, no leader, or replicas that are stopped, behind or
+    inconsistent.
+    """
     number, leader = shard.shard, reports.get(shard.leader, {})
     if shard.failure_tolerance < 0:
-        # If no replica is left to tell, it has lasted at least since the last one went.
+        # If no replica is left to report it, the quorum has been lost at least since the last one went down.
         since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, responses), f"no_leader/{number}") or max(
             [_earliest_onset(list(responses.values()), f"node_down/{each.node}") for each in shard.replicas], default=0
         )
@@ -184,10 +201,12 @@ def _shard_findings(shard: ShardInfo, responses: NodeStatuses, reports: ReplicaS
 
 
 def _statuses_of_shard_nodes(shard: ShardInfo, responses: NodeStatuses) -> list[dict[str, Any]]:
+    """Returns the status reports of the responding nodes that hold a replica of the shard."""
     return [responses[replica.node] for replica in shard.replicas if replica.node in responses]
 
 
 def _job_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
+    """Yields a notice for each job that makes no progress, and for each drained node."""
     stalled = {job_id for response in responses.values() for job_id in response.get("stalled_ops", ())}
     for job in metadata.open_jobs():
         if job.id in stalled:
@@ -199,6 +218,9 @@ def _job_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterato
 
 
 def _cluster_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[Finding]:
+    """Yields the findings about the cluster as a whole: different election timeouts, an unfinished upgrade, an
+    unfinished restore.
+    """
     for text in uneven_timeouts(info):
         yield Finding("uneven_timeouts", text)
     known = min([node.feature_level for node in info.nodes], default=0)

@@ -1,4 +1,4 @@
-"""The calls of operators that file, show and cancel ops, answered by any node."""
+"""The admin calls that submit, list and cancel jobs, the recorded changes of the cluster."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -27,22 +27,24 @@ from raftcache.shard.rpc.kinds import KIND_IDENTIFY
 
 
 class JobAdmin:
-    """Serves the admin calls that start, list and cancel ops, the recorded changes of the cluster. It implements
-    `node.admin.model.OpAdministration`.
-    """
+    """Serves the admin calls that submit, list and cancel jobs. A job is the record of one change of the cluster."""
 
     def __init__(self, host: Node, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
         self._node = host
         self._cluster = cluster
 
     async def list_jobs(self, *, ended: bool = False) -> list[Job]:
-        """The open ops, or the history. By this node's copy of the directory, so it needs no quorum."""
+        """Returns the open jobs, or with `ended` the ended ones, oldest first. It reads this node's copy of the
+        metadata, so it needs no quorum.
+        """
         jobs = self._node.require_engine().metadata.ops
         return [jobs[number] for number in sorted(jobs) if jobs[number].is_open is not ended]
 
     async def find(self, name: str) -> Job | None:
-        """The op with this number or key."""
-        # A node that was removed still tells that its own decommission is done.
+        """Returns the job whose id or idempotency key is `name`, or None. It reads the catalog if this node's copy of
+        the metadata has no such job.
+        """
+        # A node that was removed can still report that its own decommission is done.
         engine = self._node.engine or self._node.require_engine()
         job = _find_by_name(engine.metadata, name)
         if job is None or (job.is_open and engine.registry.removed):
@@ -50,7 +52,9 @@ class JobAdmin:
         return job
 
     async def steps(self, job: Job) -> list[str]:
-        """What each shard of the op waits for, as its leader says now."""
+        """Returns one line for each shard that the job is changing, with what the shard's leader says that it waits
+        for.
+        """
         shards = (
             {shard.shard for shard in self._node.require_engine().metadata.shards_of_job(job)} if job.is_open else set()
         )
@@ -60,10 +64,10 @@ class JobAdmin:
         return [f"shard {each.shard}: {each.change}" for each in info.shards if each.shard in shards and each.change]
 
     async def submit(self, spec: JobSpec, origin: JobOrigin = OPERATOR, *, dry_run: bool = False) -> SubmitResult:
-        """Records a cluster change (op) that pursues `spec` in the cluster metadata, and returns it with a description.
-        With `dry_run` it only describes it.
+        """Submits a job for `spec`, and returns it with a description. With `dry_run` it only checks and describes the
+        job.
 
-        Raises: `InvalidRequest` or `PreconditionFailed` if the goal is refused, for example because its replicas would
+        Raises: `InvalidRequest` or `PreconditionFailed` if the job is refused, for example because its replicas would
         not fit.
         """
         if isinstance(spec, LabelSpec):
@@ -74,7 +78,11 @@ class JobAdmin:
     async def submit_with(
         self, submit: Callable[[ClusterMetadata], ClusterMetadata], spec: JobSpec, origin: JobOrigin, *, dry_run: bool
     ) -> SubmitResult:
-        """`submit` is `submit_job`, and whatever must change together with it."""
+        """Checks the disk space for a job, and submits it by applying `submit` to the cluster metadata. Returns the job
+        with a description.
+
+        `submit` must add the job for `spec`, and may make other changes in the same write.
+        """
         before = await self._update(lambda metadata: metadata)
         if (
             isinstance(spec, (ReplicaChangeSpec, DrainSpec, DecommissionSpec, ReplaceSpec))
@@ -87,14 +95,17 @@ class JobAdmin:
                 (job for job in metadata.ops.values() if job.id >= before.next_change and job.goal == spec), None
             )
 
-        # A write whose answer is lost is tried again, and by then its op may have ended.
+        # A write whose response is lost is retried, and by then its job may have ended.
         after = submit(before) if dry_run else await self._update(lambda old: old if submitted(old) else submit(old))
         if job := submitted(after) or find_job(after, spec, origin.key):
             return submit_result(job, before, dry_run=dry_run)
         return SubmitResult(f"{spec.describe(after.short_name)}: nothing to do")
 
     async def record_rolling_restart(self, roll: RollingRestartSpec, *, note: str, finished: bool) -> Job:
-        """Returns its op. Raises: as `record_rolling_restart`."""
+        """Records the progress of a rolling restart or upgrade, and returns its job.
+
+        Raises: `PreconditionFailed` if the job was cancelled, or another command drives a rolling restart.
+        """
         record = partial(
             record_rolling_restart, restart=roll, note=note, finished=finished, now_ms=self._node.clock.wall_ms()
         )
@@ -103,13 +114,18 @@ class JobAdmin:
         return job
 
     async def cancel(self, job_id: int, *, dry_run: bool = False) -> Job:
-        """Returns the op as the cancel leaves it. Raises: as `cancel_job`."""
+        """Cancels a job, and returns it in its new state. With `dry_run` nothing is written.
+
+        Raises: `InvalidRequest` for an unknown job; `PreconditionFailed` if it is too late to cancel.
+        """
         cancel = partial(cancel_job, job_id=job_id, now_ms=self._node.clock.wall_ms())
         after = cancel(await self._update(lambda metadata: metadata)) if dry_run else await self._update(cancel)
         return after.ops[job_id]
 
     async def _check_settings(self, spec: LabelSpec) -> None:
-        """Raises: `PreconditionFailed` for a label that a running node would set back at once."""
+        """Raises `PreconditionFailed` if a running node has another value for one of the labels in its own settings. It
+        would undo the change at once.
+        """
         for node in sorted(self._node.require_engine().metadata.nodes.keys() & spec.nodes):
             try:
                 response = await PeerClient(self._node).ask(node, KIND_IDENTIFY, {})
@@ -134,7 +150,9 @@ def space_of(info: ClusterInfo) -> SpaceUsage:
 
 
 def submit_result(job: Job, before: ClusterMetadata, *, dry_run: bool) -> SubmitResult:
-    """To the operator who asked for the op when the directory was `before`."""
+    """Returns the result that an operator gets for submitting the job. If the metadata `before` the call had the job
+    already, the result says so.
+    """
     if job.id < before.next_change:
         return SubmitResult(f"op {job.id}: {job.what} ({job.state.value} already)", job)
     what = (
@@ -148,4 +166,5 @@ def submit_result(job: Job, before: ClusterMetadata, *, dry_run: bool) -> Submit
 
 
 def _find_by_name(metadata: ClusterMetadata, name: str) -> Job | None:
+    """Returns the job whose id or idempotency key is `name`, or None."""
     return next((job for job in metadata.ops.values() if name in (str(job.id), job.origin.key)), None)

@@ -1,4 +1,6 @@
-"""`raftcache node join`: what it changes in the directory, and what it tells the operator. Both functions are pure."""
+"""What `raftcache node join` changes in the cluster metadata, and what it tells the operator. The functions are
+pure.
+"""
 
 from collections import Counter
 

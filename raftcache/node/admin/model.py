@@ -1,6 +1,5 @@
-"""What the administrative services ask of a node, and the plain data that they get back.
-
-`request.py` has the same for the operations on keys.
+"""The plain data that the admin calls return. The gRPC admin service and the web console convert it for their
+clients.
 """
 
 from dataclasses import dataclass, field
@@ -18,24 +17,28 @@ from raftcache.telemetry.events import EventFilter, JournalEvent
 
 @dataclass(slots=True)
 class ReplicaInfo:
-    """One replica of a shard, as its leader (or, without one, the answering node) knows it."""
+    """The status of one replica of a shard, as the shard's leader reports it, or the most up-to-date replica if there
+    is no leader.
+    """
 
     replica: ReplicaId
     node: NodeId
     membership: str
     """`voter`, `learner`, `join` (allocated, not yet a learner) or `leaving`."""
     role: str = "unknown"
-    """`leader`, `follower`, `candidate`, `pre-candidate`, or `unknown` (no answer)."""
+    """The Raft role: `leader`, `follower`, `candidate` or `pre-candidate`. It is `unknown` if the replica is stopped or
+    its node did not respond.
+    """
     match_index: Index = Index(0)
     lag_entries: int = -1
-    """Entries behind the leader's last one; -1 = unknown."""
+    """The number of entries by which the replica's log is behind the leader's, or -1 if that is unknown."""
     votes: bool = False
-    """Whether its vote counts now, be it on its way out."""
+    """Whether the replica is a voter in the current Raft configuration, even if it is being removed."""
 
 
 @dataclass(slots=True)
 class ShardInfo:
-    """One shard. `failure_tolerance` is how many more of its voters may fail before it stops."""
+    """The status of one shard for operators: its slots, leader, log position and replicas."""
 
     shard: ShardId
     ranges: list[tuple[int, int]]
@@ -45,17 +48,21 @@ class ShardInfo:
     commit_index: Index
     applied_index: Index
     failure_tolerance: int
+    """How many more of the shard's voters may fail before it stops. It is negative if the shard has lost its quorum."""
     replicas: list[ReplicaInfo] = field(default_factory=list)
     change: str = ""
-    """The membership change in progress and what it waits for, in words; empty = none."""
+    """A description of the membership change in progress and of what it waits for, or "" if there is none."""
     keys: int = -1
+    """The number of keys in the shard, or -1 if no replica reported it."""
     state_bytes: int = 0
     """The size in bytes of the shard's live state. It is also 0 if no replica answers."""
 
 
 @dataclass(slots=True)
 class NodeInfo:
-    """One node. Addresses are the advertised ones."""
+    """The status of one node for operators: its advertised addresses, whether it responds, its release, and what it
+    holds.
+    """
 
     node: NodeId
     name: str
@@ -65,52 +72,57 @@ class NodeInfo:
     alive: bool
     version: str = ""
     build: str = ""
-    """`compiled` or `interpreted`; empty = unknown."""
+    """The build that the node runs, `compiled` or `interpreted`, or "" if it did not respond."""
     replicas: int = 0
     leaders: int = 0
     catalog_voter: bool = False
     feature_level: int = 0
-    """The newest that its release knows; 0 = no answer."""
+    """The newest feature level that the node's release supports, or 0 if it did not respond."""
     election_timeout_ms: int = 0
-    """By its settings; 0 = unknown."""
+    """The Raft election timeout in the node's settings, or 0 if it did not respond."""
     labels: dict[str, str] = field(default_factory=dict)
     state: str = "active"
     started_ms: int = 0
-    """When its process started, by its own clock; 0: unknown."""
+    """When the node's process started, by its own wall clock, or 0 if it did not respond."""
     free_bytes: int = -1
     """The bytes that the node can store before it refuses writes, or -1 if that is unknown."""
 
 
 @dataclass(slots=True)
 class ClusterInfo:
-    """The whole cluster. `failure_tolerance` is the smallest of its shards'."""
+    """The status of the whole cluster, as `raftcache status` shows it: nodes, shards, open jobs and problems."""
 
     cluster: ClusterId
     epoch: int
     nodes: list[NodeInfo] = field(default_factory=list)
     shards: list[ShardInfo] = field(default_factory=list)
     failure_tolerance: int = 0
+    """How many more nodes may fail, whichever they are, before a shard stops. It is the minimum over all shards."""
     healthy: bool = False
     problems: list[str] = field(default_factory=list)
     notices: list[str] = field(default_factory=list)
-    """What will become a problem if nobody acts, such as a certificate that expires. The cluster is healthy all the same."""
+    """Messages on what will become a problem if nobody acts, such as a certificate that expires soon. The cluster still
+    counts as healthy.
+    """
     feature_level: int = 0
-    """What all nodes understand, and what may therefore be used."""
+    """The cluster's feature level: the number of the newest feature set that all nodes support and may use."""
     settings: dict[str, str] = field(default_factory=dict)
-    """The settings of the whole cluster, as operators write them."""
+    """The cluster settings that differ from their defaults, as operators write them."""
     findings: list[Finding] = field(default_factory=list)
-    """`problems` and `notices`, each with its time and its advice."""
+    """All problems and notices, each with its code, its advice and the time at which it began."""
     jobs: list[Job] = field(default_factory=list)
-    """The open ones."""
+    """The jobs that have not ended yet, oldest first."""
 
 
 @dataclass(slots=True)
 class SubmitResult:
-    """The answer to an operator who asks for a change."""
+    """The result of an operator's request to change the cluster: a description, and the job that carries the change
+    out.
+    """
 
     description: str
     job: Job | None = None
-    """The record of the change. It is None after a dry run, or if there was nothing to do."""
+    """The job that records the change. It is None after a dry run, or if there was nothing to do."""
 
 
 @dataclass(slots=True)
@@ -128,7 +140,7 @@ class JoinResult:
 
 @dataclass(slots=True)
 class ShareInfo:
-    """What one shard holds of a namespace, and may hold."""
+    """One shard's usage of a namespace, and its share of the namespace's limits."""
 
     shard: ShardId
     used_bytes: int
@@ -139,7 +151,9 @@ class ShareInfo:
 
 @dataclass(slots=True)
 class NamespaceInfo:
-    """One namespace, summed over the shards that reported."""
+    """The settings and statistics of one namespace, summed over the shards that reported. `silent_shards` are those
+    that did not.
+    """
 
     namespace: Namespace
     shares: list[ShareInfo]

@@ -1,7 +1,7 @@
-"""The calls of operators on namespaces, answered by any node.
+"""The admin calls that create, change, drop and list namespaces.
 
-A change is made when the directory has it. The call then waits until all nodes that answer and all shards go by it, so that a script
-can use a namespace in its next line; if that takes too long, the answer says so.
+A change is made once it is in the cluster metadata. The call then waits until all shards and all responding nodes have
+it, so that a script can use a namespace in its next line. If that takes too long, the response says so.
 """
 
 import asyncio
@@ -24,25 +24,33 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.tables.namespaces import Eviction, Namespace
 
 PROPAGATION_TIMEOUT_NS: Final = 5_000 * MS
-"""A node that missed a push asks within 2 s, and a shard may be electing."""
+"""How long a call waits for a namespace change to reach all nodes and shards. A node that missed the update asks within
+2 s, and a shard may be electing a leader.
+"""
 
 
 class NamespaceAdmin:
-    """Serves the admin calls that manage namespaces on this node. It implements
-    `node.admin.model.NamespaceAdministration`.
-    """
+    """Serves the admin calls that create, change, drop and list namespaces."""
 
     def __init__(self, host: Node) -> None:
         self._node = host
         self._peers = PeerClient(host)
 
     async def create(self, name: str, settings: NamespaceChange) -> str:
-        """Raises: as `NamespaceList.with_new`."""
+        """Creates a namespace, waits until the nodes and shards know it, and returns a message for the operator.
+
+        Raises: `InvalidRequest` for an invalid name or settings; `PreconditionFailed` if it exists with other settings,
+        or there are too many.
+        """
         listed = await self._update(lambda old: old.with_new(name, settings))
         return await self._wait_until_propagated(listed, f"namespace {name} is created")
 
     async def change(self, name: str, change: NamespaceChange) -> str:
-        """Raises: as `NamespaceList.with_changed`."""
+        """Changes a namespace's settings, waits until the nodes and shards know them, and returns a message that also
+        says if it is now over its limit.
+
+        Raises: `NamespaceNotFound`; `InvalidRequest` for invalid settings.
+        """
         listed = await self._update(lambda old: old.with_changed(name, change))
         namespace = listed.named(name)
         _, reports = await self._collect_usage(leaders=True)
@@ -54,20 +62,29 @@ class NamespaceAdmin:
         return await self._wait_until_propagated(listed, f"namespace {name} is changed{excess}")
 
     async def drop(self, name: str) -> str:
-        """Raises: as `NamespaceList.without`."""
+        """Drops a namespace if it exists, waits until the nodes and shards know it, and returns a message for the
+        operator.
+
+        Raises: `InvalidRequest` for the default namespace.
+        """
         namespace = (await self._update(lambda old: old)).by_name.get(name)
         listed = await self._update(lambda old: old if namespace is None else old.without(namespace))
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
         return await self._wait_until_propagated(listed, f"namespace {name} {outcome}")
 
     async def describe(self, name: str) -> list[NamespaceInfo]:
-        """One namespace, or all without a name, by this node's directory. Raises: `NamespaceNotFound`."""
+        """Returns the settings and statistics of the namespace `name`, or of all namespaces if `name` is empty.
+
+        Raises: `NamespaceNotFound` if this node's copy of the cluster metadata has no such namespace.
+        """
         listed = self._node.require_engine().metadata.namespaces
         namespaces = [listed.named(name)] if name else list(listed.by_name.values())
         _, reports = await self._collect_usage(leaders=False)
         return [self._info(namespace, reports) for namespace in namespaces]
 
     async def _update(self, change: Callable[[NamespaceList], NamespaceList]) -> NamespaceList:
+        """Applies `change` to the list of namespaces in the catalog, and returns the new list."""
+
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
             changed = change(metadata.namespaces)
             return metadata if changed is metadata.namespaces else replace(metadata, namespaces=changed)
@@ -78,7 +95,9 @@ class NamespaceAdmin:
         return updated.namespaces
 
     async def _wait_until_propagated(self, listed: NamespaceList, response: str) -> str:
-        """The answer, once nodes and shards have the list."""
+        """Waits until all shards and all responding nodes have the list `listed`, and returns `response`. After a
+        timeout it appends a warning.
+        """
         give_up_ns = self._node.clock.monotonic_ns() + PROPAGATION_TIMEOUT_NS
         while True:
             epoch, reports = await self._collect_usage(leaders=True)
@@ -90,7 +109,10 @@ class NamespaceAdmin:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _collect_usage(self, *, leaders: bool) -> tuple[int, list[ReplicaUsageReport]]:
-        """Of the nodes that answer: the epoch of the oldest list, and their reports."""
+        """Asks all nodes for the namespace usage of their replicas, or with `leaders` only of the replicas that lead.
+
+        Returns the lowest epoch of the namespace list among the nodes that responded, and their reports.
+        """
         responses: list[dict[str, Any]] = []
 
         async def ask(node: NodeId) -> None:
@@ -108,6 +130,9 @@ class NamespaceAdmin:
         return {shard.shard for shard in self._node.require_engine().metadata.shards.values() if shard.ranges}
 
     def _info(self, namespace: Namespace, reports: list[ReplicaUsageReport]) -> NamespaceInfo:
+        """Sums the replicas' usage reports into the statistics of one namespace. Hits and misses count on every
+        replica, the rest once per shard.
+        """
         reports = [report for report in reports if namespace.number in report.namespaces]
         newest = newest_by_shard(reports)
         info = NamespaceInfo(namespace, [], sorted(self._shards() - set(newest)))

@@ -1,6 +1,6 @@
-"""Requests that a node sends to other nodes for an operator, as coroutines: to nodes of the cluster by id, to any node by address.
+"""Sends RPCs to other nodes for the admin calls, as coroutines: to members by id, and to any node by address.
 
-A refusal is raised, as is the error of a request that gets no answer.
+An error response is raised as its exception, and so is a timeout or a failed connection.
 """
 
 import asyncio
@@ -27,15 +27,17 @@ from raftcache.shard.rpc.kinds import KIND_IDENTIFY
 from raftcache.shard.settings import MS
 
 RPC_TIMEOUT_NS = 1_500 * MS
-"""A node that is up answers in milliseconds; one that is down must not hold a status up for longer than this."""
+"""The default timeout of an admin call's RPC. A node that is up responds in milliseconds, and one that is down must not
+delay `raftcache status` for longer.
+"""
 POLL_SECONDS = 0.05
-"""Between two looks at something that nobody announces."""
+"""The pause between two checks while an admin call waits for a condition."""
 
 _Outcome = TypeVar("_Outcome")
 
 
 class PeerClient:
-    """See the module."""
+    """Sends RPCs to other nodes on behalf of admin calls, and awaits their responses."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -83,9 +85,11 @@ class PeerClient:
         )
 
     async def identify(self, address: str) -> NodeIdentity:
-        """Who the node at an address is. It must also answer at the address that it advertises, which other nodes will use.
+        """Asks the node at `address` who it is, and checks that it also answers at the address that it advertises to
+        other nodes.
 
-        Raises: `InvalidRequest` where it does not.
+        Raises: `InvalidRequest` if it does not; `PreconditionFailed` if the handshake is refused; `Unavailable` if no
+        node answers.
         """
         found = await self._identify_at(address)
         advertised = found.entry.peer_address
@@ -101,6 +105,9 @@ class PeerClient:
         return found
 
     async def _identify_at(self, address: str) -> NodeIdentity:
+        """Asks the node at `address` who it is, and turns a refused handshake or a timeout into an error with advice
+        for the operator.
+        """
         try:
             response = await self.ask_address(address, KIND_IDENTIFY, b"{}")
         except IdentityMismatch as refusal:
@@ -109,7 +116,8 @@ class PeerClient:
                 "Check the address; if it is right, start that node on an empty data directory"
             ) from refusal
         except DeadlineExpired as silence:
-            # An HTTP port waits for more, and a firewall drops the packets: a longer timeout cures neither.
+            # An HTTP port waits for more bytes, and a firewall drops the packets. A longer timeout would help in
+            # neither case.
             raise Unavailable(
                 f"no node answers at {address}: check that it is a peer address (listen.peer), and that no firewall blocks it"
             ) from silence
@@ -117,11 +125,13 @@ class PeerClient:
 
 
 async def wait_for_callback(start: Callable[[Callable[[_Outcome | RaftCacheError], None]], None]) -> _Outcome:
-    """Starts something that calls back once, and waits for its outcome. An error is raised."""
+    """Calls `start` with a callback, waits until that is called, and returns its argument. If the argument is a
+    `RaftCacheError`, it is raised.
+    """
     future: asyncio.Future[_Outcome | RaftCacheError] = asyncio.get_running_loop().create_future()
 
     def settle(outcome: _Outcome | RaftCacheError) -> None:
-        # Whoever asked may have given up (a cancelled call).
+        # The waiting task may have been cancelled.
         if not future.done():
             future.set_result(outcome)
 

@@ -1,4 +1,4 @@
-"""The methods of `AdminService` for backup and restore: they translate, and decide nothing."""
+"""The gRPC admin methods that save and restore backups."""
 
 from crc32c import crc32c
 
@@ -10,7 +10,9 @@ from raftcache.statemachine.operations.internal.restore import SavedKey
 
 
 class BackupService:
-    """See the module."""
+    """Implements the gRPC admin methods for backup and restore, by converting protobuf messages to and from the calls
+    of `BackupAdmin`.
+    """
 
     def __init__(self, administration: Administration) -> None:
         self._administration = administration

@@ -1,4 +1,4 @@
-"""The methods of `AdminService` for events and facts: they translate, and decide nothing."""
+"""The gRPC admin methods that list the cluster's events and examine a node."""
 
 import json
 
@@ -11,11 +11,14 @@ from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, EventFilter, Jo
 from raftcache.telemetry.names import EventLevel
 
 NAMES_MAX = 100
+"""The maximum number of event names in the filter of one `ListEvents` request."""
 _LEVELS = {"": EventLevel.INFO, "info": EventLevel.INFO, "warning": EventLevel.WARNING, "error": EventLevel.ERROR}
 
 
 class DiagnosticsService:
-    """See the module."""
+    """Implements the gRPC admin methods `ListEvents` and `ExamineNode`, by converting protobuf messages to and from the
+    calls of `DiagnosticsAdmin`.
+    """
 
     def __init__(self, administration: Administration) -> None:
         self._administration = administration
@@ -47,7 +50,7 @@ class DiagnosticsService:
 
 
 def events_message(events: list[JournalEvent], silent: list[str]) -> admin_pb2.ListEventsResponse:
-    """What `Diagnosis.events` returns, as a message."""
+    """Converts a list of events, and the names of the nodes that did not respond, into the response to `ListEvents`."""
     response = admin_pb2.ListEventsResponse(silent_nodes=silent)
     for event in events:
         response.events.add(
@@ -65,7 +68,7 @@ def events_message(events: list[JournalEvent], silent: list[str]) -> admin_pb2.L
 
 
 def finding_message(finding: Finding) -> admin_pb2.Finding:
-    """One finding as a message."""
+    """Converts one problem or notice of `raftcache status` into its protobuf message."""
     return admin_pb2.Finding(
         code=finding.code,
         severity=finding.severity,

@@ -1,4 +1,4 @@
-"""The methods of `AdminService` for ops: they translate, and decide nothing."""
+"""The gRPC admin methods that submit, list and cancel jobs."""
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.jobs import (
@@ -19,7 +19,9 @@ RELEASE_CHARACTERS_MAX = 64
 
 
 class JobService:
-    """See the module."""
+    """Implements the gRPC admin methods for jobs, by converting protobuf messages to and from the calls of
+    `JobAdmin`.
+    """
 
     def __init__(self, administration: Administration) -> None:
         self._administration = administration
@@ -60,6 +62,9 @@ class JobService:
 
 
 def _spec_of(request: admin_pb2.ChangeNodesRequest) -> JobSpec:
+    """Converts a request to drain, undrain, decommission or label nodes into a job spec. Raises: `InvalidRequest` for
+    an unknown action.
+    """
     nodes = tuple(NodeId(node) for node in sorted(set(request.nodes)))
     if request.action == admin_pb2.NODE_ACTION_DRAIN:
         return DrainSpec(nodes)
@@ -73,12 +78,12 @@ def _spec_of(request: admin_pb2.ChangeNodesRequest) -> JobSpec:
 
 
 def job_id_of(submitted: SubmitResult) -> int:
-    """0 stands for none."""
+    """Returns the id of the submitted job, or 0 if none was submitted."""
     return submitted.job.id if submitted.job is not None else 0
 
 
 def job_message(job: Job) -> admin_pb2.Op:
-    """One op as a message."""
+    """Converts a job into its protobuf message."""
     return admin_pb2.Op(
         id=job.id,
         kind=job.kind,

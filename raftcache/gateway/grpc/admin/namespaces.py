@@ -1,4 +1,4 @@
-"""The methods of `AdminService` on namespaces: they translate, and decide nothing."""
+"""The gRPC admin methods that create, change, drop and list namespaces."""
 
 from typing import Final
 
@@ -19,7 +19,9 @@ _NUMBERS: Final = {eviction: number for number, eviction in _EVICTIONS.items()}
 
 
 class NamespaceService:
-    """See the module."""
+    """Implements the gRPC admin methods for namespaces, by converting protobuf messages to and from the calls of
+    `NamespaceAdmin`.
+    """
 
     def __init__(self, administration: Administration) -> None:
         self._administration = administration
@@ -42,6 +44,9 @@ class NamespaceService:
 
 
 def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
+    """Converts protobuf namespace settings into a `NamespaceChange`. Raises: `InvalidRequest` for an unknown eviction
+    policy.
+    """
     if settings.eviction not in _EVICTIONS:
         raise InvalidRequest(
             f"the eviction {settings.eviction} is not known to this release", metadata={"field": "eviction"}
@@ -84,4 +89,5 @@ def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
 
 
 def _limit(limit: int) -> int | None:
+    """Returns a limit as the value of an optional protobuf field: None if there is no limit."""
     return None if limit == UNLIMITED else limit

@@ -1,8 +1,9 @@
-"""`raftcache.admin.v1.AdminService`: operators' calls, each awaited on its own.
+"""The gRPC service `raftcache.admin.v1.AdminService`: its table of methods, and the methods for the cluster, its nodes
+and its shards.
 
 Rules of this file:
-- no decisions: every method translates, asks `Administration`, and translates back;
-- what `Administration` raises is a status, like any other error.
+- it decides nothing: every method converts its request, calls `ClusterAdmin`, and converts the result;
+- a `RaftCacheError` becomes a gRPC status, as in the other services.
 """
 
 import asyncio
@@ -74,9 +75,12 @@ class _AdminMethod(Generic[AnyRequest]):
             return error_status_of(error)
 
     async def _respond(self, message: bytes) -> bytes:
+        """Waits for a free call slot and for time in the event loop's budget, runs the handler, and returns the
+        serialized response.
+        """
         await self._call_slots.acquire()
         try:
-            # A call that never waits would give its place to the next one within the same turn of the event loop.
+            # Yield once. Otherwise a call that never waits would pass its slot on within the same event-loop iteration.
             await asyncio.sleep(0)
             while self._gateway.budget.spent():  # noqa: ASYNC110 - the budget is whole again in the next turn
                 await asyncio.sleep(0)
@@ -87,14 +91,14 @@ class _AdminMethod(Generic[AnyRequest]):
 
 
 class AdminService:
-    """The service."""
+    """Implements the gRPC admin service by converting protobuf messages to and from the calls of `ClusterAdmin`."""
 
     def __init__(self, administration: Administration, gateway: Gateway) -> None:
         self._admin = administration
         self._gateway = gateway
 
     def methods(self) -> dict[str, AwaitedMethod]:
-        """All methods by their full names."""
+        """Returns the handler of every admin method, by its full gRPC path."""
         diagnosis = DiagnosticsService(self._admin)
         gateway, namespaces = self._gateway, NamespaceService(self._admin)
         backups, jobs = BackupService(self._admin), JobService(self._admin)
@@ -166,7 +170,9 @@ class AdminService:
         return admin_pb2.InitResponse(cluster=self._public_cluster_id(cluster))
 
     def _public_cluster_id(self, cluster: int) -> int:
-        """The id by which clients name the cluster: of another one, where it is in a realm."""
+        """Returns the cluster id that clients see. It differs from the stored id `cluster` if the nodes are configured
+        with a realm.
+        """
         return int(self._gateway.routes.cluster() or cluster)
 
     async def _join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
@@ -228,7 +234,7 @@ class AdminService:
 
 
 def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
-    """The whole cluster as a message."""
+    """Converts the status of the cluster into its protobuf message."""
     response = admin_pb2.GetClusterResponse(
         cluster=info.cluster,
         epoch=info.epoch,
