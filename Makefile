@@ -282,7 +282,7 @@ soak: native-tree
 # make sim                            one minute of fresh seeds;  make sim MINUTES=60  for long runs
 # make sim SEED=1234 [LANES=1]        replays one seed; FAULTS=3,17 and CALM=name=value,... as a failure prints them
 # make sim DAMAGE=minority            every seed damages disks; also scattered, beyond (docs/proof/simulator.md)
-# make sim PLANNER=1                  every seed runs the planner and operators' ops, and most lose a node
+# make sim PLANNER=1                  every seed runs the planner and operators' jobs, and most lose a node
 # make sim COVERAGE=1                 what of raft/ and storage/ the seeds reach, branch by branch (and at a third of the speed)
 SIM = -m tests.simulation $(if $(SEED),$(SEED),--minutes $(or $(MINUTES),1)) $(if $(FIRST),--first $(FIRST)) $(if $(PLANNER),--planner) \
 	$(if $(DAMAGE),--damage $(DAMAGE)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(CALM),--calm $(CALM)) $(if $(LANES),--lanes --script)

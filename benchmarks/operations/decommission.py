@@ -1,6 +1,6 @@
-"""How long a drain and a decommission take, with and without `ops.bytes-per-second`: `python -m benchmarks.operations.decommission`.
+"""How long a drain and a decommission take, with and without `jobs.bytes-per-second`: `python -m benchmarks.operations.decommission`.
 
-One of three nodes is drained, then its replicas move to a fourth. Times are the cluster's own, from the filing of an op to its end.
+One of three nodes is drained, then its replicas move to a fourth. Times are the cluster's own, from the submission of a job to its end.
 No client writes meanwhile. The rate counts the checkpoints that the new node has received.
 """
 
@@ -19,14 +19,14 @@ SETTINGS: dict[str, object] = {"storage.log_bytes_per_checkpoint": 1 << 20}
 """So that the data travels in snapshots, as that of large shards does. The log after a checkpoint is not limited."""
 
 
-def op_seconds(cluster: Cluster, action: "admin_pb2.NodeAction.ValueType", node: int) -> float:
-    """Files the op, and waits until it is done."""
+def job_seconds(cluster: Cluster, action: "admin_pb2.NodeAction.ValueType", node: int) -> float:
+    """Submits the job, and waits until it is done."""
     admin = cluster.admin(cluster.nodes[0])
-    filed = admin.ChangeNodes(admin_pb2.ChangeNodesRequest(action=action, nodes=[node]), CALL_SECONDS)
-    request = admin_pb2.GetOpRequest(name=str(filed.op))
-    wait_until(lambda: admin.GetOp(request, CALL_SECONDS).op.state == "done", filed.description)
-    op = admin.GetOp(request, CALL_SECONDS).op
-    return float(op.ended_ms - op.filed_ms) / 1000
+    submitted = admin.ChangeNodes(admin_pb2.ChangeNodesRequest(action=action, nodes=[node]), CALL_SECONDS)
+    request = admin_pb2.GetJobRequest(name=str(submitted.job))
+    wait_until(lambda: admin.GetJob(request, CALL_SECONDS).job.state == "done", submitted.description)
+    job = admin.GetJob(request, CALL_SECONDS).job
+    return float(job.ended_ms - job.submitted_ms) / 1000
 
 
 def main() -> None:
@@ -44,13 +44,13 @@ def main() -> None:
         fill(system, keys_of(options.megabytes * MB // VALUE_BYTES), value=random.Random(SEED).randbytes(VALUE_BYTES))
         for old, limit in zip(cluster.nodes[1:], (0, options.limit * MB), strict=True):
             admin.ChangeSetting(
-                admin_pb2.ChangeSettingRequest(name="ops.bytes-per-second", value=str(limit)), CALL_SECONDS
+                admin_pb2.ChangeSettingRequest(name="jobs.bytes-per-second", value=str(limit)), CALL_SECONDS
             )
             leaving, new = cluster.node_id(old), cluster.add_node()
             cluster.restart(new)
             admin.JoinNode(admin_pb2.JoinNodeRequest(peer_address=new.peer_address), CALL_SECONDS)
-            drain = op_seconds(cluster, admin_pb2.NODE_ACTION_DRAIN, leaving)
-            moved = op_seconds(cluster, admin_pb2.NODE_ACTION_DECOMMISSION, leaving)
+            drain = job_seconds(cluster, admin_pb2.NODE_ACTION_DRAIN, leaving)
+            moved = job_seconds(cluster, admin_pb2.NODE_ACTION_DECOMMISSION, leaving)
             old.stop()
             size = sum(path.stat().st_size for path in new.data.glob("replicas/*/checkpoints/*/state")) / MB
             pace = f"at most {options.limit} MB/s" if limit else "no limit"

@@ -146,7 +146,7 @@ groups:
           runbook_url: docs/operating/certificates.md
       - alert: RaftcacheChangeStuck
         expr: >-
-          max by (job) (raftcache_ops_stalled) > 0
+          max by (job) (raftcache_jobs_stalled) > 0
         for: 5m
         labels:
           severity: warning

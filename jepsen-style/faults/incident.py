@@ -29,7 +29,7 @@ RESTARTS_MAX = 5
 """Beyond them it is a crash loop."""
 MAPPED_FILE_DEATHS = (-signal.SIGBUS, -signal.SIGSEGV, -signal.SIGABRT)
 """How LMDB ends a process whose file was damaged under it."""
-REPORTS = ("damage_found", "log_damaged", "directory_lost", "state_lost", "directory_set_aside")
+REPORTS = ("damage_found", "log_damaged", "metadata_lost", "state_lost", "directory_set_aside")
 OTHER_FILE = re.compile(r"no checkpoint|/checkpoints/|\.wal|entry \d|has grown")
 
 

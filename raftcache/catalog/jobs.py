@@ -158,7 +158,7 @@ JOB_KINDS: Final[dict[str, type]] = {
     "label": LabelSpec,
     "decommission": DecommissionSpec,
     "replace": ReplaceSpec,
-    "roll": RollingRestartSpec,
+    "rolling-restart": RollingRestartSpec,
     "restore": RestoreSpec,
 }
 """By the names that stand in the directory."""
@@ -204,14 +204,14 @@ class Job:
     """
 
     id: int
-    goal: JobSpec
+    spec: JobSpec
     what: str
     """A description of the job for people. It is stored, because the names in it are forgotten when their nodes leave
     the cluster.
     """
     origin: JobOrigin
     state: JobState
-    filed_ms: int
+    submitted_ms: int
     progressed_ms: int = 0
     """When the job last made progress, or 0 if it has made none yet."""
     ended_ms: int = 0
@@ -226,7 +226,7 @@ class Job:
     @property
     def kind(self) -> str:
         """The name of the job's kind, such as `drain` or `decommission`."""
-        return next(name for name, kind in JOB_KINDS.items() if type(self.goal) is kind)
+        return next(name for name, kind in JOB_KINDS.items() if type(self.spec) is kind)
 
     @property
     def is_open(self) -> bool:
@@ -235,7 +235,7 @@ class Job:
 
     def is_stalled(self, now_ms: int) -> bool:
         """Returns whether the job is open and has made no progress for `STALLED_MS`."""
-        return self.is_open and now_ms - (self.progressed_ms or self.filed_ms) >= STALLED_MS
+        return self.is_open and now_ms - (self.progressed_ms or self.submitted_ms) >= STALLED_MS
 
     def with_progress(self, now_ms: int, *, left: int, waits_for: str) -> "Job":
         """Returns a copy of the job in the running state, with `left` parts still to do and `waits_for` as its note."""
@@ -271,7 +271,7 @@ def with_ended_job(jobs: dict[int, Job], ended: Job) -> dict[int, Job]:
         for job in jobs.values()
         if not job.is_open
         and (job.origin.by == OPERATOR.by) == (ended.origin.by == OPERATOR.by)
-        and not isinstance(job.goal, RestoreSpec)
+        and not isinstance(job.spec, RestoreSpec)
     )
     forgotten = {number for _, number in alike[: 1 - HISTORY_MAX]}
     return {number: job for number, job in jobs.items() if number not in forgotten} | {ended.id: ended}
@@ -286,10 +286,10 @@ def decode_job(document: dict[str, Any]) -> Job:
     """The inverse of `encode_job`. Raises: `KeyError`, `TypeError`, `ValueError` for what is none."""
     fields = dict(document)
     kind = JOB_KINDS[fields.pop("kind")]
-    goal: dict[str, Any] = {
-        name: tuple(value) if isinstance(value, list) else value for name, value in fields["goal"].items()
+    spec: dict[str, Any] = {
+        name: tuple(value) if isinstance(value, list) else value for name, value in fields["spec"].items()
     }
-    fields["goal"] = decode_restore_spec(goal) if kind is RestoreSpec else kind(**goal)
+    fields["spec"] = decode_restore_spec(spec) if kind is RestoreSpec else kind(**spec)
     fields["origin"] = JobOrigin(**fields["origin"])
     fields["state"] = JobState(fields["state"])
     return Job(**fields)

@@ -165,7 +165,7 @@ class ClusterMetadata:
     without the fields that it does not know.
     """
     namespaces: NamespaceList = field(default_factory=initial_namespaces)
-    ops: dict[int, Job] = field(default_factory=dict)
+    jobs: dict[int, Job] = field(default_factory=dict)
     """The open jobs and the most recently ended ones, by id. A job is the record of one change of the cluster."""
 
     @property
@@ -174,8 +174,8 @@ class ClusterMetadata:
 
         A restore that was cancelled before a backup was named does not count.
         """
-        restores = (job for job in self.ops.values() if isinstance(job.goal, RestoreSpec))
-        return next((job for job in restores if job.is_open or job.goal != RESTORE_AWAITED), None)
+        restores = (job for job in self.jobs.values() if isinstance(job.spec, RestoreSpec))
+        return next((job for job in restores if job.is_open or job.spec != RESTORE_AWAITED), None)
 
     @property
     def restoring(self) -> bool:
@@ -185,16 +185,16 @@ class ClusterMetadata:
 
     def open_jobs(self) -> list[Job]:
         """Returns the jobs that have not ended yet, oldest first."""
-        return sorted([job for job in self.ops.values() if job.is_open], key=lambda job: job.id)
+        return sorted([job for job in self.jobs.values() if job.is_open], key=lambda job: job.id)
 
     def with_job(self, job: Job) -> "ClusterMetadata":
         """Returns the metadata with this job added, or put in place of the job with the same id.
 
         Returns `self` if that changes nothing. Storing an ended job may drop the oldest ended one from the history.
         """
-        if self.ops.get(job.id) == job:
+        if self.jobs.get(job.id) == job:
             return self
-        return replace(self, ops=self.ops | {job.id: job} if job.is_open else with_ended_job(self.ops, job))
+        return replace(self, jobs=self.jobs | {job.id: job} if job.is_open else with_ended_job(self.jobs, job))
 
     def shards_of_job(self, job: Job) -> list[ShardMetadata]:
         """Returns the shards whose membership change in progress belongs to the job."""
@@ -248,8 +248,8 @@ class ClusterMetadata:
         }
         if self.namespaces.epoch:
             document["namespaces"] = self.namespaces.encode()
-        if self.ops:
-            document["ops"] = [encode_job(self.ops[number]) for number in sorted(self.ops)]
+        if self.jobs:
+            document["jobs"] = [encode_job(self.jobs[number]) for number in sorted(self.jobs)]
         return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
 
     @staticmethod
@@ -278,7 +278,7 @@ class ClusterMetadata:
             settings=ClusterSettings(**document["settings"]),
             feature_level=level,
             namespaces=decode_namespaces(document.get("namespaces")),
-            ops={entry["id"]: decode_job(entry) for entry in document.get("ops", ())},
+            jobs={entry["id"]: decode_job(entry) for entry in document.get("jobs", ())},
         )
 
 

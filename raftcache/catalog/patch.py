@@ -55,7 +55,7 @@ def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetada
     head, _, document = patch.partition(b"\t")
     part = ClusterMetadata.decode(document, epoch)
     if part.cluster != old.cluster:
-        raise ValueError(f"a patch of the directory of cluster {part.cluster}")
+        raise ValueError(f"a patch of the metadata of cluster {part.cluster}")
     values: dict[str, Any] = {"epoch": epoch}
     for name, lost in json.loads(head).items():
         written = getattr(part, name)

@@ -45,9 +45,9 @@ class ClusterSettings:
     """
     balance_pin_ms: int = DAY_MS
     """How long balancing leaves a shard's replicas alone after an operator has placed one of them."""
-    ops_moves_max: int = 8
+    jobs_moves_max: int = 8
     """The maximum number of replica moves that run at once in the cluster. With 0, no new move begins."""
-    ops_bytes_per_second: int = 0
+    jobs_bytes_per_second: int = 0
     """The limit on the rate at which replica moves send snapshots. With 0, only each node's own limit applies."""
 
 
@@ -112,8 +112,8 @@ SETTINGS: Final = {
     "balance.leaders": _SettingFormat("balance_leaders"),
     "balance.after": _SettingFormat("balance_after_ms", "ms", 1_000, DAY_MS),
     "balance.pin": _SettingFormat("balance_pin_ms", "ms", 0, YEAR_MS),
-    "ops.moves-max": _SettingFormat("ops_moves_max", "", 0, 256),
-    "ops.bytes-per-second": _SettingFormat("ops_bytes_per_second", "bytes", 0, TIB),
+    "jobs.moves-max": _SettingFormat("jobs_moves_max", "", 0, 256),
+    "jobs.bytes-per-second": _SettingFormat("jobs_bytes_per_second", "bytes", 0, TIB),
 }
 """The format of every cluster setting, by the name that operators use."""
 DEFAULTS: Final = ClusterSettings()

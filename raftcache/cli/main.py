@@ -61,7 +61,7 @@ COMMANDS: CommandIndex = {
         "support": ("raftcache.cli.doctor.support:support", "Collect what a bug report needs."),
         "init": ("raftcache.cli.cluster.init:init", "Create a cluster from fresh nodes."),
         "node": ("raftcache.cli.cluster.node:node", "List, add, drain, replace and remove nodes."),
-        "ops": ("raftcache.cli.cluster.jobs:ops", "List, follow and cancel changes of the cluster."),
+        "jobs": ("raftcache.cli.cluster.jobs:jobs", "List, follow and cancel changes of the cluster."),
         "shard": ("raftcache.cli.cluster.shard:shard", "List shards, locate keys, change replicas."),
         "leader": ("raftcache.cli.cluster.leader:leader", "Transfer the leadership of shards."),
         "cluster": ("raftcache.cli.cluster.settings:cluster", "Change settings of the whole cluster."),

@@ -92,8 +92,8 @@ class JobRunner:
             self._away_since_ns, self._unable_since_ns, self._blocked_since_ns, self._leading = {}, {}, {}, {}
             return
         if metadata is not before:
-            for job in metadata.ops.values():
-                self._log_events(before.ops.get(job.id), job)
+            for job in metadata.jobs.values():
+                self._log_events(before.jobs.get(job.id), job)
         if self._ticks % STEP_EVERY_TICKS or self._writing:
             return
         conditions = self._gather_conditions(metadata)
@@ -109,7 +109,7 @@ class JobRunner:
     def stalled_jobs(self) -> list[int]:
         """Returns the ids of the open jobs that have made no progress for a long time."""
         now_ms = self._env.clock.wall_ms()
-        return [job.id for job in self._registry.metadata.ops.values() if job.is_stalled(now_ms)]
+        return [job.id for job in self._registry.metadata.jobs.values() if job.is_stalled(now_ms)]
 
     def _on_written(self, _: ClusterMetadata | RaftCacheError) -> None:
         self._writing = False
@@ -118,9 +118,9 @@ class JobRunner:
         """Logs an event if the job is new or has just ended. `before` is its previous version, or None."""
         observer = self._env.observer
         if before is None:
-            observer.event("op_filed", op=job.id, what=job.what, by=job.origin.by, reason=job.origin.reason)
+            observer.event("job_submitted", job=job.id, what=job.what, by=job.origin.by, reason=job.origin.reason)
         if not job.is_open and (before is None or before.is_open):
-            observer.event("op_ended", op=job.id, what=job.what, state=job.state.value, reason=job.note)
+            observer.event("job_ended", job=job.id, what=job.what, state=job.state.value, reason=job.note)
 
     def _gather_conditions(self, metadata: ClusterMetadata) -> NodeConditions:
         """Returns which nodes are live, full, stuck or unreachable now, with `now_ms` left at 0. It also asks draining
@@ -136,7 +136,7 @@ class JobRunner:
         unable = self._away_since_ns | self._unable_since_ns
         gone = {node for node, since_ns in unable.items() if now_ns - since_ns >= GIVE_UP_AFTER_NS}
         draining = [
-            (job.id, node) for job in metadata.open_jobs() if isinstance(job.goal, DrainSpec) for node in job.goal.nodes
+            (job.id, node) for job in metadata.open_jobs() if isinstance(job.spec, DrainSpec) for node in job.spec.nodes
         ]
         self._leading = {asked: self._leading[asked] for asked in draining if asked in self._leading}
         for job_id, node in draining:
@@ -191,7 +191,7 @@ class JobRunner:
         """Returns the number of shards that this node leads, or nothing if it has not learned of the given drain job
         yet.
         """
-        if _NUMBER.unpack(payload)[0] not in self._registry.metadata.ops:
+        if _NUMBER.unpack(payload)[0] not in self._registry.metadata.jobs:
             # Until this node knows of its drain, it still accepts leaderships.
             return b""
         return _NUMBER.pack(sum(replica.is_leader for replica in self._registry.replicas.values()))

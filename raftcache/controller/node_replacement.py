@@ -91,8 +91,8 @@ def replacements_by(metadata: ClusterMetadata, new: list[NodeIdentity]) -> list[
     first.
     """
     successors = {found.entry.node for found in new}
-    jobs = [metadata.ops[number] for number in sorted(metadata.ops)]
-    return [(job, job.goal) for job in jobs if isinstance(job.goal, ReplaceSpec) and job.goal.successor in successors]
+    jobs = [metadata.jobs[number] for number in sorted(metadata.jobs)]
+    return [(job, job.spec) for job in jobs if isinstance(job.spec, ReplaceSpec) and job.spec.successor in successors]
 
 
 def replace_node(
@@ -131,7 +131,7 @@ def replace_node(
     for job, other in _open_replacements(metadata):
         if other.successor == old:
             passed_on = ReplaceSpec(other.node, entry.node)
-            metadata = metadata.with_job(replace(job, goal=passed_on, what=passed_on.describe(metadata.short_name)))
+            metadata = metadata.with_job(replace(job, spec=passed_on, what=passed_on.describe(metadata.short_name)))
     return submit_job(metadata, spec, origin, now_ms)
 
 
@@ -153,9 +153,9 @@ def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
 def _open_replacements(metadata: ClusterMetadata) -> list[tuple[Job, ReplaceSpec]]:
     """Returns `(job, spec)` for each open replace job that is not being cancelled."""
     return [
-        (job, job.goal)
+        (job, job.spec)
         for job in metadata.open_jobs()
-        if isinstance(job.goal, ReplaceSpec) and job.state is not JobState.CANCELLING
+        if isinstance(job.spec, ReplaceSpec) and job.state is not JobState.CANCELLING
     ]
 
 
@@ -166,7 +166,9 @@ def _is_expected(metadata: ClusterMetadata, successor: NodeId) -> bool:
     """
     if any(spec.successor == successor for _, spec in _open_replacements(metadata)):
         return True
-    chosen = any(isinstance(job.goal, ReplaceSpec) and job.goal.successor == successor for job in metadata.ops.values())
+    chosen = any(
+        isinstance(job.spec, ReplaceSpec) and job.spec.successor == successor for job in metadata.jobs.values()
+    )
     return chosen and successor in metadata.nodes and not metadata.shards_on((successor,))
 
 

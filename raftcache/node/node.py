@@ -184,7 +184,7 @@ class Node:
         if metadata is None:
             # It is only a copy. A catalog replica on this or another node has the metadata, and the log lists the local
             # replicas.
-            self.env.observer.event("directory_lost", reason=lost)
+            self.env.observer.event("metadata_lost", reason=lost)
             metadata = ClusterMetadata(self.cluster, 0)
         for _ in self._start(metadata, self._files.open_wal(self.cluster, fresh=False)):
             continue
@@ -434,7 +434,7 @@ class Node:
                 return {}
             raise PreconditionFailed(f"node {self.node} belongs to cluster {self.cluster} already")
         if self.node not in metadata.nodes:
-            raise InvalidRequest(f"node {self.node} is not in the directory of cluster {metadata.cluster}")
+            raise InvalidRequest(f"node {self.node} is not in the metadata of cluster {metadata.cluster}")
         if self._init_running or self.initializing_cluster is not None:
             raise Unavailable(f"an init of node {self.node} is in progress; ask again when it is done")
         for _ in self._enter_cluster(metadata, self._files.open_wal(metadata.cluster, fresh=True)):
@@ -448,7 +448,7 @@ class Node:
         Raises: `StorageFull`, in which case the node has not become a member.
         """
         if not self._files.save_metadata(metadata):
-            raise StorageFull("there is no room on the disk for the directory; free some and ask again")
+            raise StorageFull("there is no disk space for the cluster metadata; free some and try again")
         self._files.require_level(metadata.feature_level)
         self._files.join_cluster(metadata.cluster)
         self.cluster = metadata.cluster

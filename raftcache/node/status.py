@@ -52,7 +52,7 @@ def local_status(engine: Engine, *, version: str, build: str, shards: list[int] 
         "refusing": engine.space_guard.write_refusal,
         "free_bytes": engine.space_guard.free_bytes(),
         **({"repairing": engine.log_repair.problem} if engine.log_repair.problem else {}),
-        **({"stalled_ops": stalled} if (stalled := engine.job_runner.stalled_jobs()) else {}),
+        **({"stalled_jobs": stalled} if (stalled := engine.job_runner.stalled_jobs()) else {}),
         "refused": {str(node): why for node, why in engine.network.refusals().items()},
         "displaced": [
             node

@@ -60,12 +60,12 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "disk_slow": (EventLevel.WARNING, "The disk is slow or hangs: the node hands its leaderships over."),
     "disk_fast": (EventLevel.INFO, "The disk is fast again."),
     "leader_preferred": (EventLevel.INFO, "The planner chose another preferred leader for a shard."),
-    "planner_holds": (EventLevel.WARNING, "The planner should heal and does not; the reason says what would help."),
+    "balancer_blocked": (EventLevel.WARNING, "The planner should heal and does not; the reason says what would help."),
     "state_full": (EventLevel.WARNING, "A shard's state nears storage.map_bytes: it refuses writes, but not deletes."),
     "state_has_room": (EventLevel.INFO, "The shard accepts writes again."),
-    "directory_lost": (
+    "metadata_lost": (
         EventLevel.WARNING,
-        "The node's copy of the directory is damaged or gone; it asks for a new one.",
+        "The node's copy of the cluster metadata is damaged or gone; it fetches a new one.",
     ),
     "directory_set_aside": (
         EventLevel.WARNING,
@@ -79,8 +79,8 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "A node that cannot replace a `member` answers at that member's `address`; `reason` says what it is.",
     ),
-    "op_filed": (EventLevel.INFO, "An operator, the planner or the cluster has asked for a change."),
-    "op_ended": (EventLevel.INFO, "An op is done, was cancelled or has failed."),
+    "job_submitted": (EventLevel.INFO, "An operator, the balancer or the cluster has submitted a job."),
+    "job_ended": (EventLevel.INFO, "A job is done, was cancelled or has failed."),
     "joined_cluster": (EventLevel.INFO, "The node became a member of a cluster; from now on its data belongs to it."),
     "left_cluster": (
         EventLevel.WARNING,
@@ -384,9 +384,9 @@ REPLICAS_QUIESCED = _gauge("raftcache_replicas_asleep", "Replicas on this node t
 LOCKS = _gauge("raftcache_locks_held", "Locks that are held in the shards that this node leads.")
 LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests that wait at this node for a lock to pass on.")
 
-# Ops.
-JOBS_OPEN = _gauge("raftcache_ops_open", "Changes of the cluster that are queued or running, as this node knows them.")
-JOBS_STALLED = _gauge("raftcache_ops_stalled", "Those of them that have made no progress for 10 minutes.")
+# Jobs.
+JOBS_OPEN = _gauge("raftcache_jobs_open", "Changes of the cluster that are queued or running, as this node knows them.")
+JOBS_STALLED = _gauge("raftcache_jobs_stalled", "Those of them that have made no progress for 10 minutes.")
 
 # Watch.
 WATCHERS = _gauge("raftcache_watchers_open", "Watchers that this node serves.")

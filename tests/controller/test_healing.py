@@ -54,13 +54,13 @@ def with_broken_link(*settings: str, spares: int) -> InProcessCluster:
 @pytest.mark.slow
 @pytest.mark.parametrize("heal", ["on", "off"])
 def test_a_decommission_leaves_a_target_that_the_shards_leader_cannot_reach(heal: str) -> None:
-    """The op names the link while it waits, and ends on a spare that joins later, whether or not the planner is on."""
+    """The job names the link while it waits, and ends on a spare that joins later, whether or not the planner is on."""
     nodes = with_broken_link(f"heal {heal}", spares=1)
-    op = administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,)))).job
+    job = administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,)))).job
     link = "a connection between node n4 and the shard's leader n2"
-    nodes.until(lambda: link == nodes[1].engine.metadata.ops[op.id].note, "the note to name the link")
+    nodes.until(lambda: link == nodes[1].engine.metadata.jobs[job.id].note, "the note to name the link")
     join(nodes, nodes.add(), nodes[1])
-    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the op to end", GIVE_UP_TICKS)
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the job to end", GIVE_UP_TICKS)
     assert {1, 2, 5} == voters(nodes[2])
 
 
@@ -69,10 +69,10 @@ def test_an_operators_move_over_a_broken_link_ends_with_the_reason() -> None:
     """The shard keeps its voters, and is free for other changes."""
     nodes = with_broken_link(spares=1)
     change(nodes, nodes[1], "move", nodes[3], nodes[4])
-    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the op to end", GIVE_UP_TICKS)
-    [op] = nodes[1].engine.metadata.ops.values()
-    assert JobState.CANCELLED is op.state
-    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == op.note
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the job to end", GIVE_UP_TICKS)
+    [job] = nodes[1].engine.metadata.jobs.values()
+    assert JobState.CANCELLED is job.state
+    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == job.note
     assert {1, 2, 3} == set(replica_ids(nodes))
 
 
@@ -83,9 +83,9 @@ def test_a_move_ends_if_the_link_works_and_new_connections_fail() -> None:
     nodes.make_leader(nodes[2])
     change(nodes, nodes[1], "move", nodes[3], nodes[4])
     nodes.no_new_connections.add((nodes[2].node, nodes[4].node))
-    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the op to end", GIVE_UP_TICKS)
-    [op] = nodes[1].engine.metadata.ops.values()
-    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == op.note
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the job to end", GIVE_UP_TICKS)
+    [job] = nodes[1].engine.metadata.jobs.values()
+    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == job.note
 
 
 def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:
@@ -129,7 +129,7 @@ def test_a_stopped_replica_is_rebuilt_after_heal_after(spares: int, stopped: int
     assert [] == planned(nodes)
     home = 4 if spares else stopped
     until_healed(nodes, 1, 5 - stopped, home)
-    assert [f"the replica on node n{stopped} has stopped"] == [op.origin.reason for op in planned(nodes)]
+    assert [f"the replica on node n{stopped} has stopped"] == [job.origin.reason for job in planned(nodes)]
     result = nodes.get(nodes.make_leader(nodes[home]), b"k").result
     assert isinstance(result, GetResult)
     assert b"v" == result.entry.value
@@ -162,13 +162,13 @@ def test_a_move_whose_new_replica_stops_goes_elsewhere() -> None:
     nodes.hold_snapshots = False
     while nodes.held_snapshots:
         nodes.held_snapshots.pop()()
-    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the op to end", GIVE_UP_TICKS)
+    nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the job to end", GIVE_UP_TICKS)
     assert ({1, 2, 5}, {1, 2, 4}) == (voters(nodes[1]), voters(nodes[1], CATALOG))
 
 
 @pytest.mark.slow
 def test_a_rebuild_whose_node_dies_goes_on_elsewhere() -> None:
-    """The shard has given up its third voter by then, so the op cannot be cancelled and must end with a new one."""
+    """The shard has given up its third voter by then, so the job cannot be cancelled and must end with a new one."""
     nodes = cluster("heal.after 1s", "balance off", spares=0)
     nodes.make_leader(nodes[1])
     nodes.hold_snapshots = True

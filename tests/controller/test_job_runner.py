@@ -1,4 +1,4 @@
-"""Ops in running nodes: a leader is lost at every step of each kind, and a cancel comes at every step."""
+"""Jobs in running nodes: a leader is lost at every step of each kind, and a cancel comes at every step."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -38,10 +38,10 @@ DOWN_TICKS = 25
 
 
 def ended(nodes: InProcessCluster) -> Job:
-    """The newest op, once none is open."""
-    nodes.until(lambda: not nodes[ASKED].engine.metadata.open_jobs(), "the op to end", ticks=600)
-    ops = nodes[ASKED].engine.metadata.ops
-    return ops[max(ops)]
+    """The newest job, once none is open."""
+    nodes.until(lambda: not nodes[ASKED].engine.metadata.open_jobs(), "the job to end", ticks=600)
+    jobs = nodes[ASKED].engine.metadata.jobs
+    return jobs[max(jobs)]
 
 
 class Tripwire:
@@ -96,11 +96,11 @@ CHANGES = {
     "add": (lambda asked, _: asked.change_replicas(ReplicaChangeSpec(SHARD, "add", SPARE), MINE), {1, 2, 3, 4}),
     "remove": (lambda asked, _: asked.change_replicas(ReplicaChangeSpec(SHARD, "remove", FIRST), MINE), {2, 3, 4}),
     "move": (lambda asked, _: asked.change_replicas(MOVE, MINE), {2, 3, 4}),
-    "cancel": (lambda asked, _: asked.ops.cancel(2), {1, 2, 3}),
-    "drain": (lambda asked, _: asked.ops.file(DrainSpec((FIRST,)), MINE), {1, 2, 3}),
-    "undrain": (lambda asked, _: asked.ops.file(UndrainSpec((SPARE,)), MINE), {1, 2, 3}),
-    "label": (lambda asked, _: asked.ops.file(LabelSpec((FIRST,), {"zone": "z"}), MINE), {1, 2, 3}),
-    "decommission": (lambda asked, _: asked.ops.file(DecommissionSpec((FIRST,)), MINE), {2, 3, 4}),
+    "cancel": (lambda asked, _: asked.jobs.cancel(2), {1, 2, 3}),
+    "drain": (lambda asked, _: asked.jobs.file(DrainSpec((FIRST,)), MINE), {1, 2, 3}),
+    "undrain": (lambda asked, _: asked.jobs.file(UndrainSpec((SPARE,)), MINE), {1, 2, 3}),
+    "label": (lambda asked, _: asked.jobs.file(LabelSpec((FIRST,), {"zone": "z"}), MINE), {1, 2, 3}),
+    "decommission": (lambda asked, _: asked.jobs.file(DecommissionSpec((FIRST,)), MINE), {2, 3, 4}),
     "replace": (lambda asked, nodes: asked.node_replace([FIRST], nodes[SPARE].address, MINE, force=True), {2, 3, 4}),
     "restore": (lambda asked, _: restore(asked), {1, 2, 3}),
 }
@@ -114,7 +114,7 @@ def survives(kind: str, step: int) -> bool:
     if kind in BEFORE:
         file(nodes, BEFORE[kind])
         ended(nodes)
-    op_id = nodes[ASKED].engine.metadata.next_change
+    job_id = nodes[ASKED].engine.metadata.next_change
     if kind == "cancel":
         nodes.hold_snapshots = True
         file(nodes, MOVE)
@@ -128,11 +128,11 @@ def survives(kind: str, step: int) -> bool:
         return False
 
     nodes.until(answered, "the operator's call to succeed")
-    op = ended(nodes)
+    job = ended(nodes)
     tripped, wire.left = wire.left <= 0, 0
     nodes.until(lambda: not nodes.cuts, "the leader to return")
     directory, leader = nodes[ASKED].engine.metadata, nodes.lead()
-    assert (op_id, "cancelled" if kind == "cancel" else "done") == (op.id, op.state), f"step {step}"
+    assert (job_id, "cancelled" if kind == "cancel" else "done") == (job.id, job.state), f"step {step}"
     assert wanted == voters(leader) == {placed.node for placed in directory.shards[SHARD].replicas}
     assert not leader.replica().raft.configuration.learners
     assert (kind in ("decommission", "replace")) == (FIRST not in directory.nodes)
@@ -145,7 +145,7 @@ def survives(kind: str, step: int) -> bool:
 @pytest.mark.long
 @pytest.mark.parametrize("kind", CHANGES)
 def test_a_change_survives_the_loss_of_its_leader_at_every_step(kind: str) -> None:
-    """It is filed once and ends as wanted, whether the catalog's leader or the shard's loses power."""
+    """It is submitted once and ends as wanted, whether the catalog's leader or the shard's loses power."""
     steps = next(step for step in count() if not survives(kind, step))
     assert steps >= 2
 
@@ -159,7 +159,7 @@ def test_a_change_survives_the_loss_of_its_leader(kind: str, step: int) -> None:
 
 @pytest.mark.slow
 def test_a_cancel_at_any_step_tells_the_truth() -> None:
-    """The op ends as cancelled if the old members are there, and as done if the new ones are."""
+    """The job ends as cancelled if the old members are there, and as done if the new ones are."""
     outcomes = set()
     for step in count(1):
         nodes = cluster()
@@ -169,9 +169,9 @@ def test_a_cancel_at_any_step_tells_the_truth() -> None:
         )
         wire = Tripwire(nodes, step, lambda _: asked.scheduler.call_soon(cancel))  # noqa: B023 - called in this round
         administer(nodes, asked.administration.change_replicas(MOVE))
-        op = ended(nodes)
-        assert {"cancelled": {1, 2, 3}, "done": {2, 3, 4}}[op.state] == voters(nodes.lead())
-        outcomes.add(op.note)
+        job = ended(nodes)
+        assert {"cancelled": {1, 2, 3}, "done": {2, 3, 4}}[job.state] == voters(nodes.lead())
+        outcomes.add(job.note)
         if wire.left > 0:
             break
     assert {"cancelled by an operator", "the cancel came too late", ""} == outcomes
@@ -225,38 +225,38 @@ def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
         nodes[other].engine.leader_transfers.draining = True
     file(nodes, DrainSpec((FIRST,)))
     nodes.tick(10)
-    assert ["n1 to hand leaderships over"] == [op.note for op in nodes[ASKED].engine.metadata.open_jobs()]
-    for codes in (["node_drained"], ["op_stalled", "node_drained"]):
+    assert ["n1 to transfer leaderships"] == [job.note for job in nodes[ASKED].engine.metadata.open_jobs()]
+    for codes in (["node_drained"], ["job_stalled", "node_drained"]):
         assert codes == [found.code for found in administer(nodes, nodes[ASKED].administration.cluster()).findings]
         nodes[3].clock.advance_ns(STALLED_MS * 1_000_000)
 
 
-@pytest.mark.parametrize("goal", [DrainSpec((FIRST,)), DecommissionSpec((NodeId(3),))])
-def test_an_op_wakes_the_groups_that_it_needs(goal: JobSpec) -> None:
+@pytest.mark.parametrize("spec", [DrainSpec((FIRST,)), DecommissionSpec((NodeId(3),))])
+def test_a_job_wakes_the_groups_that_it_needs(spec: JobSpec) -> None:
     """No client would."""
     nodes = cluster()
     nodes.until(lambda: nodes[FIRST].replica().is_quiesced, "the shard to sleep")
-    file(nodes, goal)
+    file(nodes, spec)
     assert "done" == ended(nodes).state
 
 
 def test_a_dead_node_is_drained_and_decommissioned() -> None:
-    """Neither op waits for its answer."""
+    """Neither job waits for its answer."""
     nodes = cluster()
     nodes[3].crash()
-    for goal in (DrainSpec((NodeId(3),)), DecommissionSpec((NodeId(3),))):
-        file(nodes, goal)
+    for spec in (DrainSpec((NodeId(3),)), DecommissionSpec((NodeId(3),))):
+        file(nodes, spec)
         assert "done" == ended(nodes).state
     assert {1, 2, 4} == voters(nodes.lead())
 
 
-def file_and_fill(nodes: InProcessCluster, goal: JobSpec) -> None:
-    """Files the op, and fills the spare node's disk before the op may begin."""
-    administer(nodes, nodes[ASKED].administration.change_setting("ops.moves-max", "0"))
-    file(nodes, goal)
+def file_and_fill(nodes: InProcessCluster, spec: JobSpec) -> None:
+    """Submits the job, and fills the spare node's disk before the job may begin."""
+    administer(nodes, nodes[ASKED].administration.change_setting("jobs.moves-max", "0"))
+    file(nodes, spec)
     nodes[SPARE].disk_free = 0
     nodes.tick(22)
-    administer(nodes, nodes[ASKED].administration.change_setting("ops.moves-max", "4"))
+    administer(nodes, nodes[ASKED].administration.change_setting("jobs.moves-max", "4"))
 
 
 @pytest.mark.slow
@@ -300,7 +300,7 @@ def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
 
 
 def test_no_voter_leaves_before_its_successor_is_filled() -> None:
-    """Meanwhile the snapshots share the limit, which may change while they are sent, and the op says what it waits for."""
+    """Meanwhile the snapshots share the limit, which may change while they are sent, and the job says what it waits for."""
     nodes = cluster()
     asked = nodes[ASKED].administration
     nodes.hold_snapshots = True
@@ -308,10 +308,10 @@ def test_no_voter_leaves_before_its_successor_is_filled() -> None:
     nodes.tick(20)
     assert {1, 2, 3} == voters(nodes.lead())
     assert [0, 0] == [pace() for pace in nodes.paces]
-    administer(nodes, asked.change_setting("ops.bytes-per-second", "8MiB"))
+    administer(nodes, asked.change_setting("jobs.bytes-per-second", "8MiB"))
     assert [4 << 20, 4 << 20] == [pace() for pace in nodes.paces]
-    (op,) = administer(nodes, asked.jobs.list_jobs())
-    assert [True, True] == ["first snapshot" in step for step in administer(nodes, asked.jobs.steps(op))]
+    (job,) = administer(nodes, asked.jobs.list_jobs())
+    assert [True, True] == ["first snapshot" in step for step in administer(nodes, asked.jobs.steps(job))]
 
 
 @pytest.mark.interpreted
@@ -388,7 +388,7 @@ def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     nodes = cluster()
     file_and_fill(nodes, MOVE)
     nodes.tick(GIVE_UP_AFTER_NS // nodes.settings.tick_ns // 2)
-    assert ["node n4 to have room"] == [op.note for op in nodes[ASKED].engine.metadata.open_jobs()]
+    assert ["node n4 to have room"] == [job.note for job in nodes[ASKED].engine.metadata.open_jobs()]
     assert "node n4 is down, full or stuck" == ended(nodes).note
 
 

@@ -114,7 +114,7 @@ def test_next_leader_invites_a_successor_again(nodes: InProcessCluster) -> None:
     until_members(nodes, nodes[1], nodes[2], new)
 
 
-def test_successor_is_invited_again_after_its_op_has_ended(nodes: InProcessCluster) -> None:
+def test_successor_is_invited_again_after_its_job_has_ended(nodes: InProcessCluster) -> None:
     """A node whose replicas were healed is replaced at once, whether or not the first invitation arrives."""
     healed = nodes.add()
     join(nodes, healed, nodes[1])
@@ -153,7 +153,7 @@ def test_disk_that_was_not_mounted_for_a_while_gets_its_place_back(nodes: InProc
 
 def test_one_call_replaces_a_node_with_many_shards() -> None:
     """A dry run changes nothing, a repeated call nothing more, and the status says what is left."""
-    shards = DEFAULTS.ops_moves_max + 1
+    shards = DEFAULTS.jobs_moves_max + 1
     nodes = InProcessCluster(3, shards=shards)
     old, new, asked = nodes[3], nodes.add(), nodes[1].administration
     old.crash()
@@ -162,10 +162,10 @@ def test_one_call_replaces_a_node_with_many_shards() -> None:
     assert 1 == nodes[1].engine.metadata.epoch
     for told in (f"; replicas to move: {shards + 1}", " (queued already)"):
         assert (
-            f"op 1: replace n3 by n4{told}"
+            f"job 1: replace n3 by n4{told}"
             == administer(nodes, asked.node_replace([old.node], new.address))[0].description
         )
-    assert [(1, shards + 1)] == [(op.id, op.total) for op in administer(nodes, asked.cluster()).jobs]
+    assert [(1, shards + 1)] == [(job.id, job.total) for job in administer(nodes, asked.cluster()).jobs]
     nodes.until(lambda: old.node not in nodes[1].engine.metadata.nodes, "the old node to leave")
     assert all({1, 2, 4} == voters(new, shard) for shard in new.engine.metadata.shards)
 

@@ -71,10 +71,10 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
             for host, name in (("cache.test", "hidden"), ("127.0.0.1", HOSTILE)):
                 browser.open(f"http://{host}:{first.admin_port}/")
                 wait_until(partial(shows, name), "the hot key, and a number in each chart")
-        documents += [json.loads(first.http(f"/api/v1/{name}")[1]) for name in ("ops", "events")]
+        documents += [json.loads(first.http(f"/api/v1/{name}")[1]) for name in ("jobs", "events")]
         browser.wait_for("#summary", "Healthy")
-        browser.wait_for("#ops", HOSTILE)
-        browser.wait_for("#events", "op_filed")
+        browser.wait_for("#jobs", HOSTILE)
+        browser.wait_for("#events", "job_submitted")
         assert ([], []) == (browser.texts("main img"), browser.errors())
         assert "TypeError" == browser.run("try { document.body.innerHTML = '<b>' } catch (error) { return error.name }")
         browser.photograph("healthy")
@@ -117,8 +117,8 @@ def large_cluster() -> dict[str, object]:
         "hot_keys": [{"key": key, "namespace": "n" * 63, "shard": 777, rate: 4000} for key in (HOSTILE, "k" * 400)],
         "history": {rate: [850_000] * 120, "get_p99_ms": wave},
     }
-    op = {"id": 1, "what": HOSTILE, "state": "running", "by": "planner", "done": 9, "total": 31, "filed_ms": 1}
-    return {"cluster": cluster_document(info), "load": load, "ops": {"ops": [op] * 256}, "events": {"events": []}}
+    job = {"id": 1, "what": HOSTILE, "state": "running", "by": "planner", "done": 9, "total": 31, "submitted_ms": 1}
+    return {"cluster": cluster_document(info), "load": load, "jobs": {"jobs": [job] * 256}, "events": {"events": []}}
 
 
 @contextmanager

@@ -62,7 +62,7 @@ def main() -> int:
     parser.add_argument("--lanes", action="store_true", help="draw what happened, passed or not")
     parser.add_argument("--script", action="store_true", help="print the seed's plan")
     worlds = parser.add_mutually_exclusive_group()
-    worlds.add_argument("--planner", action="store_true", help="every seed runs the planner, and operators' ops")
+    worlds.add_argument("--planner", action="store_true", help="every seed runs the planner, and operators' jobs")
     worlds.add_argument("--damage", choices=BUDGETS, help="every seed damages disks, within this budget")
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--first", type=int, default=int(time.time()), help="the first seed of a long run")

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AdminServiceStub(object):
-    """Shows a cluster and changes its members.
+    """Shows the state of a cluster, changes its nodes, shards and namespaces, and saves and restores backups.
     """
 
     def __init__(self, channel):
@@ -80,30 +80,30 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesResponse.FromString,
                 _registered_method=True)
-        self.ListOps = channel.unary_unary(
-                '/raftcache.admin.v1.AdminService/ListOps',
-                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsRequest.SerializeToString,
-                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsResponse.FromString,
+        self.ListJobs = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ListJobs',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListJobsRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListJobsResponse.FromString,
                 _registered_method=True)
-        self.GetOp = channel.unary_unary(
-                '/raftcache.admin.v1.AdminService/GetOp',
-                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpRequest.SerializeToString,
-                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpResponse.FromString,
+        self.GetJob = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/GetJob',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetJobRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetJobResponse.FromString,
                 _registered_method=True)
-        self.CancelOp = channel.unary_unary(
-                '/raftcache.admin.v1.AdminService/CancelOp',
-                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpRequest.SerializeToString,
-                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpResponse.FromString,
+        self.CancelJob = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/CancelJob',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelJobRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelJobResponse.FromString,
                 _registered_method=True)
         self.TransferLeader = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/TransferLeader',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderResponse.FromString,
                 _registered_method=True)
-        self.RecordRoll = channel.unary_unary(
-                '/raftcache.admin.v1.AdminService/RecordRoll',
-                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollRequest.SerializeToString,
-                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollResponse.FromString,
+        self.RecordRollingRestart = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/RecordRollingRestart',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollingRestartRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollingRestartResponse.FromString,
                 _registered_method=True)
         self.RaiseFeatureLevel = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/RaiseFeatureLevel',
@@ -173,25 +173,25 @@ class AdminServiceStub(object):
 
 
 class AdminServiceServicer(object):
-    """Shows a cluster and changes its members.
+    """Shows the state of a cluster, changes its nodes, shards and namespaces, and saves and restores backups.
     """
 
     def GetCluster(self, request, context):
-        """The whole cluster: nodes, shards, leaders, and what is wrong.
+        """Returns the status of the whole cluster: nodes, shards, leaders, open jobs and problems.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListEvents(self, request, context):
-        """What has happened in the cluster. Needs no quorum.
+        """Returns the cluster's newest events. Needs no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ExamineNode(self, request, context):
-        """What one node knows of its settings and its machine, without secrets. Needs no quorum.
+        """Returns facts about one node's settings and machine, without secrets. Needs no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -239,22 +239,22 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListOps(self, request, context):
-        """The open ops, or the history, as the answering node knows them. Needs no quorum.
+    def ListJobs(self, request, context):
+        """Returns the open jobs, or the ended ones, as the responding node knows them. Needs no quorum.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def GetOp(self, request, context):
-        """One op.
+    def GetJob(self, request, context):
+        """Returns one job.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def CancelOp(self, request, context):
-        """Stops an op. Refused if it has ended, or is in its last step.
+    def CancelJob(self, request, context):
+        """Cancels a job. Refused if it has ended, or is in its last step.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -267,15 +267,15 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RecordRoll(self, request, context):
-        """Records how far `raftcache upgrade` or `raftcache restart` has come. Refused if its op is cancelled, or another command drives one.
+    def RecordRollingRestart(self, request, context):
+        """Records the progress of `raftcache upgrade` or `raftcache restart`. Refused if its job was cancelled, or another command drives one.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RaiseFeatureLevel(self, request, context):
-        """Allows what all nodes understand since the last upgrade. Refused while some node does not.
+        """Finishes an upgrade by enabling the new release's features. Refused while a node is down or runs an older release.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -289,7 +289,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def LocateKey(self, request, context):
-        """Says which slot and shard a key belongs to.
+        """Returns the slot and the shard that a key belongs to.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -317,49 +317,49 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListNamespaces(self, request, context):
-        """The namespaces, with settings and statistics.
+        """Returns the namespaces with their settings and statistics.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CopyShard(self, request, context):
-        """Has a node copy a shard for a backup. Ask again until the copy is made.
+        """Tells a node to copy a shard for a backup. Repeat the call until the copy is ready.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadCopy(self, request, context):
-        """Reads from such a copy.
+        """Reads the next bytes of a copy that `CopyShard` made.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseCopy(self, request, context):
-        """Frees such a copy. Ten minutes after a backup's last call the node does so itself.
+        """Deletes a copy that `CopyShard` made. The node does so itself ten minutes after a backup's last call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def BeginRestore(self, request, context):
-        """Closes a new cluster to clients, for a restore. Refused if anybody has written to it.
+        """Begins or resumes a restore, and closes the cluster to clients. Refused if the cluster holds keys or leases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RestoreKeys(self, request, context):
-        """Writes keys of the backup.
+        """Writes a batch of the backup's keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinishRestore(self, request, context):
-        """Opens the restored cluster to clients.
+        """Ends the restore, and opens the cluster to clients.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -413,30 +413,30 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ChangeNodesResponse.SerializeToString,
             ),
-            'ListOps': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListOps,
-                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsRequest.FromString,
-                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsResponse.SerializeToString,
+            'ListJobs': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListJobs,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListJobsRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListJobsResponse.SerializeToString,
             ),
-            'GetOp': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetOp,
-                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpRequest.FromString,
-                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpResponse.SerializeToString,
+            'GetJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetJob,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetJobRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.GetJobResponse.SerializeToString,
             ),
-            'CancelOp': grpc.unary_unary_rpc_method_handler(
-                    servicer.CancelOp,
-                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpRequest.FromString,
-                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpResponse.SerializeToString,
+            'CancelJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelJob,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelJobRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelJobResponse.SerializeToString,
             ),
             'TransferLeader': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeader,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.TransferLeaderResponse.SerializeToString,
             ),
-            'RecordRoll': grpc.unary_unary_rpc_method_handler(
-                    servicer.RecordRoll,
-                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollRequest.FromString,
-                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollResponse.SerializeToString,
+            'RecordRollingRestart': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordRollingRestart,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollingRestartRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollingRestartResponse.SerializeToString,
             ),
             'RaiseFeatureLevel': grpc.unary_unary_rpc_method_handler(
                     servicer.RaiseFeatureLevel,
@@ -512,7 +512,7 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AdminService(object):
-    """Shows a cluster and changes its members.
+    """Shows the state of a cluster, changes its nodes, shards and namespaces, and saves and restores backups.
     """
 
     @staticmethod
@@ -759,7 +759,7 @@ class AdminService(object):
             _registered_method=True)
 
     @staticmethod
-    def ListOps(request,
+    def ListJobs(request,
             target,
             options=(),
             channel_credentials=None,
@@ -772,9 +772,9 @@ class AdminService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftcache.admin.v1.AdminService/ListOps',
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsRequest.SerializeToString,
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListOpsResponse.FromString,
+            '/raftcache.admin.v1.AdminService/ListJobs',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListJobsRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ListJobsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -786,7 +786,7 @@ class AdminService(object):
             _registered_method=True)
 
     @staticmethod
-    def GetOp(request,
+    def GetJob(request,
             target,
             options=(),
             channel_credentials=None,
@@ -799,9 +799,9 @@ class AdminService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftcache.admin.v1.AdminService/GetOp',
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpRequest.SerializeToString,
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.GetOpResponse.FromString,
+            '/raftcache.admin.v1.AdminService/GetJob',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.GetJobRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.GetJobResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -813,7 +813,7 @@ class AdminService(object):
             _registered_method=True)
 
     @staticmethod
-    def CancelOp(request,
+    def CancelJob(request,
             target,
             options=(),
             channel_credentials=None,
@@ -826,9 +826,9 @@ class AdminService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftcache.admin.v1.AdminService/CancelOp',
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpRequest.SerializeToString,
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelOpResponse.FromString,
+            '/raftcache.admin.v1.AdminService/CancelJob',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelJobRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CancelJobResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -867,7 +867,7 @@ class AdminService(object):
             _registered_method=True)
 
     @staticmethod
-    def RecordRoll(request,
+    def RecordRollingRestart(request,
             target,
             options=(),
             channel_credentials=None,
@@ -880,9 +880,9 @@ class AdminService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/raftcache.admin.v1.AdminService/RecordRoll',
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollRequest.SerializeToString,
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollResponse.FromString,
+            '/raftcache.admin.v1.AdminService/RecordRollingRestart',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollingRestartRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.RecordRollingRestartResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -13,9 +13,9 @@ from typing import Final
 from raftcache.catalog.jobs import DecommissionSpec, DrainSpec, Job, JobState, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, ShardMetadata, format_shard_ranges
 from raftcache.catalog.placement import choose_node
+from raftcache.config.quantities import MIB
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
-from raftcache.shard.settings import MIB
 
 STATE_COPIES: Final = 3
 """How many times the size of its state a replica needs on disk: for the live state and for two checkpoints."""
@@ -84,8 +84,8 @@ def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: 
         if job.state is JobState.CANCELLING:
             continue
         lack = (
-            _drain_refusal(waiting, job.goal, space)
-            if isinstance(job.goal, DrainSpec)
+            _drain_refusal(waiting, job.spec, space)
+            if isinstance(job.spec, DrainSpec)
             else _reserve_for_job(waiting, job, budget, space)
         )
         if lack and job.id >= before.next_change:
@@ -133,7 +133,7 @@ def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMeta
 
     The source is None if the job is for a single replica. The receiver is None if it will be chosen later.
     """
-    spec = job.goal
+    spec = job.spec
     if isinstance(spec, ReplicaChangeSpec):
         shard = metadata.shards[spec.shard]
         if spec.receiver is None or spec.receiver not in metadata.nodes or shard.on_node(spec.receiver):

@@ -46,7 +46,7 @@ from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
-WAITS_FOR_MOVE_SLOT: Final = "its turn (ops.moves-max)"
+WAITS_FOR_MOVE_SLOT: Final = "its turn (jobs.moves-max)"
 """The note of a job that waits because the maximum number of replica moves is running."""
 
 
@@ -112,8 +112,8 @@ def _priority(job: Job, conditions: NodeConditions) -> int:
 
     Leaving nodes that are down are urgent, because the balancer leaves their healing to their job.
     """
-    if isinstance(job.goal, (DecommissionSpec, ReplaceSpec)):
-        return 2 if conditions.live.issuperset(job.goal.nodes) else 1
+    if isinstance(job.spec, (DecommissionSpec, ReplaceSpec)):
+        return 2 if conditions.live.issuperset(job.spec.nodes) else 1
     return 0
 
 
@@ -126,7 +126,7 @@ def _with_job_for_change(
     has no id, or names no listed replica.
     """
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
-    if not change.id or change.id in metadata.ops or not ends:
+    if not change.id or change.id in metadata.jobs or not ends:
         return metadata
     spec = ReplicaChangeSpec(shard.shard, change.action, ends[0], ends[1] if len(ends) > 1 else None)
     origin = JobOrigin("cluster", "found in progress")
@@ -147,12 +147,12 @@ def _cancel_if_hopeless(
     receiver = metadata.nodes[coming.node]
     leaves = receiver.state is NodeState.LEAVING
     why = f"node {receiver.name} is leaving" if leaves else conditions.give_up_reason(shard.shard, receiver)
-    job = metadata.ops.get(change.id)
+    job = metadata.jobs.get(change.id)
     # Keep a repair waiting: nothing else records that the shard lacks a voter.
     repairs = change.action != "move" and (job is None or job.origin.by != OPERATOR.by)
     if not why or (repairs and not leaves):
         return metadata
-    if job is None or not isinstance(job.goal, ReplicaChangeSpec):
+    if job is None or not isinstance(job.spec, ReplicaChangeSpec):
         return with_change_cancelled(metadata, shard)
     return cancel_job(metadata, job.id, conditions.now_ms, why)
 
@@ -174,7 +174,7 @@ class JobStepper:
         self.metadata = metadata
         """The cluster metadata with the steps taken so far."""
         self._conditions = conditions
-        self._moves_left = metadata.settings.ops_moves_max
+        self._moves_left = metadata.settings.jobs_moves_max
         self._healing_slot_free = self._moves_left > 0
         """Whether one more replica may move off a dead node even if the limit on concurrent moves is reached."""
         self._localities = {node.node: node.locality for node in metadata.nodes.values()}
@@ -202,7 +202,7 @@ class JobStepper:
 
     def _step(self, job: Job) -> Job:
         """Takes the job's next step, and returns the job with its new state and note."""
-        match spec := job.goal:
+        match spec := job.spec:
             case ReplicaChangeSpec():
                 return (
                     self._begin_replica_change(job, spec)
@@ -262,7 +262,7 @@ class JobStepper:
         """
         shard, conditions, receiver = self.metadata.shards[spec.shard], self._conditions, spec.receiver
         if shard.change is not None:
-            return replace(job, note=f"op {shard.change.id} to finish with shard {shard.shard}")
+            return replace(job, note=f"job {shard.change.id} to finish with shard {shard.shard}")
         try:
             begun = begin_replica_change(self.metadata, spec, job.id)
         except (InvalidRequest, PreconditionFailed) as refusal:
@@ -319,7 +319,7 @@ class JobStepper:
             metadata.next_change, spec, spec.describe(metadata.short_name), job.origin, JobState.QUEUED, now_ms
         )
         self.metadata = replace(metadata.with_job(queued), next_change=queued.id + 1)
-        return self.metadata.ops[job.id]
+        return self.metadata.jobs[job.id]
 
     # --- Whole nodes ----------------------------------------------------------------------------------------------------
 
@@ -335,7 +335,7 @@ class JobStepper:
         return job.with_progress(
             conditions.now_ms,
             left=left,
-            waits_for=f"{format_nodes(leading, self.metadata.short_name)} to hand leaderships over",
+            waits_for=f"{format_nodes(leading, self.metadata.short_name)} to transfer leaderships",
         )
 
     def _evacuate(self, job: Job, nodes: tuple[NodeId, ...], successor: NodeId | None) -> Job:
@@ -374,7 +374,7 @@ class JobStepper:
         """
         if shard.change is not None:
             if shard.change.id != job.id:
-                return f"op {shard.change.id} to finish with shard {shard.shard}"
+                return f"job {shard.change.id} to finish with shard {shard.shard}"
             return self._obstacle(shard, shard.receiving_node())
         # Move a dead replica first: that gives the shard one more live voter.
         source = min([r for r in shard.replicas if r.node in nodes], key=lambda r: r.node in self._conditions.live)

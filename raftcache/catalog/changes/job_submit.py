@@ -52,13 +52,15 @@ def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_
     Raises: `InvalidRequest` for an invalid spec or key; `PreconditionFailed` if the cluster cannot do the job now.
     """
     if origin.key and (origin.key.isdigit() or not is_valid_label(origin.key)):
-        raise InvalidRequest(f"the id of an op has {LABEL_RULE}, and is no number", metadata={"field": "key"})
+        raise InvalidRequest(f"the id of a job has {LABEL_RULE}, and is no number", metadata={"field": "key"})
     if known := find_job(metadata, spec, origin.key):
-        if known.goal != spec:
-            raise PreconditionFailed(f"op {known.id} ({known.what}) has the id {origin.key!r}: choose another one")
+        if known.spec != spec:
+            raise PreconditionFailed(f"job {known.id} ({known.what}) has the id {origin.key!r}: choose another one")
         return metadata
     if len(metadata.open_jobs()) >= OPEN_JOBS_MAX:
-        raise PreconditionFailed(f"{OPEN_JOBS_MAX} ops are open: wait for some, or cancel them (`raftcache ops list`)")
+        raise PreconditionFailed(
+            f"{OPEN_JOBS_MAX} jobs are open: wait for some, or cancel them (`raftcache jobs list`)"
+        )
     origin = replace(origin, reason=origin.reason[:REASON_CHARACTERS_MAX])
     job = Job(metadata.next_change, spec, spec.describe(metadata.short_name), origin, JobState.QUEUED, now_ms)
     admitted = _admit(metadata, job)
@@ -69,14 +71,14 @@ def find_job(metadata: ClusterMetadata, spec: JobSpec, key: str = "") -> Job | N
     """Returns the job with the idempotency key `key`, or else an open job with this spec that is not being cancelled,
     or else None.
     """
-    keyed = [job for job in metadata.ops.values() if key and job.origin.key == key]
-    found = keyed or [job for job in metadata.open_jobs() if job.goal == spec and job.state is not JobState.CANCELLING]
+    keyed = [job for job in metadata.jobs.values() if key and job.origin.key == key]
+    found = keyed or [job for job in metadata.open_jobs() if job.spec == spec and job.state is not JobState.CANCELLING]
     return found[0] if found else None
 
 
 def busy_shards(metadata: ClusterMetadata) -> set[ShardId]:
     """Returns the shards that have a membership change in progress, or a queued job that will begin one."""
-    queued = {job.goal.shard for job in metadata.open_jobs() if isinstance(job.goal, ReplicaChangeSpec)}
+    queued = {job.spec.shard for job in metadata.open_jobs() if isinstance(job.spec, ReplicaChangeSpec)}
     return queued | {shard.shard for shard in metadata.shards.values() if shard.change is not None}
 
 
@@ -127,7 +129,7 @@ def _admit(metadata: ClusterMetadata, job: Job) -> ClusterMetadata:
     """Validates a new job, and returns the metadata with the job and its immediate effects, or `metadata` itself if
     there is nothing to do.
     """
-    match spec := job.goal:
+    match spec := job.spec:
         case ReplicaChangeSpec():
             return _admit_replicas(metadata, job, spec)
         case DrainSpec():
@@ -154,7 +156,7 @@ def _admit_replicas(metadata: ClusterMetadata, job: Job, spec: ReplicaChangeSpec
     if begin_replica_change(metadata, spec) is metadata:
         return metadata
     for other in metadata.open_jobs():
-        if isinstance(other.goal, ReplicaChangeSpec) and other.goal.shard == spec.shard:
+        if isinstance(other.spec, ReplicaChangeSpec) and other.spec.shard == spec.shard:
             raise PreconditionFailed(f"shard {spec.shard} has a change in progress: {_describe_conflict(other)}")
     return metadata.with_job(job)
 
@@ -181,7 +183,9 @@ def _admit_undrain(metadata: ClusterMetadata, job: Job, spec: UndrainSpec) -> Cl
     _check_not_leaving(metadata, spec.nodes)
     if all(metadata.is_active(node) for node in spec.nodes):
         return metadata
-    return with_node_state(metadata, spec.nodes, NodeState.ACTIVE).with_job(job.with_end(JobState.DONE, job.filed_ms))
+    return with_node_state(metadata, spec.nodes, NodeState.ACTIVE).with_job(
+        job.with_end(JobState.DONE, job.submitted_ms)
+    )
 
 
 def _admit_label(metadata: ClusterMetadata, job: Job, spec: LabelSpec) -> ClusterMetadata:
@@ -197,7 +201,7 @@ def _admit_label(metadata: ClusterMetadata, job: Job, spec: LabelSpec) -> Cluste
     nodes = metadata.nodes | {node: metadata.nodes[node].with_labels(spec.labels) for node in spec.nodes}
     if nodes == metadata.nodes:
         return metadata
-    return replace(metadata, nodes=nodes).with_job(job.with_end(JobState.DONE, job.filed_ms))
+    return replace(metadata, nodes=nodes).with_job(job.with_end(JobState.DONE, job.submitted_ms))
 
 
 def _admit_leaving(metadata: ClusterMetadata, job: Job, nodes: tuple[NodeId, ...]) -> ClusterMetadata:
@@ -222,7 +226,7 @@ def _check_not_leaving(metadata: ClusterMetadata, nodes: tuple[NodeId, ...]) -> 
     """
     _check_members(metadata, nodes)
     for job in metadata.open_jobs():
-        spec = job.goal
+        spec = job.spec
         if isinstance(spec, (DecommissionSpec, ReplaceSpec)) and job.state is not JobState.CANCELLING:
             for node in spec.nodes:
                 if node in nodes:
@@ -248,7 +252,7 @@ def _check_enough_hosts(metadata: ClusterMetadata) -> None:
 
 def _describe_conflict(job: Job) -> str:
     """Returns the end of an error message, which names the conflicting job and says how to wait for it or cancel it."""
-    return f"op {job.id} ({job.what}). Wait for it, or run `raftcache ops cancel {job.id}`"
+    return f"job {job.id} ({job.what}). Wait for it, or run `raftcache jobs cancel {job.id}`"
 
 
 # --- Cancelling ---------------------------------------------------------------------------------------------------
@@ -266,18 +270,18 @@ def cancel_job(
     Raises: `InvalidRequest` for an unknown job; `PreconditionFailed` if the job has ended, or its current step cannot
     be undone.
     """
-    job = metadata.ops.get(job_id)
+    job = metadata.jobs.get(job_id)
     if job is None:
-        raise InvalidRequest(f"there is no op {job_id}; `raftcache ops list` names the open ones")
+        raise InvalidRequest(f"there is no job {job_id}; `raftcache jobs list` names the open ones")
     if job.state in (JobState.CANCELLING, JobState.CANCELLED):
         return metadata
     if not job.is_open:
-        raise PreconditionFailed(f"op {job.id} ({job.what}) has ended already: {job.state.value}")
-    spec = job.goal
+        raise PreconditionFailed(f"job {job.id} ({job.what}) has ended already: {job.state.value}")
+    spec = job.spec
     # It is too late if the shard's leader may have proposed the removal, or if shards may have finished their restore.
     removing = isinstance(spec, ReplicaChangeSpec) and spec.receiver is None and job.state is JobState.RUNNING
     if removing or (isinstance(spec, RestoreSpec) and spec.stage > RestoreStage.LOADING):
-        raise PreconditionFailed(f"op {job.id} ({job.what}) is in its last step, which cannot be taken back")
+        raise PreconditionFailed(f"job {job.id} ({job.what}) is in its last step, which cannot be taken back")
     if (
         isinstance(spec, ReplicaChangeSpec)
         and spec.action == "rebuild"
@@ -285,7 +289,7 @@ def cancel_job(
         and why == CANCELLED_BY_OPERATOR
     ):
         raise PreconditionFailed(
-            f"op {job.id} ({job.what}) has given the stopped replica up, so a cancel would leave the shard a voter short. "
+            f"job {job.id} ({job.what}) has given the stopped replica up, so a cancel would leave the shard a voter short. "
             "If it is stuck, add a node: the replica is then rebuilt there"
         )
     if isinstance(spec, DrainSpec):

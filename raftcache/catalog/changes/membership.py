@@ -199,8 +199,8 @@ def with_change_finished(
         elif placed.membership == "joining" and placed.replica not in (change.incoming, change.outgoing):
             listed.append(placed)
     metadata = metadata.with_shard(replace(shard, replicas=tuple(listed), change=None))
-    job = metadata.ops.get(change.id)
-    if job is None or not isinstance(job.goal, ReplicaChangeSpec):
+    job = metadata.jobs.get(change.id)
+    if job is None or not isinstance(job.spec, ReplicaChangeSpec):
         return metadata
     if change.action != "cancel":
         return metadata.with_job(job.with_end(JobState.FAILED if failure else JobState.DONE, now_ms, failure))
@@ -245,7 +245,7 @@ def next_step(
     voters, learners = raft.configuration.voters, raft.configuration.learners
     incoming, outgoing = change.incoming, change.outgoing
     recorded = partial(with_change_finished, shard_id=shard, change=change, members=raft.configuration, now_ms=now_ms)
-    done = UpdateMetadataStep(recorded, "the directory to be brought up to date")
+    done = UpdateMetadataStep(recorded, "the cluster metadata to be updated")
     if change.action == "cancel" and incoming not in voters:
         return _removal_step(incoming, raft) if incoming in learners else done
     leaves = outgoing in voters or outgoing in learners
@@ -302,7 +302,7 @@ def next_repair_step(shard: ShardMetadata, raft: Raft, *, own: ReplicaId, next_r
     if missing := sorted(listed - members):
         repaired = partial(with_missing_replica_repaired, shard=shard, missing=missing[0])
         return UpdateMetadataStep(
-            repaired, f"replica {missing[0]}, which the group does not have, to be replaced in the directory"
+            repaired, f"replica {missing[0]}, which the group does not have, to be replaced in the cluster metadata"
         )
     if unlisted := sorted(replica for replica in members - listed if replica < next_replica):
         return TransferLeaderStep() if unlisted[0] == own else _removal_step(unlisted[0], raft)

@@ -52,7 +52,8 @@ def next_step(change: NewShard, shard: ShardId) -> ChangeStep:
     cluster metadata.
     """
     return UpdateMetadataStep(
-        partial(_with_founder_as_voter, shard_id=shard, change=change), "the directory to call the founder a voter"
+        partial(_with_founder_as_voter, shard_id=shard, change=change),
+        "the cluster metadata to list the first replica as a voter",
     )
 
 

@@ -30,15 +30,15 @@ def record_rolling_restart(
     if find_rolling_restart(metadata, restart.runner) is None:
         metadata = _with_runner(metadata, restart, now_ms)
     job = find_rolling_restart(metadata, restart.runner)
-    assert job is not None, f"runner {restart.runner} got no op"
-    assert isinstance(job.goal, RollingRestartSpec), job
+    assert job is not None, f"runner {restart.runner} got no job"
+    assert isinstance(job.spec, RollingRestartSpec), job
     if not job.is_open:
         if finished or job.state is JobState.DONE:
             return metadata
-        raise PreconditionFailed(f"op {job.id} ({job.what}) was cancelled: stop no further host")
+        raise PreconditionFailed(f"job {job.id} ({job.what}) was cancelled: stop no further host")
     # In an upgrade each node reports its release. In a plain restart only the job remembers which nodes are done.
-    done = metadata.nodes.keys() & (restart.done if restart.release else restart.done + job.goal.done)
-    job = replace(job, goal=replace(restart, done=tuple(sorted(done))), total=len(metadata.nodes))
+    done = metadata.nodes.keys() & (restart.done if restart.release else restart.done + job.spec.done)
+    job = replace(job, spec=replace(restart, done=tuple(sorted(done))), total=len(metadata.nodes))
     note = note[:REASON_CHARACTERS_MAX]
     if finished:
         return metadata.with_job(job.with_end(JobState.DONE, now_ms, note))
@@ -50,8 +50,8 @@ def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
     return next(
         (
             job
-            for job in metadata.ops.values()
-            if isinstance(job.goal, RollingRestartSpec) and job.goal.runner == runner
+            for job in metadata.jobs.values()
+            if isinstance(job.spec, RollingRestartSpec) and job.spec.runner == runner
         ),
         None,
     )
@@ -64,14 +64,14 @@ def _with_runner(metadata: ClusterMetadata, restart: RollingRestartSpec, now_ms:
     Raises: `PreconditionFailed` if another command is driving one.
     """
     for job in metadata.open_jobs():
-        spec = job.goal
+        spec = job.spec
         if not isinstance(spec, RollingRestartSpec):
             continue
         if not spec.paused:
             raise PreconditionFailed(
-                f"another command drives op {job.id} ({job.what}). If it was killed, run `raftcache ops cancel {job.id}` first"
+                f"another command drives job {job.id} ({job.what}). If it was killed, run `raftcache jobs cancel {job.id}` first"
             )
         if spec.release == restart.release:
-            return metadata.with_job(replace(job, goal=replace(spec, runner=restart.runner)))
+            return metadata.with_job(replace(job, spec=replace(spec, runner=restart.runner)))
         metadata = cancel_job(metadata, job.id, now_ms, "another restart or upgrade has begun")
     return submit_job(metadata, restart, OPERATOR, now_ms)

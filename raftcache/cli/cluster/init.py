@@ -104,7 +104,7 @@ def init(
             found = sum(shard.shard != CATALOG_SHARD for shard in existing.shards)
             if shards not in (None, found):
                 note(f"the cluster has {found} shards, not {shards}; their number stays")
-            if for_restore and not any(op.kind == "restore" for op in existing.ops):
+            if for_restore and not any(job.kind == "restore" for job in existing.jobs):
                 note("the cluster is open to clients; it takes a restore only while it holds no keys")
     made = existing is None
     if output == JSON:

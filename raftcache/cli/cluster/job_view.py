@@ -19,39 +19,47 @@ POLL_SECONDS = 0.25
 BAR_WIDTH = 20
 
 
-def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2.GetOpResponse:
+def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2.GetJobResponse:
     """Returns the job with this number or idempotency key. Raises: `CliError` if the cluster knows none."""
     found = admin.job(name, steps=steps)
-    if not found.HasField("op"):
-        hint = "`raftcache ops list` and `raftcache ops history` show those that it remembers"
-        raise CliError(f"the cluster has no op {name!r}", code=ExitCode.NOT_FOUND, hint=hint)
+    if not found.HasField("job"):
+        hint = "`raftcache jobs list` and `raftcache jobs history` show those that it remembers"
+        raise CliError(f"the cluster has no job {name!r}", code=ExitCode.NOT_FOUND, hint=hint)
     return found
 
 
-def jobs_text(jobs: Iterable[admin_pb2.Op]) -> str:
+def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
     """Returns a table with one line for each job."""
     rows = [
-        (job.id, job.state, f"{job.done}/{job.total}", _format_time(job.filed_ms), job.by, job.what, _note_cell(job))
+        (
+            job.id,
+            job.state,
+            f"{job.done}/{job.total}",
+            _format_time(job.submitted_ms),
+            job.by,
+            job.what,
+            _note_cell(job),
+        )
         for job in jobs
     ]
-    return table(("OP", "STATE", "DONE", "FILED", "BY", "WHAT", "NOTE"), rows, right=frozenset({0, 2}))
+    return table(("JOB", "STATE", "DONE", "SUBMITTED", "BY", "WHAT", "NOTE"), rows, right=frozenset({0, 2}))
 
 
-def job_text(job: admin_pb2.Op, steps: Sequence[str]) -> str:
+def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
     """Returns the details of one job as text, followed by its `steps`."""
     facts = {
         "state": f"{job.state}, {job.done} of {job.total} done",
         "waits for" if _is_blocked(job) else "note": job.note,
-        "filed": f"{_format_time(job.filed_ms)} by the {job.by}",
+        "submitted": f"{_format_time(job.submitted_ms)} by the {job.by}",
         "reason": printable(job.reason.encode()),
-        "op id": job.key,
+        "job id": job.key,
         "ended": _format_time(job.ended_ms),
     }
     lines = [f"{name:<10} {fact}" for name, fact in facts.items() if fact]
-    return "\n  ".join([f"op {job.id}: {job.what}", *lines, *steps])
+    return "\n  ".join([f"job {job.id}: {job.what}", *lines, *steps])
 
 
-def job_document(job: admin_pb2.Op) -> Document:
+def job_document(job: admin_pb2.Job) -> Document:
     """Returns a job as a JSON document."""
     return {
         "id": str(job.id),
@@ -61,7 +69,7 @@ def job_document(job: admin_pb2.Op) -> Document:
         "by": job.by,
         "reason": job.reason or None,
         "key": job.key or None,
-        "filed": _format_time(job.filed_ms),
+        "submitted": _format_time(job.submitted_ms),
         "ended": _format_time(job.ended_ms),
         "done": job.done,
         "total": job.total,
@@ -69,12 +77,12 @@ def job_document(job: admin_pb2.Op) -> Document:
     }
 
 
-def _is_blocked(job: admin_pb2.Op) -> bool:
+def _is_blocked(job: admin_pb2.Job) -> bool:
     """Returns whether a job is queued or running and has a note, which then says what it is waiting for."""
     return job.state in ("queued", "running") and bool(job.note)
 
 
-def _note_cell(job: admin_pb2.Op) -> str:
+def _note_cell(job: admin_pb2.Job) -> str:
     """Returns the NOTE column of a job: what it is waiting for, its last note, or the reason it was submitted."""
     return f"waits for {job.note}" if _is_blocked(job) else job.note or printable(job.reason.encode())
 
@@ -86,7 +94,7 @@ def _format_time(wall_ms: int) -> str | None:
 # --- Waiting ------------------------------------------------------------------------------------------------------
 
 
-def wait_for_job(target: Target, job_id: int, *, wanted: str = "done") -> admin_pb2.Op:
+def wait_for_job(target: Target, job_id: int, *, wanted: str = "done") -> admin_pb2.Job:
     """Waits until a job has ended, and returns it. Progress goes to standard error: as a bar on a terminal, otherwise
     as a line for each change.
 
@@ -98,21 +106,21 @@ def wait_for_job(target: Target, job_id: int, *, wanted: str = "done") -> admin_
         if sys.stderr.isatty():
             _redraw("")
     if job.state != wanted:
-        raise CliError(f"op {job.id} ({job.what}) has ended as {job.state}: {job.note}")
+        raise CliError(f"job {job.id} ({job.what}) has ended as {job.state}: {job.note}")
     return job
 
 
-def _poll_job(target: Target, job_id: int) -> admin_pb2.Op:
+def _poll_job(target: Target, job_id: int) -> admin_pb2.Job:
     """Polls a job and shows its progress until it has ended, and returns it. Raises: `CliError` on a timeout."""
     told, filled = "", 0
     with AdminClient(target) as admin:
         while admin.seconds_left:
             try:
-                job = find_job(admin, str(job_id)).op
+                job = find_job(admin, str(job_id)).job
             except CliError as failure:
                 if failure.code != ExitCode.UNAVAILABLE:
                     raise
-                # The last call is cut short by the deadline, which says nothing about the op.
+                # The last call is cut short by the deadline, which says nothing about the job.
                 progress = failure.message if admin.seconds_left or not told else told
             else:
                 if job.state not in OPEN_STATES:
@@ -120,15 +128,15 @@ def _poll_job(target: Target, job_id: int) -> admin_pb2.Op:
                 progress = f"{job.done}/{job.total} {_note_cell(job) if job.note else job.state}"
                 filled = BAR_WIDTH * job.done // max(1, job.total)
             if sys.stderr.isatty():
-                _redraw(f"op {job_id} [{'#' * filled:-<{BAR_WIDTH}}] {progress}")
+                _redraw(f"job {job_id} [{'#' * filled:-<{BAR_WIDTH}}] {progress}")
             elif progress != told:
-                note(f"op {job_id}: {progress}")
+                note(f"job {job_id}: {progress}")
             told = progress
             time.sleep(POLL_SECONDS)
     raise CliError(
-        f"op {job_id} has not ended after {target.timeout:g} s: {told}",
+        f"job {job_id} has not ended after {target.timeout:g} s: {told}",
         code=ExitCode.UNAVAILABLE,
-        hint=f"the cluster goes on with it: `raftcache ops show {job_id} --wait`, or `raftcache ops cancel {job_id}`",
+        hint=f"the cluster goes on with it: `raftcache jobs show {job_id} --wait`, or `raftcache jobs cancel {job_id}`",
     )
 
 

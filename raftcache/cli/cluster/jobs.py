@@ -14,7 +14,7 @@ from raftcache.cli.toolkit.output import JSON, Document, output_option, write_js
 WAIT_SECONDS = 3600.0
 """The default timeout with `--wait`, which is enough to copy a few hundred gigabytes."""
 
-_wait_option = click.option("--wait", is_flag=True, help="Wait until the op has ended, by default up to 1h.")
+_wait_option = click.option("--wait", is_flag=True, help="Wait until the job has ended, by default up to 1h.")
 _dry_run_option = click.option("--dry-run", is_flag=True, help="Check the change without making it.")
 
 
@@ -35,7 +35,7 @@ class JobOptions:
     def should_wait(self) -> bool:
         return self.wait and not self.dry_run
 
-    def report(self, schema: str, document: Document, description: str, op_ids: list[int]) -> None:
+    def report(self, schema: str, document: Document, description: str, job_ids: list[int]) -> None:
         """Prints `description` of the jobs that were submitted, and with `--wait` waits for them to end. `schema` and
         `document` are for JSON output.
 
@@ -45,13 +45,13 @@ class JobOptions:
 
         if self.output != JSON:
             click.echo(description)
-        filed = [op_id for op_id in op_ids if op_id]
+        submitted = [job_id for job_id in job_ids if job_id]
         if self.should_wait:
-            for op_id in filed:
-                wait_for_job(with_wait_timeout(self.target), op_id)
+            for job_id in submitted:
+                wait_for_job(with_wait_timeout(self.target), job_id)
         if self.output == JSON:
             outcome = {"dry_run": self.dry_run, "done": self.should_wait, "description": description}
-            write_json(schema, document | outcome | {"ops": [str(op_id) for op_id in filed]})
+            write_json(schema, document | outcome | {"jobs": [str(job_id) for job_id in submitted]})
         elif self.should_wait:
             click.echo("done")
 
@@ -62,7 +62,7 @@ def job_options(function: Any) -> Any:
     @_dry_run_option
     @_wait_option
     @click.option(
-        "--op-id", "key", default="", help="Your own id for the op. Repeated with it, the command files nothing."
+        "--job-id", "key", default="", help="Your own id for the job. Repeated with it, the command submits nothing."
     )
     @click.option("--reason", default="", help="Why, for the history.")
     @target_options
@@ -82,40 +82,40 @@ def with_wait_timeout(target: Target) -> Target:
 
 
 @click.group()
-def ops() -> None:
+def jobs() -> None:
     """List, follow and cancel changes of the cluster.
 
-    Each move of a replica, drain, decommission, replacement, restore and upgrade is an op, whoever asked for it. OP is its number,
-    or what was given as --op-id.
+    Each move of a replica, drain, decommission, replacement, restore and upgrade is a job, whoever asked for it. JOB is its number,
+    or what was given as --job-id.
 
     \b
-    raftcache ops list
-    raftcache ops show 12 --wait
-    raftcache ops cancel 12
-    raftcache cluster set ops.moves-max 0      no more moves begin
+    raftcache jobs list
+    raftcache jobs show 12 --wait
+    raftcache jobs cancel 12
+    raftcache cluster set jobs.moves-max 0      no more moves begin
     """
 
 
-@ops.command("list")
+@jobs.command("list")
 @target_options
 @output_option
 def list_(target: Target, output: str) -> None:
-    """List the open ops, and what each waits for.
+    """List the open jobs, and what each waits for.
 
     \b
-    raftcache ops list
+    raftcache jobs list
     """
     _list(target, output, ended=False)
 
 
-@ops.command()
+@jobs.command()
 @target_options
 @output_option
 def history(target: Target, output: str) -> None:
-    """List the ops that have ended: the last 100 of operators, and the last 100 others.
+    """List the jobs that have ended: the last 100 of operators, and the last 100 others.
 
     \b
-    raftcache ops history -o json | jq '.ops[] | select(.by == "planner") | .reason'
+    raftcache jobs history -o json | jq '.jobs[] | select(.by == "planner") | .reason'
     """
     _list(target, output, ended=True)
 
@@ -128,24 +128,24 @@ def _list(target: Target, output: str, *, ended: bool) -> None:
     with translate_errors(writes=False), AdminClient(target) as admin:
         listed = admin.jobs(ended=ended)
     if output == JSON:
-        write_json("ops", {"ops": [job_document(op) for op in listed]})
+        write_json("jobs", {"jobs": [job_document(job) for job in listed]})
     else:
         click.echo(jobs_text(listed))
 
 
-@ops.command()
-@click.argument("name", metavar="OP")
+@jobs.command()
+@click.argument("name", metavar="JOB")
 @_wait_option
 @target_options
 @output_option
 def show(name: str, wait: bool, target: Target, output: str) -> None:
-    """Show one op, and what each of its shards waits for.
+    """Show one job, and what each of its shards waits for.
 
-    With --wait the exit code is 0 only if the op is done.
+    With --wait the exit code is 0 only if the job is done.
 
     \b
-    raftcache ops show 12
-    raftcache ops show 12 --wait --timeout 10m
+    raftcache jobs show 12
+    raftcache jobs show 12 --wait --timeout 10m
     """
     from raftcache.cli.cluster.job_view import find_job, job_document, job_text, wait_for_job
     from raftcache.cli.toolkit.admin_client import AdminClient
@@ -153,27 +153,27 @@ def show(name: str, wait: bool, target: Target, output: str) -> None:
 
     with translate_errors(writes=False), AdminClient(target) as admin:
         found = find_job(admin, name, steps=not wait)
-    op = wait_for_job(with_wait_timeout(target), found.op.id) if wait else found.op
+    job = wait_for_job(with_wait_timeout(target), found.job.id) if wait else found.job
     if output == JSON:
-        write_json("op", job_document(op) | {"steps": list(found.steps)})
+        write_json("job", job_document(job) | {"steps": list(found.steps)})
     else:
-        click.echo(job_text(op, found.steps))
+        click.echo(job_text(job, found.steps))
 
 
-@ops.command()
-@click.argument("name", metavar="OP")
+@jobs.command()
+@click.argument("name", metavar="JOB")
 @_dry_run_option
 @_wait_option
 @target_options
 @output_option
 def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) -> None:
-    """Stop an op. Its nodes are active again; replicas that have moved stay where they are.
+    """Stop a job. Its nodes are active again; replicas that have moved stay where they are.
 
-    A move whose new replica votes already is finished instead, and --wait then ends with exit code 1. An op that has ended, or is in
+    A move whose new replica votes already is finished instead, and --wait then ends with exit code 1. A job that has ended, or is in
     its last step, refuses (exit code 6).
 
     \b
-    raftcache ops cancel 12 --wait
+    raftcache jobs cancel 12 --wait
     """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.cluster.job_view import find_job, job_document, wait_for_job
@@ -181,11 +181,11 @@ def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) ->
     from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=not dry_run), AdminClient(target) as admin:
-        op = admin.cancel_job(admin_pb2.CancelOpRequest(id=find_job(admin, name).op.id, dry_run=dry_run))
+        job = admin.cancel_job(admin_pb2.CancelJobRequest(id=find_job(admin, name).job.id, dry_run=dry_run))
     if wait and not dry_run:
-        op = wait_for_job(with_wait_timeout(target), op.id, wanted="cancelled")
+        job = wait_for_job(with_wait_timeout(target), job.id, wanted="cancelled")
     if output == JSON:
-        write_json("op-cancel", job_document(op) | {"dry_run": dry_run})
+        write_json("job-cancel", job_document(job) | {"dry_run": dry_run})
     else:
-        outcome = "can be cancelled (dry run: nothing was changed)" if dry_run else f"is {op.state}"
-        click.echo(f"op {op.id} ({op.what}) {outcome}")
+        outcome = "can be cancelled (dry run: nothing was changed)" if dry_run else f"is {job.state}"
+        click.echo(f"job {job.id} ({job.what}) {outcome}")

@@ -74,7 +74,7 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
     \b
     raftcache serve --data-dir ./n4 --name n4 --listen-client ... &
     raftcache node join 10.0.0.4:7401
-    raftcache ops list
+    raftcache jobs list
     """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
@@ -126,7 +126,7 @@ def decommission(names: tuple[str, ...], filing: JobOptions) -> None:
     """Move all replicas off nodes or hosts, then remove them. They need not be running.
 
     The cluster chooses the new places, and goes on if this command is interrupted. It refuses (exit code 6) if too few hosts would be
-    left, or the data would not fit. Name all nodes that are to go at once, so that no replica moves twice. Stop them when the op is done.
+    left, or the data would not fit. Name all nodes that are to go at once, so that no replica moves twice. Stop them when the job is done.
 
     \b
     raftcache node decommission n4 n5 --wait
@@ -171,8 +171,8 @@ def _submit_node_job(
             key=filing.key,
             reason=filing.reason,
         )
-        filed = admin.retry_during_startup(lambda: admin.change_nodes(request))
-    filing.report(f"node-{action}", {}, filed.description, [filed.op])
+        submitted = admin.retry_during_startup(lambda: admin.change_nodes(request))
+    filing.report(f"node-{action}", {}, submitted.description, [submitted.job])
 
 
 def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, filing: JobOptions) -> list[int]:
@@ -187,9 +187,9 @@ def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, fi
     try:
         return [found.node for name in names for found in find_nodes(cluster, name)]
     except CliError as failure:
-        if failure.code != ExitCode.NOT_FOUND or not filing.key or (op := admin.job(filing.key).op).kind != action:
+        if failure.code != ExitCode.NOT_FOUND or not filing.key or (job := admin.job(filing.key).job).kind != action:
             raise
-    filing.report(f"node-{action}", {}, f"op {op.id}: {op.what} ({op.state} already)", [op.id])
+    filing.report(f"node-{action}", {}, f"job {job.id}: {job.what} ({job.state} already)", [job.id])
     raise click.exceptions.Exit
 
 
@@ -227,8 +227,8 @@ def replace(name: str, peer_address: str, force: bool, filing: JobOptions) -> No
             key=filing.key,
             reason=filing.reason,
         )
-        filed = admin.retry_during_startup(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
-    filing.report("node-replace", {}, filed.description, list(filed.ops))
+        submitted = admin.retry_during_startup(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
+    filing.report("node-replace", {}, submitted.description, list(submitted.jobs))
 
 
 @node.command()

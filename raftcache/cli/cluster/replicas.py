@@ -23,7 +23,7 @@ CALL_SECONDS = 10.0
 def replicas() -> None:
     """Add, remove, move or promote one replica of a shard.
 
-    The command files an op and the shard's leader carries it out; --wait returns when it is complete. A new replica catches
+    The command submits a job and the shard's leader carries it out; --wait returns when it is complete. A new replica catches
     up first and votes afterwards. A change that would put the shard's majority at risk is refused (exit code 6). NODE is a name or
     an id.
 
@@ -113,5 +113,5 @@ def _submit_replica_job(action: str, shard: int, node: str, to: str | None, fili
         )
         if to is not None:
             request.target_node = find_node(cluster, to).node
-        filed = admin.change_replicas(request)
-    filing.report("replica-change", {"shard": shard, "action": action}, filed.description, [filed.op])
+        submitted = admin.change_replicas(request)
+    filing.report("replica-change", {"shard": shard, "action": action}, submitted.description, [submitted.job])

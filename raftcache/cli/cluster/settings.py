@@ -34,8 +34,8 @@ def set_(name: str, value: str, target: Target, output: str) -> None:
     balance.leaders       on    level leaders; relieve nodes that lag
     balance.after         1m    wait after a node came or an operator acted
     balance.pin           24h   leave shards alone that were moved by hand
-    ops.moves-max         8     replicas that move at once; 0 pauses
-    ops.bytes-per-second  0     limit of their snapshots; 0: none
+    jobs.moves-max         8     replicas that move at once; 0 pauses
+    jobs.bytes-per-second  0     limit of their snapshots; 0: none
 
     \b
     raftcache cluster set read-leases on

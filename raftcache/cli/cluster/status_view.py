@@ -90,7 +90,7 @@ def status_text(cluster: Cluster) -> str:
     if len(shown) > SHARDS_SHOWN_MAX:
         shown = [shard for shard in shown if needs_attention(shard)]
         rest = f"\n{len(cluster.shards) - len(shown)} more shards with a leader and nothing to do: raftcache shard list"
-    parts = [heading, nodes_text(cluster), *([jobs_text(cluster.ops)] if cluster.ops else [])]
+    parts = [heading, nodes_text(cluster), *([jobs_text(cluster.jobs)] if cluster.jobs else [])]
     parts.append((shards_text(cluster, shown) if shown else "") + rest)
     parts += findings_text(cluster)
     return "\n\n".join(part.strip("\n") for part in parts)
@@ -187,7 +187,7 @@ def status_document(cluster: Cluster) -> Document:
         "findings": [finding_document(finding) for finding in cluster.findings],
         "nodes": [node_document(node) for node in cluster.nodes],
         "shards": [shard_document(cluster, shard) for shard in cluster.shards],
-        "ops": [job_document(op) for op in cluster.ops],
+        "jobs": [job_document(job) for job in cluster.jobs],
     }
 
 

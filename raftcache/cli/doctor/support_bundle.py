@@ -42,7 +42,7 @@ def write_bundle(path: Path, admin: AdminClient) -> dict[str, str]:
     Raises: `OSError`, also if the file exists; `CliError` if no node responds.
     """
     cluster = admin.cluster()
-    parts = {"status": _status_files(admin, cluster), "events": _event_files(admin), "ops": _job_files(admin)}
+    parts = {"status": _status_files(admin, cluster), "events": _event_files(admin), "jobs": _job_files(admin)}
     for node in cluster.nodes:
         folder = f"nodes/{re.sub('[^A-Za-z0-9-]', '_', node.name)}-{node.node}"
         parts[folder] = _node_files(admin, node, folder)
@@ -85,8 +85,8 @@ def _event_files(admin: AdminClient) -> BundleFiles:
 
 def _job_files(admin: AdminClient) -> BundleFiles:
     """Yields the file with the jobs that have ended. Open jobs are part of the status."""
-    found = admin.query("ListOps", admin_pb2.ListOpsRequest(ended=True), admin_pb2.ListOpsResponse)
-    yield "ops-history.json", json.dumps([job_document(op) for op in found.ops], indent=1)
+    found = admin.query("ListJobs", admin_pb2.ListJobsRequest(ended=True), admin_pb2.ListJobsResponse)
+    yield "jobs-history.json", json.dumps([job_document(job) for job in found.jobs], indent=1)
 
 
 def _node_files(admin: AdminClient, node: admin_pb2.Node, folder: str) -> BundleFiles:

@@ -150,21 +150,21 @@ class AdminClient:
         """Submits a job that drains, undrains, labels or decommissions nodes."""
         return self._change("ChangeNodes", request, admin_pb2.ChangeNodesResponse)
 
-    def jobs(self, *, ended: bool) -> list[admin_pb2.Op]:
+    def jobs(self, *, ended: bool) -> list[admin_pb2.Job]:
         """Returns the jobs that are still open, or with `ended` those that have ended."""
         return list(
-            self._read_metadata("ListOps", admin_pb2.ListOpsRequest(ended=ended), admin_pb2.ListOpsResponse).ops
+            self._read_metadata("ListJobs", admin_pb2.ListJobsRequest(ended=ended), admin_pb2.ListJobsResponse).jobs
         )
 
-    def job(self, name: str, *, steps: bool = False) -> admin_pb2.GetOpResponse:
+    def job(self, name: str, *, steps: bool = False) -> admin_pb2.GetJobResponse:
         """Returns the job with this number or idempotency key. The response has no job if the cluster knows none.
         `steps` also asks for the progress of each shard.
         """
-        return self._read_metadata("GetOp", admin_pb2.GetOpRequest(name=name, steps=steps), admin_pb2.GetOpResponse)
+        return self._read_metadata("GetJob", admin_pb2.GetJobRequest(name=name, steps=steps), admin_pb2.GetJobResponse)
 
-    def cancel_job(self, request: admin_pb2.CancelOpRequest) -> admin_pb2.Op:
+    def cancel_job(self, request: admin_pb2.CancelJobRequest) -> admin_pb2.Job:
         """Cancels a job and returns it in its new state."""
-        return self._change("CancelOp", request, admin_pb2.CancelOpResponse).op
+        return self._change("CancelJob", request, admin_pb2.CancelJobResponse).job
 
     def transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
         """Transfers the leadership of a shard to another voter."""

@@ -128,7 +128,9 @@ class RollingRunner:
             except BaseException:
                 if self._job_id:
                     with contextlib.suppress(CliError, RaftCacheError):
-                        self._record("its command, which has stopped: run it again", admin_pb2.ROLL_STATE_PAUSED)
+                        self._record(
+                            "its command, which has stopped: run it again", admin_pb2.ROLLING_RESTART_STATE_PAUSED
+                        )
                 raise
 
     def _restart_hosts(self) -> str:
@@ -181,7 +183,7 @@ class RollingRunner:
         except PreconditionFailed as refusal:
             # A node has stopped since the last look.
             raise CliError(refusal.message) from refusal
-        self._record(outcome, admin_pb2.ROLL_STATE_FINISHED)
+        self._record(outcome, admin_pb2.ROLLING_RESTART_STATE_FINISHED)
         return outcome
 
     def _conclude(self, *, dry_run: bool) -> str:
@@ -197,20 +199,24 @@ class RollingRunner:
         raised = self._admin.call_with_retries("RaiseFeatureLevel", request, admin_pb2.RaiseFeatureLevelResponse)
         return f"all nodes run {release}; {raised.description}"
 
-    def _record(self, words: str, state: "admin_pb2.RollState.ValueType" = admin_pb2.ROLL_STATE_RUNNING) -> None:
+    def _record(
+        self, words: str, state: "admin_pb2.RollingRestartState.ValueType" = admin_pb2.ROLLING_RESTART_STATE_RUNNING
+    ) -> None:
         """Creates or updates the job that records this rolling restart, with `words` as its note. It also learns which
         nodes an earlier run has restarted.
         """
         rotation = self._plan
-        request = admin_pb2.RecordRollRequest(
+        request = admin_pb2.RecordRollingRestartRequest(
             runner=self._runner_id,
             release=rotation.release,
             done_nodes=rotation.done,
             note=words,
             state=state,
         )
-        recorded = self._admin.call_with_retries("RecordRoll", request, admin_pb2.RecordRollResponse)
-        self._job_id = recorded.op
+        recorded = self._admin.call_with_retries(
+            "RecordRollingRestart", request, admin_pb2.RecordRollingRestartResponse
+        )
+        self._job_id = recorded.job
         if not rotation.release:
             rotation.done.update(recorded.done_nodes)
 

@@ -208,7 +208,7 @@ class Balancer:
         planning.
         """
         term_state, metadata = round_.term_state, self._registry.metadata
-        jobs = [job for _, job in sorted(metadata.ops.items()) if job.origin.by != BY_PLANNER]
+        jobs = [job for _, job in sorted(metadata.jobs.items()) if job.origin.by != BY_PLANNER]
         before, term_state.operator_activity = term_state.operator_activity, (sorted(metadata.nodes), jobs)
         quiet = before == term_state.operator_activity and not any(job.is_open for job in jobs)
         term_state.quiet_ms = term_state.quiet_ms + round_.passed_ms if quiet else 0
@@ -247,7 +247,7 @@ class Balancer:
         term_state = round_.term_state
         for reason in round_.notices:
             if reason not in term_state.notices:
-                self._env.observer.event("planner_holds", reason=reason)
+                self._env.observer.event("balancer_blocked", reason=reason)
         term_state.notices, term_state.in_round = round_.notices, bool(round_.steps)
         if round_.steps:
             term_state.busy = True

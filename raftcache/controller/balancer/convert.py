@@ -106,7 +106,7 @@ def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, 
             suspect=node_stats.suspect_ms > 0,
         )
     for job in metadata.open_jobs():
-        spec = job.goal
+        spec = job.spec
         if isinstance(spec, ReplaceSpec) and spec.node in views and spec.successor in views:
             if views[spec.successor].health is NodeHealth.DEAD or not views[spec.successor].accepts_replicas:
                 views[spec.node] = replace(views[spec.node], leaving=False)
@@ -120,8 +120,8 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
     settings, busy = metadata.settings, busy_shards(metadata)
     pinned: set[ShardId] = set()
     moving: dict[ShardId, MoveReplica] = {}
-    for job in metadata.ops.values():
-        spec, age_ms = job.goal, abs(now_ms - job.ended_ms)
+    for job in metadata.jobs.values():
+        spec, age_ms = job.spec, abs(now_ms - job.ended_ms)
         if not isinstance(spec, ReplicaChangeSpec):
             continue
         vetoed = job.origin.by == BY_PLANNER and job.note == CANCELLED_BY_OPERATOR

@@ -143,7 +143,7 @@ class BackupAdmin:
         if (
             job is None
             or not job.is_open
-            or job.goal == RESTORE_AWAITED
+            or job.spec == RESTORE_AWAITED
             or (namespace is not None and namespace not in metadata.namespaces.by_name)
         ):
             metadata = await self._update(lambda old: old)
@@ -231,15 +231,15 @@ def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
     Raises: `PreconditionFailed` if no restore has begun, if it restores another backup, or if it was cancelled.
     """
     job = metadata.restore_job
-    if job is None or not isinstance(job.goal, RestoreSpec) or job.goal == RESTORE_AWAITED:
+    if job is None or not isinstance(job.spec, RestoreSpec) or job.spec == RESTORE_AWAITED:
         raise PreconditionFailed("no restore has begun in this cluster")
-    if job.goal.backup != backup:
+    if job.spec.backup != backup:
         raise PreconditionFailed(f"this cluster has keys of another backup; nothing was changed. {_NEW_CLUSTER_ADVICE}")
     if job.state is JobState.CANCELLED:
         raise PreconditionFailed(
-            f"the restore (op {job.id}) was cancelled. The cluster stays closed until it is run again"
+            f"the restore (job {job.id}) was cancelled. The cluster stays closed until it is run again"
         )
-    return job.goal
+    return job.spec
 
 
 def _with_restore_begun(spec: RestoreSpec, now_ms: int, metadata: ClusterMetadata) -> ClusterMetadata:
@@ -249,8 +249,8 @@ def _with_restore_begun(spec: RestoreSpec, now_ms: int, metadata: ClusterMetadat
     job = metadata.restore_job
     if job is None:
         metadata = submit_job(metadata, spec, OPERATOR, now_ms)
-    elif job.goal == RESTORE_AWAITED:
-        metadata = metadata.with_job(replace(job, goal=spec, what=spec.describe(metadata.short_name)))
+    elif job.spec == RESTORE_AWAITED:
+        metadata = metadata.with_job(replace(job, spec=spec, what=spec.describe(metadata.short_name)))
     elif job.state is JobState.CANCELLED:
         metadata = metadata.with_job(replace(job, state=JobState.QUEUED, ended_ms=0))
     return _with_restore_stage(spec.backup, RestoreStage.LOADING, now_ms, metadata)
@@ -263,7 +263,7 @@ def _with_restore_stage(backup: int, stage: RestoreStage, now_ms: int, metadata:
     old, job = _restore_spec(metadata, backup), metadata.restore_job
     if job is None or not job.is_open or old.stage > stage:
         return metadata
-    job = replace(job, goal=replace(old, stage=stage))
+    job = replace(job, spec=replace(old, stage=stage))
     if stage is RestoreStage.DONE:
         return metadata.with_job(job.with_end(JobState.DONE, now_ms))
     step = "send the keys" if stage is RestoreStage.LOADING else "open the shards"

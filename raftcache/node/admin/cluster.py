@@ -312,7 +312,7 @@ class ClusterAdmin:
             await self._update(partial(_with_checked_cancel, spec, change))
         if dry_run:
             return SubmitResult(f"{summary} (dry run: nothing was changed)")
-        return SubmitResult(summary if job is None else f"{summary} (op {job.id}, {job.state.value})", job)
+        return SubmitResult(summary if job is None else f"{summary} (job {job.id}, {job.state.value})", job)
 
     async def _wait_for_leader(self, shard: ShardId) -> ClusterInfo:
         """Returns the cluster's status as soon as `shard` has a leader, or after `TRANSFER_TIMEOUT_NS`. An election or
@@ -390,7 +390,7 @@ def _submit_and_begin(
     """
     steps = JobStepper(submit_job(metadata, spec, origin, conditions.now_ms), conditions)
     for job in steps.metadata.open_jobs():
-        if isinstance(job.goal, ReplicaChangeSpec):
+        if isinstance(job.spec, ReplicaChangeSpec):
             steps.advance(job)
     return steps.metadata
 
@@ -399,7 +399,7 @@ def _shard_info(info: ClusterInfo, shard: ShardId) -> ShardInfo:
     """Returns the status of one shard. Raises: `Unavailable` if the cluster's status does not have that shard yet."""
     found = next((each for each in info.shards if each.shard == shard), None)
     if found is None:
-        raise Unavailable(f"shard {shard} is not in the directory of epoch {info.epoch}; ask again")
+        raise Unavailable(f"shard {shard} is not in the cluster metadata of epoch {info.epoch}; ask again")
     return found
 
 

@@ -9,7 +9,7 @@ from raftcache.ids import NodeId
 
 PROBLEMS: Final = {
     "node_down": "start it, or check the network; if it is gone for good: docs/operating/node-lost.md",
-    "lost_node_leaving": "wait for the op; `raftcache ops show` says what it waits for: docs/operating/stuck-change.md",
+    "lost_node_leaving": "wait for the job; `raftcache jobs show` says what it waits for: docs/operating/stuck-change.md",
     "node_refused": "stop it, and see docs/operating/data-directories.md",
     "quorum_lost": "start the nodes that are down; if their disks are gone: docs/operating/quorum-lost.md",
     "no_leader": "an election takes seconds; if it lasts, `raftcache doctor` shows who cannot reach whom",
@@ -38,7 +38,7 @@ NOTICES: Final = {
     "spread_lost": "start or add nodes in other zones, racks or hosts, and leave `balance` on: docs/operating/grow-and-shrink.md",
     "damage_found": "`raftcache events --level warning` names the files: docs/operating/corruption.md",
     "old_data": "keep it until the cluster is healthy",
-    "op_stalled": "`raftcache ops show` says what it waits for: docs/operating/stuck-change.md",
+    "job_stalled": "`raftcache jobs show` says what it waits for: docs/operating/stuck-change.md",
     "node_drained": "`raftcache node undrain` lets it lead again",
     "upgrade_unfinished": "finish it once you will not go back: docs/operating/upgrade.md",
     "node_notice": "",

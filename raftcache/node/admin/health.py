@@ -90,18 +90,18 @@ def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, displaced:
     text = f"node {metadata.display_name(node)} does not answer"
     for job in metadata.open_jobs():
         if (
-            isinstance(job.goal, (DecommissionSpec, ReplaceSpec))
-            and node in job.goal.nodes
+            isinstance(job.spec, (DecommissionSpec, ReplaceSpec))
+            and node in job.spec.nodes
             and job.state is not JobState.CANCELLING
         ):
-            return "lost_node_leaving", f"{text}; op {job.id} ({job.what}) has {held} of its replicas left to rebuild"
+            return "lost_node_leaving", f"{text}; job {job.id} ({job.what}) has {held} of its replicas left to rebuild"
     if displaced:
         text += f"; a node that is not this member answers at {listed.peer_address}"
     healing = [
         job
-        for job in metadata.ops.values()
-        if isinstance(job.goal, ReplicaChangeSpec)
-        and job.goal.node == node
+        for job in metadata.jobs.values()
+        if isinstance(job.spec, ReplicaChangeSpec)
+        and job.spec.node == node
         and job.origin.reason == dead_node_reason(listed.name)
     ]
     if held:
@@ -186,7 +186,7 @@ def _shard_findings(shard: ShardInfo, responses: NodeStatuses, reports: ReplicaS
         )
         yield Finding("shard_full", f"shard {number} refuses writes: {full}", shard=number, since_ms=since_ms)
     if disagreement := leader.get("disagreement"):
-        text = f"shard {number} has other members than the directory lists; waits for {disagreement}"
+        text = f"shard {number} has other members than the cluster metadata lists; waits for {disagreement}"
         yield Finding("members_differ", text, shard=number)
     if undecided := leader.get("undecided"):
         text = (
@@ -207,11 +207,11 @@ def _statuses_of_shard_nodes(shard: ShardInfo, responses: NodeStatuses) -> list[
 
 def _job_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
     """Yields a notice for each job that makes no progress, and for each drained node."""
-    stalled = {job_id for response in responses.values() for job_id in response.get("stalled_ops", ())}
+    stalled = {job_id for response in responses.values() for job_id in response.get("stalled_jobs", ())}
     for job in metadata.open_jobs():
         if job.id in stalled:
-            text = f"op {job.id} ({job.what}) makes no progress"
-            yield Finding("op_stalled", text, since_ms=job.progressed_ms or job.filed_ms)
+            text = f"job {job.id} ({job.what}) makes no progress"
+            yield Finding("job_stalled", text, since_ms=job.progressed_ms or job.submitted_ms)
     for listed in metadata.nodes.values():
         if listed.state is NodeState.DRAINED:
             yield Finding("node_drained", f"node {metadata.display_name(listed.node)} is drained", listed.node)
@@ -228,5 +228,5 @@ def _cluster_findings(metadata: ClusterMetadata, info: ClusterInfo) -> Iterator[
         text = f"all nodes know feature level {known}, and the cluster has {info.feature_level}: `raftcache upgrade` raises it"
         yield Finding("upgrade_unfinished", text)
     if metadata.restoring:
-        submitted = [job.filed_ms for job in metadata.open_jobs() if isinstance(job.goal, RestoreSpec)]
+        submitted = [job.submitted_ms for job in metadata.open_jobs() if isinstance(job.spec, RestoreSpec)]
         yield Finding("restoring", RESTORING_MESSAGE, since_ms=min(submitted, default=0))

@@ -37,7 +37,7 @@ class JobAdmin:
         """Returns the open jobs, or with `ended` the ended ones, oldest first. It reads this node's copy of the
         metadata, so it needs no quorum.
         """
-        jobs = self._node.require_engine().metadata.ops
+        jobs = self._node.require_engine().metadata.jobs
         return [jobs[number] for number in sorted(jobs) if jobs[number].is_open is not ended]
 
     async def find(self, name: str) -> Job | None:
@@ -92,7 +92,7 @@ class JobAdmin:
 
         def submitted(metadata: ClusterMetadata) -> Job | None:
             return next(
-                (job for job in metadata.ops.values() if job.id >= before.next_change and job.goal == spec), None
+                (job for job in metadata.jobs.values() if job.id >= before.next_change and job.spec == spec), None
             )
 
         # A write whose response is lost is retried, and by then its job may have ended.
@@ -110,7 +110,7 @@ class JobAdmin:
             record_rolling_restart, restart=roll, note=note, finished=finished, now_ms=self._node.clock.wall_ms()
         )
         job = find_rolling_restart(await self._update(record), roll.runner)
-        assert job is not None, f"runner {roll.runner} has no op"
+        assert job is not None, f"runner {roll.runner} has no job"
         return job
 
     async def cancel(self, job_id: int, *, dry_run: bool = False) -> Job:
@@ -120,7 +120,7 @@ class JobAdmin:
         """
         cancel = partial(cancel_job, job_id=job_id, now_ms=self._node.clock.wall_ms())
         after = cancel(await self._update(lambda metadata: metadata)) if dry_run else await self._update(cancel)
-        return after.ops[job_id]
+        return after.jobs[job_id]
 
     async def _check_settings(self, spec: LabelSpec) -> None:
         """Raises `PreconditionFailed` if a running node has another value for one of the labels in its own settings. It
@@ -154,17 +154,19 @@ def submit_result(job: Job, before: ClusterMetadata, *, dry_run: bool) -> Submit
     already, the result says so.
     """
     if job.id < before.next_change:
-        return SubmitResult(f"op {job.id}: {job.what} ({job.state.value} already)", job)
+        return SubmitResult(f"job {job.id}: {job.what} ({job.state.value} already)", job)
     what = (
         f"{job.what}; replicas to move: {job.total}"
-        if isinstance(job.goal, (DecommissionSpec, ReplaceSpec))
+        if isinstance(job.spec, (DecommissionSpec, ReplaceSpec))
         else job.what
     )
     return (
-        SubmitResult(f"{what} (dry run: nothing was changed)") if dry_run else SubmitResult(f"op {job.id}: {what}", job)
+        SubmitResult(f"{what} (dry run: nothing was changed)")
+        if dry_run
+        else SubmitResult(f"job {job.id}: {what}", job)
     )
 
 
 def _find_by_name(metadata: ClusterMetadata, name: str) -> Job | None:
     """Returns the job whose id or idempotency key is `name`, or None."""
-    return next((job for job in metadata.ops.values() if name in (str(job.id), job.origin.key)), None)
+    return next((job for job in metadata.jobs.values() if name in (str(job.id), job.origin.key)), None)

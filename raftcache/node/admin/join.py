@@ -57,7 +57,7 @@ def _describe_replicas(found: NodeIdentity, listed: NodeMetadata, metadata: Clus
         return f"it is still {listed.state.value} and gets no replicas"
     for job, _ in replacements_by(metadata, [found]):
         if job.state in (JobState.QUEUED, JobState.RUNNING):
-            return f"it is being filled by op {job.id} ({job.what})"
+            return f"it is being filled by job {job.id} ({job.what})"
     if held := metadata.shards_on((listed.node,)):
         return f"it holds {len(held)} replicas"
     for other in metadata.nodes.values():
@@ -73,8 +73,8 @@ def _balance_obstacle(found: NodeIdentity, listed: NodeMetadata, metadata: Clust
     """Returns the reason why balancing will move no replicas to this empty node, or "" if none is known."""
     if not metadata.settings.balance:
         return "it is off: `raftcache cluster set balance on`"
-    if not metadata.settings.ops_moves_max:
-        return "ops.moves-max is 0"
+    if not metadata.settings.jobs_moves_max:
+        return "jobs.moves-max is 0"
     if not found.free_bytes:
         return "its disk is full (storage.disk_free_bytes_min)"
     localities = remaining_localities(metadata)

@@ -192,7 +192,7 @@ class Diagnosis(Protocol):
 
 
 class JobAdministration(Protocol):
-    """The part of `Administration` that concerns ops."""
+    """The part of `Administration` that concerns jobs."""
 
     async def list_jobs(self, *, ended: bool = False) -> list[Job]: ...
     async def find(self, name: str) -> Job | None: ...

@@ -11,7 +11,7 @@ const LARGE_NODES_MAX = 15;
 const CATALOG = 0;
 
 const NO_LOAD = { nodes: [], shards: [], history: {} };
-const documents = { cluster: null, load: null, ops: null, events: null };
+const documents = { cluster: null, load: null, jobs: null, events: null };
 const errors = new Map(); // by document; it keeps its last content, greyed out
 const selected = { node: null, shard: null };
 
@@ -207,14 +207,14 @@ function keys({ hot_keys: hot }) {
   return [table(["Key", "Namespace", "Shard", "Ops/s", "Load"], rows), hint];
 }
 
-function ops({ ops: all }) {
+function jobs({ jobs: all }) {
   if (!all.length) return empty("No changes yet.");
-  return all.map((op) =>
+  return all.map((job) =>
     html("div", { class: "item" },
-      row(html("span", {}, small(`#${op.id} `), op.what), html("small", { class: op.state }, op.state)),
-      op.ended_ms ? "" : bar(op.done / (op.total || 1)),
+      row(html("span", {}, small(`#${job.id} `), job.what), html("small", { class: job.state }, job.state)),
+      job.ended_ms ? "" : bar(job.done / (job.total || 1)),
       small(prose(joined(
-        moment(op.ended_ms || op.filed_ms), `by ${op.by}`, op.total > 1 && `${op.done} of ${op.total}`, op.reason, op.note)))));
+        moment(job.ended_ms || job.submitted_ms), `by ${job.by}`, job.total > 1 && `${job.done} of ${job.total}`, job.reason, job.note)))));
 }
 
 function events({ events: all }) {
@@ -231,7 +231,7 @@ function events({ events: all }) {
 const identity = (cluster) => html("span", {}, joined(`cluster ${cluster.cluster}`, `feature level ${cluster.feature_level}`));
 
 // By the document that they show, then by the id of their place in the page.
-const VIEWS = { cluster: { identity, summary, findings, nodes, map, shards }, load: { charts, keys }, ops: { ops }, events: { events } };
+const VIEWS = { cluster: { identity, summary, findings, nodes, map, shards }, load: { charts, keys }, jobs: { jobs }, events: { events } };
 
 // --- The page ---
 

@@ -61,7 +61,7 @@ class WebConsole:
         shared = partial(CachedResponse, host.clock)
         self._public = {
             b"/api/v1/cluster": shared(partial(console_api.fetch_cluster, host)),
-            b"/api/v1/ops": shared(partial(console_api.fetch_jobs, host)),
+            b"/api/v1/jobs": shared(partial(console_api.fetch_jobs, host)),
             b"/api/v1/events": shared(partial(console_api.fetch_events, host)),
             b"/api/v1/load": shared(partial(console_load.fetch_cluster_load, host, key_names=False)),
         }

@@ -47,8 +47,8 @@ async def fetch_jobs(host: Node) -> Document:
     the cluster metadata.
     """
     metadata = host.require_engine().metadata
-    ended = sorted((job for job in metadata.ops.values() if not job.is_open), key=lambda job: -job.ended_ms)
-    return {"ops": [_job_document(job) for job in metadata.open_jobs() + ended[:ENDED_JOBS_MAX]]}
+    ended = sorted((job for job in metadata.jobs.values() if not job.is_open), key=lambda job: -job.ended_ms)
+    return {"jobs": [_job_document(job) for job in metadata.open_jobs() + ended[:ENDED_JOBS_MAX]]}
 
 
 async def fetch_events(host: Node) -> Document:
@@ -65,7 +65,7 @@ def _job_document(job: Job) -> Document:
         "state": job.state,
         "done": job.done,
         "total": job.total,
-        "filed_ms": job.filed_ms,
+        "submitted_ms": job.submitted_ms,
         "ended_ms": job.ended_ms,
         "by": job.origin.by,
         "reason": job.origin.reason,

@@ -25,7 +25,9 @@ def readiness_checks(host: Node, *, draining: bool) -> list[ReadinessCheck]:
     behind = ", ".join(map(str, engine.lifecycle.catching_up()))
     found.append(ReadinessCheck("caught_up", not behind, f"catching up: {behind}" if behind else ""))
     if is_replacing_in_place(engine.metadata, host.node):
-        found.append(ReadinessCheck("refilled", False, "its lost replicas are being rebuilt: see `raftcache ops list`"))
+        found.append(
+            ReadinessCheck("refilled", False, "its lost replicas are being rebuilt: see `raftcache jobs list`")
+        )
     # Replicas hold the same data, so disks, memory and shards fill up on all nodes at once. A full node stays ready: it
     # serves reads and the deletes that free space, and forwards writes to leaders that have space.
     found.append(ReadinessCheck("disk", True, engine.space_guard.write_refusal))

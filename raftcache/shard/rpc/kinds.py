@@ -55,7 +55,7 @@ KIND_RELEASE_COPY = 46
 KIND_RELAY = 51
 """From a front to the same front of another node; see `relay`."""
 KIND_LEADING = 56
-"""How many shards do you lead? Answered by nothing until the node knows the op with this id (`job_runner`)."""
+"""How many shards do you lead? Answered by nothing until the node knows the job with this id (`job_runner`)."""
 KIND_LOAD = 60
 """How busy, full and well are you, and the shards that you lead? JSON; see `load_reports`."""
 KIND_HEARTBEAT = 68

@@ -115,7 +115,7 @@ class SnapshotTransfers:
         in the cluster share `jobs.bytes-per-second` equally. An existing member that has fallen behind is not limited.
         """
         directory = self._registry.metadata
-        limit, listed = directory.settings.ops_bytes_per_second, directory.shards.get(shard)
+        limit, listed = directory.settings.jobs_bytes_per_second, directory.shards.get(shard)
         if not limit or listed is None or listed.receiving_node() != node:
             return 0
         return max(

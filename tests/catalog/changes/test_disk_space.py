@@ -1,4 +1,4 @@
-"""Ops that copy replicas are refused if the data does not fit, and choose only nodes on which it does."""
+"""Jobs that copy replicas are refused if the data does not fit, and choose only nodes on which it does."""
 
 from dataclasses import replace
 
@@ -28,15 +28,15 @@ REPLICA_BYTES = STATE_COPIES * 100 * MIB
 ROOM_FOR_ONE = REPLICA_BYTES + MIB
 
 
-def check(directory: ClusterMetadata, goal: JobSpec, free_bytes: dict[int, int]) -> None:
-    """Checks the filing of `goal` in a cluster with two shards of 100 MiB."""
-    check_disk_space(before=directory, after=file(directory, goal), space=SpaceUsage(free_bytes, SIZES))
+def check(directory: ClusterMetadata, spec: JobSpec, free_bytes: dict[int, int]) -> None:
+    """Checks the submission of `spec` in a cluster with two shards of 100 MiB."""
+    check_disk_space(before=directory, after=file(directory, spec), space=SpaceUsage(free_bytes, SIZES))
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
 @pytest.mark.parametrize("lack", ["disk_free", "memory_free"])
 @pytest.mark.parametrize("command", ["decommission", "move", "add", "replace"])
-def test_no_op_is_filed_whose_only_receiver_is_full(command: str, lack: str, dry_run: bool) -> None:
+def test_no_job_is_submitted_whose_only_receiver_is_full(command: str, lack: str, dry_run: bool) -> None:
     """Each command that copies replicas refuses, and leaves the directory as it was."""
     nodes = running_cluster()
     setattr(nodes[4], lack, 0)
@@ -76,7 +76,7 @@ def test_a_decommission_needs_room_for_all_its_replicas() -> None:
 
 
 @pytest.mark.parametrize("begun", [False, True])
-def test_room_that_an_older_op_needs_is_not_promised_again(begun: bool) -> None:
+def test_room_that_an_older_job_needs_is_not_promised_again(begun: bool) -> None:
     """The older move counts once, whether it is queued or running."""
     directory = file(cluster(), ReplicaChangeSpec(ONE, "move", A, D))
     if begun:
@@ -86,7 +86,7 @@ def test_room_that_an_older_op_needs_is_not_promised_again(begun: bool) -> None:
         check(directory, ReplicaChangeSpec(TWO, "move", A, D), {D: ROOM_FOR_ONE})
 
 
-def test_an_older_op_that_no_longer_fits_does_not_refuse_a_new_one() -> None:
+def test_an_older_job_that_no_longer_fits_does_not_refuse_a_new_one() -> None:
     """The receiver of a queued move has become full, and the new move goes elsewhere."""
     check(
         file(cluster(), ReplicaChangeSpec(ONE, "move", A, D)),
@@ -95,15 +95,15 @@ def test_an_older_op_that_no_longer_fits_does_not_refuse_a_new_one() -> None:
     )
 
 
-def test_an_op_that_is_being_cancelled_needs_no_room_for_what_it_has_not_begun() -> None:
+def test_a_job_that_is_being_cancelled_needs_no_room_for_what_it_has_not_begun() -> None:
     """The decommission is taking back one of its two moves, and will never begin the other."""
     directory = file(cluster(empty=1), DecommissionSpec((A,)))
     directory = advance_jobs(
         directory, replace(NodeConditions(2, set(directory.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
     )
-    (op,) = directory.open_jobs()
-    directory = cancel_job(directory, op.id, 3, "")
-    assert JobState.CANCELLING is directory.ops[op.id].state
+    (job,) = directory.open_jobs()
+    directory = cancel_job(directory, job.id, 3, "")
+    assert JobState.CANCELLING is directory.jobs[job.id].state
     check(directory, ReplicaChangeSpec(TWO, "move", B, D), {D: ROOM_FOR_ONE})
 
 

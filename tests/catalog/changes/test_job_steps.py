@@ -1,4 +1,4 @@
-"""Ops are filed, queued, cancelled and ended: the pure functions, without Raft."""
+"""Jobs are submitted, queued, cancelled and ended: the pure functions, without Raft."""
 
 from collections import Counter
 from dataclasses import replace
@@ -55,9 +55,9 @@ def receivers(directory: ClusterMetadata) -> list[NodeId]:
     return [node for shard in directory.shards.values() if (node := shard.receiving_node())]
 
 
-def test_every_kind_of_op_survives_the_directorys_format() -> None:
+def test_every_kind_of_job_survives_the_directorys_format() -> None:
     """With the labels and states that it gives to nodes."""
-    goals = (
+    specs = (
         MOVE,
         DrainSpec((B,)),
         UndrainSpec((B,)),
@@ -65,13 +65,13 @@ def test_every_kind_of_op_survives_the_directorys_format() -> None:
         DecommissionSpec((C,)),
         ReplaceSpec(A, E),
     )
-    directory = step(file(cluster(), *goals, RestoreSpec(7, 8, RestoreStage.LOADING)))
+    directory = step(file(cluster(), *specs, RestoreSpec(7, 8, RestoreStage.LOADING)))
     read = ClusterMetadata.decode(directory.encode(), 1)
-    assert (directory, 7, True) == (read, len(read.ops), read.restoring)
+    assert (directory, 7, True) == (read, len(read.jobs), read.restoring)
 
 
-def test_an_op_with_a_key_is_filed_once_even_after_it_was_undone() -> None:
-    """A script's late retry must not drain the node again. Without a key, only an open op is recognised."""
+def test_a_job_with_a_key_is_submitted_once_even_after_it_was_undone() -> None:
+    """A script's late retry must not drain the node again. Without a key, only an open job is recognised."""
     mine = JobOrigin(key="ticket-7")
     once = file(cluster(), DrainSpec((A,)), origin=mine)
     assert once is file(once, DrainSpec((A,)))
@@ -84,20 +84,20 @@ def test_an_op_with_a_key_is_filed_once_even_after_it_was_undone() -> None:
 @pytest.mark.parametrize(
     ("first", "second", "why"),
     [
-        (MOVE, ReplicaChangeSpec(ONE, "move", B, E), "ops cancel 1"),
+        (MOVE, ReplicaChangeSpec(ONE, "move", B, E), "jobs cancel 1"),
         (DrainSpec((D,)), MOVE, "is drained"),
         (DecommissionSpec((D,)), MOVE, "is leaving"),
         (LabelSpec((B, D), {"host": "h"}), MOVE, "host h has a replica"),
         (DrainSpec((A, B)), DrainSpec((C,)), "no active node"),
-        (DecommissionSpec((A,)), UndrainSpec((A,)), "ops cancel 1"),
-        (ReplaceSpec(A, D), DecommissionSpec((A, B)), "ops cancel 1"),
+        (DecommissionSpec((A,)), UndrainSpec((A,)), "jobs cancel 1"),
+        (ReplaceSpec(A, D), DecommissionSpec((A, B)), "jobs cancel 1"),
         (DecommissionSpec((A, B)), DecommissionSpec((C,)), "too few hosts"),
         (DecommissionSpec((A, B)), DecommissionSpec((D,)), "too few hosts"),
         (LabelSpec((D, E), {"host": "h"}), DecommissionSpec((A, B)), "too few hosts"),
     ],
 )
 def test_the_second_of_two_operators_is_refused(first: JobSpec, second: JobSpec, why: str) -> None:
-    """Each of the two ops is fine alone."""
+    """Each of the two jobs is fine alone."""
     file(cluster(), second)
     directory = file(cluster(), first)
     with pytest.raises(PreconditionFailed, match=why):
@@ -105,12 +105,12 @@ def test_the_second_of_two_operators_is_refused(first: JobSpec, second: JobSpec,
 
 
 @pytest.mark.parametrize(
-    "goal", [DrainSpec(()), DrainSpec((NodeId(9),)), LabelSpec((A,), {"row": "1"}), LabelSpec((A,), {"zone": "a\n"})]
+    "spec", [DrainSpec(()), DrainSpec((NodeId(9),)), LabelSpec((A,), {"row": "1"}), LabelSpec((A,), {"zone": "a\n"})]
 )
-def test_nonsense_is_refused(goal: JobSpec) -> None:
+def test_nonsense_is_refused(spec: JobSpec) -> None:
     """Nothing of it reaches the directory."""
     with pytest.raises(InvalidRequest):
-        file(cluster(), goal)
+        file(cluster(), spec)
 
 
 def test_decommission_moves_each_replica_once_within_the_limit() -> None:
@@ -120,22 +120,22 @@ def test_decommission_moves_each_replica_once_within_the_limit() -> None:
     first_replica = directory.next_replica
     for _ in range(20):
         directory = step(directory)
-        assert directory is step(directory), "ops that wait write nothing"
-        assert len(receivers(directory)) <= directory.settings.ops_moves_max
+        assert directory is step(directory), "jobs that wait write nothing"
+        assert len(receivers(directory)) <= directory.settings.jobs_moves_max
         assert not any(all(map(shard.on_node, host)) for shard in directory.shards.values())
         directory = carried_out(directory)
     held = Counter(r.node for shard in directory.shards.values() for r in shard.voters())
-    assert ("done", 90, 90) == (directory.ops[2].state, directory.ops[2].done, directory.next_replica - first_replica)
+    assert ("done", 90, 90) == (directory.jobs[2].state, directory.jobs[2].done, directory.next_replica - first_replica)
     assert (240, set(range(4, 11))) == (held.total(), set(directory.nodes))
     assert max(held.values()) <= 1.2 * 240 / 7
 
 
 def test_single_moves_go_first_and_a_stuck_one_blocks_nobody() -> None:
     """Healing must wait neither for a whole decommission, nor for the very node that has died."""
-    directory = step(file(with_setting(cluster(), "ops.moves-max", "1"), DecommissionSpec((C,)), MOVE))
-    assert ([D], WAITS_FOR_MOVE_SLOT) == (receivers(directory), directory.ops[1].note)
+    directory = step(file(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((C,)), MOVE))
+    assert ([D], WAITS_FOR_MOVE_SLOT) == (receivers(directory), directory.jobs[1].note)
     directory = step(directory, D)
-    assert ([E, D], "node n4 to answer") == (receivers(directory), directory.ops[2].note)
+    assert ([E, D], "node n4 to answer") == (receivers(directory), directory.jobs[2].note)
 
 
 def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
@@ -144,36 +144,36 @@ def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
     assert [D, D, D] == receivers(directory)
     directory = step(carried_out(step(directory, D, gone=True)), D, gone=True)
     assert [E, E, E] == receivers(directory)
-    assert ("cancelled", "node n4 is down, full or stuck") == (directory.ops[1].state, directory.ops[1].note)
+    assert ("cancelled", "node n4 is down, full or stuck") == (directory.jobs[1].state, directory.jobs[1].note)
 
 
-def test_a_queued_op_is_checked_again_when_it_begins() -> None:
+def test_a_queued_job_is_checked_again_when_it_begins() -> None:
     """Meanwhile its target has left, and another voter has died."""
     directory = step(without_node(file(cluster(), MOVE, ReplicaChangeSpec(TWO, "remove", A)), D), B)
-    assert ["failed", "failed"] == [op.state for op in directory.ops.values()]
+    assert ["failed", "failed"] == [job.state for job in directory.jobs.values()]
 
 
 @pytest.mark.interpreted
 def test_build_that_trusts_a_queued_removal_is_caught() -> None:
     """The canary of the test above."""
     with broken("queue_ignores_the_dead"), pytest.raises(AssertionError, match="running"):
-        test_a_queued_op_is_checked_again_when_it_begins()
+        test_a_queued_job_is_checked_again_when_it_begins()
 
 
 def test_a_shard_without_a_majority_waits() -> None:
     """And says so. When it can go on, the dead replica moves first."""
     directory = step(file(cluster(), DecommissionSpec((A, B))), B, C)
-    assert ([], "a majority of shard 0 to answer") == (receivers(directory), directory.ops[1].note)
+    assert ([], "a majority of shard 0 to answer") == (receivers(directory), directory.jobs[1].note)
     assert [] == carried_out(step(directory, B)).shards_on((B,))
 
 
 def test_a_cancelled_decommission_keeps_what_has_moved() -> None:
-    """The node is active at once, and the op ends when its last move is undone."""
-    directory = file(with_setting(cluster(), "ops.moves-max", "1"), DecommissionSpec((A,)))
+    """The node is active at once, and the job ends when its last move is undone."""
+    directory = file(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((A,)))
     directory = step(cancel_job(step(carried_out(step(directory))), 1, 3))
-    assert ("cancelling", NodeState.ACTIVE) == (directory.ops[1].state, directory.nodes[A].state)
+    assert ("cancelling", NodeState.ACTIVE) == (directory.jobs[1].state, directory.nodes[A].state)
     directory = step(carried_out(directory))
-    assert ("cancelled", 1, 2) == (directory.ops[1].state, directory.ops[1].done, len(directory.shards_on((A,))))
+    assert ("cancelled", 1, 2) == (directory.jobs[1].state, directory.jobs[1].done, len(directory.shards_on((A,))))
     assert directory is cancel_job(directory, 1, 4)
 
 
@@ -185,44 +185,44 @@ def test_what_cannot_be_taken_back_refuses_a_cancel() -> None:
             cancel_job(late, 1, 3)
 
 
-def test_a_change_without_an_op_gets_one() -> None:
+def test_a_change_without_a_job_gets_one() -> None:
     """So operators see a leader's repair, and can cancel it."""
     directory = step(with_replica_change(cluster(), ONE, action="move", node=A, target=D))
-    assert [(MOVE, "cluster")] == [(op.goal, op.origin.by) for op in directory.open_jobs()]
+    assert [(MOVE, "cluster")] == [(job.spec, job.origin.by) for job in directory.open_jobs()]
 
 
 def test_the_history_is_bounded_and_keeps_what_matters() -> None:
-    """The planner pushes out no op of an operator, and nothing pushes out a cancelled restore, which keeps the cluster closed."""
+    """The planner pushes out no job of an operator, and nothing pushes out a cancelled restore, which keeps the cluster closed."""
     directory = cancel_job(file(cluster(), RestoreSpec(7, 8, RestoreStage.LOADING)), 1, 0)
     for by in ("operator", "planner"):
         directory = file(
             directory, *[LabelSpec((A,), {"rack": f"r{n}"}) for n in range(HISTORY_MAX + 5)], origin=JobOrigin(by)
         )
     assert {"operator": HISTORY_MAX + 1, "planner": HISTORY_MAX} == Counter(
-        op.origin.by for op in directory.ops.values()
+        job.origin.by for job in directory.jobs.values()
     )
     assert directory.restoring
 
 
-def test_the_op_of_a_dead_node_overtakes_that_of_a_live_one() -> None:
-    """The planner does not heal a leaving node, so its shards would lack a replica for as long as the older op takes."""
-    directory = file(with_setting(cluster(), "ops.moves-max", "1"), ReplaceSpec(A, D), ReplaceSpec(B, E))
+def test_the_job_of_a_dead_node_overtakes_that_of_a_live_one() -> None:
+    """The planner does not heal a leaving node, so its shards would lack a replica for as long as the older job takes."""
+    directory = file(with_setting(cluster(), "jobs.moves-max", "1"), ReplaceSpec(A, D), ReplaceSpec(B, E))
     assert ([D], [E]) == (receivers(step(directory)), receivers(step(directory, B)))
 
 
-def test_a_node_that_left_and_joined_again_is_no_part_of_its_old_op() -> None:
-    """The op would move its replicas to itself."""
+def test_a_node_that_left_and_joined_again_is_no_part_of_its_old_job() -> None:
+    """The job would move its replicas to itself."""
     directory = file(cluster(), DecommissionSpec((A, D)))
     directory = with_node(without_node(directory, D), cluster().nodes[D])
     for _ in range(2):
         directory = carried_out(step(directory, E))
-    assert ("done", {B, C, D, E}) == (directory.ops[1].state, set(directory.nodes))
+    assert ("done", {B, C, D, E}) == (directory.jobs[1].state, set(directory.nodes))
 
 
 def test_an_addition_on_a_node_that_is_gone_is_given_up_unless_it_is_a_repair() -> None:
     """Its shard could never be healed. A repair is the only record that a voter is missing."""
     directory = with_replica_change(file(cluster(), ReplicaChangeSpec(ONE, "add", D)), TWO, action="add", node=D)
-    assert ["cancelling", "running"] == [op.state for op in step(step(directory), D, gone=True).open_jobs()]
+    assert ["cancelling", "running"] == [job.state for job in step(step(directory), D, gone=True).open_jobs()]
 
 
 def test_a_cancelled_drain_leaves_a_later_decommission_alone() -> None:
@@ -237,16 +237,16 @@ def test_a_cancelled_drain_leaves_a_later_decommission_alone() -> None:
 )
 def test_stuck_moves_leave_one_slot_to_healing(healing: list[JobSpec]) -> None:
     """A learner that only its leader cannot reach looks healthy to the catalog. A limit of 0 still pauses everything."""
-    stuck = file(step(file(with_setting(cluster(shards=3), "ops.moves-max", "1"), MOVE)), *healing)
+    stuck = file(step(file(with_setting(cluster(shards=3), "jobs.moves-max", "1"), MOVE)), *healing)
     assert 1 == len(receivers(step(stuck)))
     assert 2 == len(receivers(step(step(stuck, B), B)))
-    assert 1 == len(receivers(step(with_setting(stuck, "ops.moves-max", "0"), B)))
+    assert 1 == len(receivers(step(with_setting(stuck, "jobs.moves-max", "0"), B)))
 
 
-def test_an_op_that_is_being_cancelled_does_not_stand_for_a_new_one() -> None:
+def test_a_job_that_is_being_cancelled_does_not_stand_for_a_new_one() -> None:
     """The operator would be told that the node leaves, and it would stay."""
     directory = file(cancel_job(step(file(cluster(), DecommissionSpec((A,)))), 1, 3), DecommissionSpec((A,)))
-    assert ["cancelling", "queued"] == [op.state for op in directory.open_jobs()]
+    assert ["cancelling", "queued"] == [job.state for job in directory.open_jobs()]
     assert NodeState.LEAVING is directory.nodes[A].state
 
 
@@ -265,7 +265,7 @@ def test_only_a_move_may_go_to_a_host_that_has_a_replica() -> None:
 
 
 def test_a_drained_node_is_no_room_for_a_decommission() -> None:
-    """It gets no replicas, so the op would never end."""
+    """It gets no replicas, so the job would never end."""
     with pytest.raises(PreconditionFailed, match="too few hosts"):
         file(cluster(empty=1), DrainSpec((D,)), DecommissionSpec((A,)))
 
@@ -273,7 +273,7 @@ def test_a_drained_node_is_no_room_for_a_decommission() -> None:
 def test_a_move_to_a_node_that_begins_to_leave_is_given_up() -> None:
     """The replica would be copied twice."""
     directory = step(file(step(file(cluster(), MOVE)), DecommissionSpec((D,))))
-    assert ("cancelling", "node n4 is leaving") == (directory.ops[1].state, directory.ops[1].note)
+    assert ("cancelling", "node n4 is leaving") == (directory.jobs[1].state, directory.jobs[1].note)
 
 
 def test_a_successor_gets_no_replica_that_its_host_has_already() -> None:
@@ -282,10 +282,10 @@ def test_a_successor_gets_no_replica_that_its_host_has_already() -> None:
     assert [E, E, E] == receivers(directory)
 
 
-def test_a_queued_op_waits_for_a_repair_of_its_shard() -> None:
-    """The repair began after the op was filed, and is no reason to fail."""
+def test_a_queued_job_waits_for_a_repair_of_its_shard() -> None:
+    """The repair began after the job was submitted, and is no reason to fail."""
     directory = step(with_replica_change(file(cluster(), MOVE), ONE, action="add", node=E))
-    assert ("queued", "op 2 to finish with shard 1") == (directory.ops[1].state, directory.ops[1].note)
+    assert ("queued", "job 2 to finish with shard 1") == (directory.jobs[1].state, directory.jobs[1].note)
     assert [D] == receivers(step(carried_out(directory)))
 
 

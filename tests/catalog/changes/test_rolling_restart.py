@@ -35,36 +35,36 @@ def test_repeated_report_writes_nothing(begun: ClusterMetadata) -> None:
     """The command reports after every look, and again after a lost answer."""
     assert record(begun, FIRST) is begun
     done = record(begun, FIRST, finished=True)
-    assert [JobState.DONE] == [op.state for op in done.ops.values()]
+    assert [JobState.DONE] == [job.state for job in done.jobs.values()]
     assert record(done, FIRST, finished=True) is done
 
 
 def test_second_command_is_refused_until_the_first_has_paused(begun: ClusterMetadata) -> None:
-    """Then it continues the same op, and learns which nodes are done."""
+    """Then it continues the same job, and learns which nodes are done."""
     with pytest.raises(PreconditionFailed, match="another command drives"):
         record(begun, SECOND)
-    [op] = record(record(begun, replace(FIRST, paused=True)), SECOND).ops.values()
-    assert (replace(SECOND, done=FIRST.done), 1, 3) == (op.goal, op.done, op.total)
-    assert op == decode_job(encode_job(op))
+    [job] = record(record(begun, replace(FIRST, paused=True)), SECOND).jobs.values()
+    assert (replace(SECOND, done=FIRST.done), 1, 3) == (job.spec, job.done, job.total)
+    assert job == decode_job(encode_job(job))
 
 
 def test_another_release_supersedes_a_paused_roll(begun: ClusterMetadata) -> None:
     """That is the way back from half an upgrade."""
     after = record(record(begun, replace(FIRST, paused=True)), RollingRestartSpec("0.3.1", runner=2))
-    assert [("upgrade to 0.3.1", 0)] == [(op.what, op.done) for op in after.open_jobs()]
+    assert [("upgrade to 0.3.1", 0)] == [(job.what, job.done) for job in after.open_jobs()]
 
 
 def test_upgrade_forgets_a_node_that_runs_the_old_release_again(begun: ClusterMetadata) -> None:
     """Its progress is what the nodes say now."""
     upgrade = RollingRestartSpec("0.3.1", runner=2, done=(NodeId(1), NodeId(2)))
     directory = record(record(begun, FIRST, finished=True), upgrade)
-    [op] = record(directory, replace(upgrade, done=(NodeId(2),))).open_jobs()
-    assert (NodeId(2),) == op.goal.done
+    [job] = record(directory, replace(upgrade, done=(NodeId(2),))).open_jobs()
+    assert (NodeId(2),) == job.spec.done
 
 
 def test_cancel_stops_the_command(begun: ClusterMetadata) -> None:
     """Unless it has nothing left to do."""
-    cancelled = cancel_job(begun, min(begun.ops), 2)
+    cancelled = cancel_job(begun, min(begun.jobs), 2)
     with pytest.raises(PreconditionFailed, match="was cancelled"):
         record(cancelled, FIRST)
     assert record(cancelled, FIRST, finished=True) is cancelled

@@ -391,7 +391,7 @@ def test_each_change_of_a_replica_is_asked_for_as_named(
 
 def test_a_call_that_the_node_lacks_points_to_its_release(run: Run, admin: FakeAdmin) -> None:
     """The command line is upgraded before the nodes."""
-    assert "release may be too old" in run("ops", "list", "--endpoint", admin.address).stderr
+    assert "release may be too old" in run("jobs", "list", "--endpoint", admin.address).stderr
 
 
 def test_the_example_of_a_peer_address_has_the_peer_port(run: Run) -> None:

@@ -1,4 +1,4 @@
-"""`raftcache ops` and the `node` commands that file ops, against nodes in this process."""
+"""`raftcache jobs` and the `node` commands that file jobs, against nodes in this process."""
 
 import json
 import sys
@@ -40,33 +40,33 @@ def test_a_host_is_decommissioned_through_one_of_its_own_nodes(run: Run, nodes: 
     """That node tells the end although it has left the cluster."""
     assert "replicas to move: 2 (dry run" in run("node", "decommission", "h", "--dry-run", "--wait").stdout
     result = run("node", "decommission", "h", "--wait")
-    assert (ExitCode.OK, "op 2: decommission n2, n5; replicas to move: 2\ndone\n") == (result.exit_code, result.stdout)
-    assert "op 2: 0/2 waits for shards 0-1 to move\n" in result.stderr
+    assert (ExitCode.OK, "job 2: decommission n2, n5; replicas to move: 2\ndone\n") == (result.exit_code, result.stdout)
+    assert "job 2: 0/2 waits for shards 0-1 to move\n" in result.stderr
     assert {1, 3, 4} == nodes[1].engine.metadata.nodes.keys()
 
 
-def test_a_command_with_an_op_id_succeeds_again_when_its_node_is_gone(run: Run, nodes: InProcessCluster) -> None:
+def test_a_command_with_a_job_id_succeeds_again_when_its_node_is_gone(run: Run, nodes: InProcessCluster) -> None:
     """Without one, an unknown name is a typing error."""
     for _ in range(2):
-        result = run("node", "decommission", "n4", "--op-id", "t-7", "--reason", "old", "--wait", "-o", "json")
-        assert ["2"] == json.loads(result.stdout)["ops"]
+        result = run("node", "decommission", "n4", "--job-id", "t-7", "--reason", "old", "--wait", "-o", "json")
+        assert ["2"] == json.loads(result.stdout)["jobs"]
     assert ExitCode.NOT_FOUND == run("node", "decommission", "n4").exit_code
-    last = json.loads(run("ops", "history", "-o", "json").stdout)["ops"][-1]
+    last = json.loads(run("jobs", "history", "-o", "json").stdout)["jobs"][-1]
     assert ("decommission n4", "done", "old") == (last["what"], last["state"], last["reason"])
 
 
-def test_a_stuck_op_is_shown_and_cancelled(run: Run, nodes: InProcessCluster) -> None:
+def test_a_stuck_job_is_shown_and_cancelled(run: Run, nodes: InProcessCluster) -> None:
     """Whoever waits for it then learns that it is not done."""
     nodes.hold_snapshots = True
     result = run("shard", "replicas", "move", "1", "n3", "n4", "--wait", "--timeout", "50ms")
-    assert (ExitCode.UNAVAILABLE, True) == (result.exit_code, "raftcache ops cancel 2" in result.stderr)
+    assert (ExitCode.UNAVAILABLE, True) == (result.exit_code, "raftcache jobs cancel 2" in result.stderr)
     nodes.until(lambda: bool(nodes.held_snapshots), "the learner")
-    assert "can be cancelled" in run("ops", "cancel", "2", "--dry-run").stdout
-    assert "move shard 1 from n3 to n4" in run("ops", "list").stdout
-    assert "to receive its first snapshot" in run("ops", "show", "2").stdout
-    assert "is cancelled" in run("ops", "cancel", "2", "--wait").stdout
-    assert ExitCode.FAILURE == run("ops", "show", "2", "--wait").exit_code
-    assert ExitCode.NOT_FOUND == run("ops", "cancel", "9").exit_code
+    assert "can be cancelled" in run("jobs", "cancel", "2", "--dry-run").stdout
+    assert "move shard 1 from n3 to n4" in run("jobs", "list").stdout
+    assert "to receive its first snapshot" in run("jobs", "show", "2").stdout
+    assert "is cancelled" in run("jobs", "cancel", "2", "--wait").stdout
+    assert ExitCode.FAILURE == run("jobs", "show", "2", "--wait").exit_code
+    assert ExitCode.NOT_FOUND == run("jobs", "cancel", "9").exit_code
 
 
 @pytest.mark.parametrize(("host", "names"), [("g", ["a"]), ("g", ["a", "b"]), ("h", ["a", "n4", "n2"])])
@@ -82,12 +82,12 @@ def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
     fresh[0].host.siblings = tuple(each.address for each in fresh[1:])
     run("node", "label", "n5", "--host", "")
     run("node", "label", "n4", "--host", "h")
-    run("cluster", "set", "ops.moves-max", "0")
-    command = ("node", "replace", "h", fresh[0].address, "--force", "--op-id", "t")
+    run("cluster", "set", "jobs.moves-max", "0")
+    command = ("node", "replace", "h", fresh[0].address, "--force", "--job-id", "t")
     assert 2 == run(*command).stdout.count("replicas to move")
     nodes.until(lambda: 4 not in nodes[ASKED].engine.metadata.nodes, "the empty node to leave")
     assert "(running already)" in run(*command).stdout
-    run("cluster", "set", "ops.moves-max", "8")
+    run("cluster", "set", "jobs.moves-max", "8")
     assert ExitCode.OK == run(*command[:-2], "--wait").exit_code
     assert {1, 3, 5, *(each.node for each in fresh)} == fresh[-1].engine.metadata.nodes.keys()
 
@@ -95,9 +95,9 @@ def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
 def test_a_terminal_gets_a_bar(run: Run, nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """On one line."""
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda stream: stream is sys.stderr)
-    run("cluster", "set", "ops.moves-max", "1")
+    run("cluster", "set", "jobs.moves-max", "1")
     told = run("node", "replace", "n3", nodes[4].address, "--force", "--wait").stderr
-    assert (True, False) == ("\rop 2 [##########----------] 1/2 " in told, "\n" in told)
+    assert (True, False) == ("\rjob 2 [##########----------] 1/2 " in told, "\n" in told)
 
 
 def test_labels_and_states_are_listed(run: Run, nodes: InProcessCluster) -> None:

@@ -179,7 +179,7 @@ def test_the_last_node_tells_the_story(run: Run, tmp_path: Path) -> None:
             return json.loads(run(*command, "-ojson", "--endpoints", last.address).stdout)
 
         ask("node", "label", "n2", "--rack=r1", "--reason=it has moved")
-        wait_until(lambda: "it has moved" in (last.data / "events.log").read_text(), "the event of the op")
+        wait_until(lambda: "it has moved" in (last.data / "events.log").read_text(), "the event of the job")
         wait_until(lambda: (last.data / "events.log").read_text().count("joined_cluster") == 3, "the copies")
         for node in lost:
             node.kill()

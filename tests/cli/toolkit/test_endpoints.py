@@ -77,9 +77,9 @@ def test_a_change_leaves_a_node_that_is_cut_off_after_the_first_look(
 def test_a_wait_leaves_a_node_that_is_cut_off_meanwhile(
     run: Run, cut_off: FakeAdmin, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In that node's copy of the cluster metadata the op would never end."""
+    """In that node's copy of the cluster metadata the job would never end."""
     monkeypatch.setattr(admin_module, "ENDPOINT_CHOICE_SECONDS", 0.0, raising=False)
     cut_off.clusters, cut_off.error = [small_cluster(), small_cluster(), view_of_a_minority("n1")], None
-    cut_off.op, admin.op = admin_pb2.Op(id=7, state="running"), admin_pb2.Op(id=7, state="done")
-    result = run("ops", "show", "7", "--wait", "--timeout", "5", "--endpoints", f"{cut_off.address},{admin.address}")
+    cut_off.job, admin.job = admin_pb2.Job(id=7, state="running"), admin_pb2.Job(id=7, state="done")
+    result = run("jobs", "show", "7", "--wait", "--timeout", "5", "--endpoints", f"{cut_off.address},{admin.address}")
     assert ExitCode.OK == result.exit_code, result.output

@@ -30,7 +30,7 @@ def upgraded(count: int) -> Cluster:
 
 
 def changes_of_level(admin: FakeAdmin) -> list[object]:
-    return [change for change in admin.changes if not isinstance(change, admin_pb2.RecordRollRequest)]
+    return [change for change in admin.changes if not isinstance(change, admin_pb2.RecordRollingRestartRequest)]
 
 
 def test_next_host_waits_for_a_second_look_at_the_last() -> None:
@@ -184,6 +184,6 @@ def test_release_is_newer_than_its_development_builds(monkeypatch: pytest.Monkey
 def test_no_host_restarts_unless_the_cluster_has_recorded_it(run: Run, admin: FakeAdmin) -> None:
     """That is how a cancel, or another operator's command, stops this one. A command that fails leaves its record paused."""
     assert ExitCode.FAILURE == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
-    assert admin_pb2.ROLL_STATE_PAUSED == admin.changes[-1].state
+    assert admin_pb2.ROLLING_RESTART_STATE_PAUSED == admin.changes[-1].state
     admin.error = PreconditionFailed("operation 7 was cancelled")
     assert ExitCode.PRECONDITION == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code

@@ -1,4 +1,4 @@
-"""The planner in whole nodes: reports, ops, settings, and operators who have the last word."""
+"""The planner in whole nodes: reports, jobs, settings, and operators who have the last word."""
 
 from dataclasses import replace
 
@@ -32,7 +32,7 @@ def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:
     nodes[1].crash()
     nodes.until(lambda: all({2, 3, 4} == set(replica_ids(nodes, shard)) for shard in (CATALOG, SHARD)), "healing")
     assert {2, 3, 4} == voters(nodes[4], CATALOG) == voters(nodes[4])
-    assert ["node n1 is dead"] * 2 == [op.origin.reason for op in planned(nodes)]
+    assert ["node n1 is dead"] * 2 == [job.origin.reason for job in planned(nodes)]
     nodes[1].start()
     nodes.until(lambda: not nodes[1].engine.replicas and nodes.level(), "its old replicas to go")
 
@@ -43,7 +43,7 @@ def test_a_replica_that_its_leader_hears_is_not_healed() -> None:
     nodes.make_leader(nodes[2])
     nodes.cut(nodes[1], nodes[3])
     nodes.tick(80)
-    assert [CATALOG] == [op.goal.shard for op in planned(nodes)]
+    assert [CATALOG] == [job.spec.shard for job in planned(nodes)]
 
 
 def test_a_pause_of_the_planner_does_not_count_as_silence() -> None:
@@ -71,7 +71,7 @@ def test_balance_leaves_what_an_operator_placed() -> None:
     """Also under the catalog's next leader, until `balance.pin` is over."""
     nodes = cluster("balance.after 1s")
     nodes.until(lambda: 4 in replica_ids(nodes) and settled(nodes, nodes[1]), "balance")
-    change(nodes, nodes[1], "move", nodes[4], nodes[planned(nodes)[0].goal.node])
+    change(nodes, nodes[1], "move", nodes[4], nodes[planned(nodes)[0].spec.node])
     nodes.make_leader(nodes[2], CATALOG)
     nodes.tick(60)
     assert ({1, 2, 3}, 1) == (set(replica_ids(nodes)), len(planned(nodes)))
@@ -79,24 +79,24 @@ def test_balance_leaves_what_an_operator_placed() -> None:
     nodes.until(lambda: 4 in replica_ids(nodes), "balance")
 
 
-def test_a_move_that_an_operator_cancels_is_not_filed_again() -> None:
+def test_a_move_that_an_operator_cancels_is_not_submitted_again() -> None:
     """Cancelling would be pointless otherwise."""
     nodes = cluster("balance.after 1s", "heal.after 1s")
     nodes.hold_snapshots = True
     nodes.until(lambda: bool(planned(nodes)), "a move")
     administer(nodes, nodes[1].administration.jobs.cancel(planned(nodes)[0].id))
     nodes.tick(60)
-    assert ["cancelled"] == [op.state for op in planned(nodes)]
+    assert ["cancelled"] == [job.state for job in planned(nodes)]
 
 
 def test_a_decision_by_an_old_directory_is_dropped() -> None:
     """Balance was switched off meanwhile, the shard has changed, or the write is repeated."""
     seen = cluster()[1].engine.metadata
     steps = [MoveReplica(SHARD, 1, 4, "why not")]
-    filed = apply_decisions(seen, steps, seen=seen, now_ms=1)
-    assert 1 == len(filed.open_jobs())
+    submitted = apply_decisions(seen, steps, seen=seen, now_ms=1)
+    assert 1 == len(submitted.open_jobs())
     changed = seen.with_shard(replace(seen.shards[SHARD], replicas=seen.shards[SHARD].replicas[::-1]))
-    for newer in (filed, changed, replace(seen, settings=replace(DEFAULTS, balance=False))):
+    for newer in (submitted, changed, replace(seen, settings=replace(DEFAULTS, balance=False))):
         assert newer is apply_decisions(newer, steps, seen=seen, now_ms=1)
 
 
@@ -133,7 +133,7 @@ def test_requests_move_the_other_leadership_off_a_hot_node() -> None:
         ("heal.after", "3600", "1h", "10ms"),
         ("heal.limit", "50", "50%", "101%"),
         ("balance.pin", "0", "0s", "-1s"),
-        ("ops.bytes-per-second", "1024KiB", "1MiB", "fast"),
+        ("jobs.bytes-per-second", "1024KiB", "1MiB", "fast"),
     ],
 )
 def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong: str) -> None:
@@ -148,12 +148,12 @@ def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong
 def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
     """The replacement would wait for ever."""
     nodes = cluster("heal.after 1s", "balance off", spares=2)
-    configure(nodes, "ops.moves-max 0")
+    configure(nodes, "jobs.moves-max 0")
     administer(nodes, nodes[1].administration.jobs.submit(ReplaceSpec(nodes[3].node, nodes[4].node)))
     nodes[4].disk_free = 0
     nodes.tick(22)
     nodes[3].crash()
-    configure(nodes, "ops.moves-max 4")
+    configure(nodes, "jobs.moves-max 4")
     nodes.until(lambda: {1, 2, 5} == set(replica_ids(nodes)), "healing")
 
 
@@ -212,14 +212,14 @@ def test_the_round_of_a_deposed_leader_files_nothing() -> None:
 
 
 @pytest.mark.slow
-def test_balance_waits_while_an_op_of_an_operator_is_open() -> None:
-    """However long that op stands still."""
-    nodes = cluster("ops.moves-max 0", shards=3)
+def test_balance_waits_while_a_job_of_an_operator_is_open() -> None:
+    """However long that job stands still."""
+    nodes = cluster("jobs.moves-max 0", shards=3)
     change(nodes, nodes[1], "move", nodes[1], nodes[4])
     configure(nodes, "balance.after 1s")
     nodes.tick(60)
     assert [] == planned(nodes)
-    configure(nodes, "ops.moves-max 1")
+    configure(nodes, "jobs.moves-max 1")
     nodes.until(lambda: bool(planned(nodes)), "balance")
 
 

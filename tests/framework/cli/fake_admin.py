@@ -65,8 +65,8 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         self.error: RaftCacheError | None = None
         """Of every call but GetCluster."""
         self.cluster_error: RaftCacheError | None = None
-        self.op = admin_pb2.Op()
-        """The answer to GetOp."""
+        self.job = admin_pb2.Job()
+        """The answer to GetJob."""
         self.held: threading.Event | None = None
         """If set: what every call but GetCluster waits for."""
         self._server = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
@@ -133,8 +133,8 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
             request, context, lambda: admin_pb2.RaiseFeatureLevelResponse(description="has level 2 now"), self.error
         )
 
-    def RecordRoll(self, request: Any, context: Any) -> Any:
-        return self._answer(request, context, lambda: admin_pb2.RecordRollResponse(op=7), self.error)
+    def RecordRollingRestart(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, lambda: admin_pb2.RecordRollingRestartResponse(job=7), self.error)
 
     def ChangeSetting(self, request: Any, context: Any) -> Any:
         return self._answer(
@@ -144,5 +144,5 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
     def LocateKey(self, request: Any, context: Any) -> Any:
         return self._answer(request, context, lambda: admin_pb2.LocateKeyResponse(slot=2780, shard=1), self.error)
 
-    def GetOp(self, request: Any, context: Any) -> Any:
-        return self._answer(request, context, lambda: admin_pb2.GetOpResponse(op=self.op), self.error)
+    def GetJob(self, request: Any, context: Any) -> Any:
+        return self._answer(request, context, lambda: admin_pb2.GetJobResponse(job=self.job), self.error)

@@ -250,9 +250,9 @@ class MemoryAdministration:
         return "removed"
 
     async def change_replicas(
-        self, goal: ReplicaChangeSpec, origin: JobOrigin, *, dry_run: bool = False
+        self, spec: ReplicaChangeSpec, origin: JobOrigin, *, dry_run: bool = False
     ) -> SubmitResult:
-        self._ask("change_replicas", goal, origin, dry_run)
+        self._ask("change_replicas", spec, origin, dry_run)
         return SubmitResult("changed")
 
     async def transfer_leader(self, shard: ShardId, target: NodeId | None) -> str:

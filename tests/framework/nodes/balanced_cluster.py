@@ -21,4 +21,4 @@ def configure(nodes: InProcessCluster, *settings: str) -> None:
 
 
 def planned(nodes: InProcessCluster) -> list[Job]:
-    return [op for op in nodes.lead(CATALOG).engine.metadata.ops.values() if op.origin.by == BY_PLANNER]
+    return [job for job in nodes.lead(CATALOG).engine.metadata.jobs.values() if job.origin.by == BY_PLANNER]

@@ -20,8 +20,8 @@ def cluster(*, empty: bool = False) -> InProcessCluster:
     return nodes
 
 
-def file(nodes: InProcessCluster, goal: JobSpec) -> None:
-    administer(nodes, nodes[ASKED].administration.jobs.submit(goal))
+def file(nodes: InProcessCluster, spec: JobSpec) -> None:
+    administer(nodes, nodes[ASKED].administration.jobs.submit(spec))
 
 
 def empty_node(

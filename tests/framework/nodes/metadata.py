@@ -17,7 +17,7 @@ def cluster(*, shards: int = 2, full: int = 3, empty: int = 2) -> ClusterMetadat
     return replace(directory, nodes={entry.node: entry for entry in entries})
 
 
-def file(directory: ClusterMetadata, *goals: JobSpec, origin: JobOrigin = OPERATOR) -> ClusterMetadata:
-    for goal in goals:
-        directory = submit_job(directory, goal, origin, 1)
+def file(directory: ClusterMetadata, *specs: JobSpec, origin: JobOrigin = OPERATOR) -> ClusterMetadata:
+    for spec in specs:
+        directory = submit_job(directory, spec, origin, 1)
     return directory

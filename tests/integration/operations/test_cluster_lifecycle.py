@@ -133,7 +133,7 @@ async def test_workers_see_no_error_while_a_cluster_grows_heals_shrinks_and_is_u
             await asyncio.to_thread(go_through, cluster, workers)
             workers.running = False
         await workers.read_everything(cluster.endpoints)
-        info, history = cluster.info(), operate(cluster, "ops", "history")
+        info, history = cluster.info(), operate(cluster, "jobs", "history")
     write_history(tmp_path / "history.jsonl", workers.history)
     assert [] == workers.errors
     assert dict.fromkeys(("n1", "n3", "n5"), releases.NEXT) == {node.name: node.version for node in info.nodes}

@@ -102,4 +102,4 @@ def test_command_leads_through_an_upgrade_and_back(cluster: Cluster) -> None:
             assert ({release}, level) == (versions(cluster), cluster.info().feature_level)
     assert {} == client.errors
     assert [] == lost(cluster, client.acknowledged)
-    assert f"upgrade to {NEXT}" in operate(cluster, "ops", "history")
+    assert f"upgrade to {NEXT}" in operate(cluster, "jobs", "history")

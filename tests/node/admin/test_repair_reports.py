@@ -38,7 +38,7 @@ def test_join_tells_new_nodes_from_members() -> None:
 
 @pytest.mark.parametrize(
     "reason",
-    ["it is off", "ops.moves-max is 0", "its disk is full", "other nodes have a zone", "no node has more than one"],
+    ["it is off", "jobs.moves-max is 0", "its disk is full", "other nodes have a zone", "no node has more than one"],
 )
 def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
     """The operator would wait for a balance that never comes."""
@@ -47,8 +47,8 @@ def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
     match reason:
         case "it is off":
             configure(nodes, "balance off")
-        case "ops.moves-max is 0":
-            configure(nodes, "ops.moves-max 0")
+        case "jobs.moves-max is 0":
+            configure(nodes, "jobs.moves-max 0")
         case "its disk is full":
             new.disk_free = 0
         case "other nodes have a zone":
@@ -63,17 +63,17 @@ def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
 
 def test_join_and_status_report_the_refill_of_a_wiped_node() -> None:
     """Neither advises to rename the new node or to start the old one, even before the cluster has noticed the new node."""
-    nodes = cluster("ops.moves-max 0", spares=0)
+    nodes = cluster("jobs.moves-max 0", spares=0)
     new = empty_node(nodes, at=nodes[3])
-    assert joined(nodes, new).endswith("has joined; it is being filled by op 1 (replace n3.3 by n3)")
+    assert joined(nodes, new).endswith("has joined; it is being filled by job 1 (replace n3.3 by n3)")
     nodes.lead()
     assert [
         (
             "lost_node_leaving",
-            "node n3.3 (3) does not answer; op 1 (replace n3.3 by n3) has 2 of its replicas left to rebuild",
+            "node n3.3 (3) does not answer; job 1 (replace n3.3 by n3) has 2 of its replicas left to rebuild",
         )
     ] == [(each.code, each.text) for each in problems(nodes)]
-    configure(nodes, "ops.moves-max 4")
+    configure(nodes, "jobs.moves-max 4")
     nodes.until(lambda: not problems(nodes), "the refill")
 
 
@@ -95,12 +95,12 @@ def test_join_and_status_report_another_name_at_a_members_address() -> None:
 
 def test_status_follows_the_healing_of_a_dead_node() -> None:
     """It says that the replicas are being rebuilt, and later that they were."""
-    nodes = cluster("heal.after 1s", "balance off", "ops.moves-max 0")
+    nodes = cluster("heal.after 1s", "balance off", "jobs.moves-max 0")
     nodes[3].crash()
     nodes.until(lambda: bool(planned(nodes)), "healing to begin")
     assert (
         "node n3 (3) does not answer; its replicas are being rebuilt on other nodes (2 left)" == problems(nodes)[0].text
     )
-    configure(nodes, "ops.moves-max 4")
+    configure(nodes, "jobs.moves-max 4")
     nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "healing to end")
     assert "its replicas were rebuilt on other nodes: `raftcache node remove n3`" in problems(nodes)[0].text

@@ -118,7 +118,7 @@ def test_load_adds_up_over_the_nodes_that_answer() -> None:
 def test_a_node_says_why_it_has_no_document() -> None:
     """Before `init` each document names the command that is missing."""
     nodes = InProcessCluster(init=False)
-    for name in ("cluster", "load", "ops"):
+    for name in ("cluster", "load", "jobs"):
         assert "raftcache init" in fetch(nodes, console_of(nodes), name)["error"]
     nodes.init(1)
     assert 3 == len(fetch(nodes, console_of(nodes), "cluster")["nodes"])

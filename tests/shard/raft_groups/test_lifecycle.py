@@ -580,14 +580,14 @@ def test_lost_or_damaged_directory_file_is_replaced_by_the_others() -> None:
         node.crash()
         node.disk.flip_bit("data/directory.json", 40, 2)
         node.start()
-        assert "directory_lost" in node.observer.names()
+        assert "metadata_lost" in node.observer.names()
         nodes.until(
             lambda node=node, expected=expected: node.engine.metadata == expected,  # type: ignore[misc]
             "the directory to be there again",
         )
         node.crash()
         node.start()
-        assert "directory_lost" not in node.observer.names()
+        assert "metadata_lost" not in node.observer.names()
         assert expected == node.engine.metadata
 
 

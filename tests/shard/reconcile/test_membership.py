@@ -427,9 +427,9 @@ def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_l
     nodes = four()
     paused = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[2], CATALOG)
-    raft, goal = paused.replica().raft, ReplicaChangeSpec(SHARD, "move", nodes[3].node, nodes[4].node)
+    raft, spec = paused.replica().raft, ReplicaChangeSpec(SHARD, "move", nodes[3].node, nodes[4].node)
     nodes[2].engine.replicated_metadata.update(
-        partial(submit_job, spec=goal, origin=OPERATOR, now_ms=0), lambda _: None
+        partial(submit_job, spec=spec, origin=OPERATOR, now_ms=0), lambda _: None
     )
     if knows_learner:
         nodes.until(lambda: bool(raft.configuration.learners), "the learner")

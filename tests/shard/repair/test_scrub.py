@@ -74,7 +74,7 @@ def test_damaged_file_is_repaired_while_the_node_runs(file: str, harm: str) -> N
     assert node.leads()
     node.crash()
     node.start()
-    assert not {"damage_found", "log_damaged", "state_lost", "directory_lost"} & set(node.observer.names())
+    assert not {"damage_found", "log_damaged", "state_lost", "metadata_lost"} & set(node.observer.names())
     nodes.until(nodes.level, "the node to be level")
 
 

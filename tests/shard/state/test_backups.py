@@ -240,8 +240,8 @@ def test_a_cluster_made_for_a_restore_refuses_clients_from_its_start(closed: InP
 
 def test_a_cluster_that_waits_for_a_restore_is_opened_by_a_cancel(closed: InProcessCluster) -> None:
     """It is then like any new cluster, and still takes a restore."""
-    (op,) = closed.lead().engine.metadata.open_jobs()
-    administer(closed, closed.lead().administration.jobs.cancel(op.id))
+    (job,) = closed.lead().engine.metadata.open_jobs()
+    administer(closed, closed.lead().administration.jobs.cancel(job.id))
     closed.tick(3)
     assert closed.get(closed.lead(), b"k").result.entry is None
     restore(closed, SavedKey(b"k", b"saved"))

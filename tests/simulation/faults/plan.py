@@ -138,7 +138,7 @@ class Plan:
     budget: str = ""
     """How much damage disks may do: see `damage_budget.py`."""
     planner: bool = False
-    """The planner runs, and an operator files ops: see `jobs.py`."""
+    """The planner runs, and an operator submits jobs: see `jobs.py`."""
     zones: int = 1
     moves_max: int = 8
     faults: tuple[Fault, ...] = ()
@@ -146,7 +146,7 @@ class Plan:
 
     def cluster_settings(self) -> ClusterSettings:
         """The planner is either impatient or off."""
-        settings = ClusterSettings(read_leases=self.read_leases, ops_moves_max=self.moves_max)
+        settings = ClusterSettings(read_leases=self.read_leases, jobs_moves_max=self.moves_max)
         if self.planner:
             return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0)
         return replace(settings, heal=False, balance=False, balance_leaders=False)

@@ -1,4 +1,4 @@
-"""The planner and operators' ops under the simulator's faults, and the broken builds that their invariants must catch."""
+"""The planner and operators' jobs under the simulator's faults, and the broken builds that their invariants must catch."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def steered(seed: int) -> Verdict:
 @pytest.mark.slow
 def test_a_cluster_heals_and_balances_under_faults() -> None:
     """Short seeds run until both have happened."""
-    missing = {"op: heal done", "op: balance done"}
+    missing = {"job: heal done", "job: balance done"}
     for seed in range(2, 20):
         verdict = run(seed, draw_plan(seed, planner=True, safety_ms=2_000))
         assert [] == verdict.problems, f"seed {seed}"

@@ -1,8 +1,8 @@
-"""Worlds in which the planner runs, an operator files and cancels ops of every kind, and a node is lost.
+"""Worlds in which the planner runs, an operator submits and cancels jobs of every kind, and a node is lost.
 
     at each change of voters    no fewer live voters than before; at least three voters; no two on one host
     while the node is lost      every shard that has a host to go to gets rid of it
-    in the end                  no op is open, and no single move would spread or level the replicas better
+    in the end                  no job is open, and no single move would spread or level the replicas better
 
 The lost node returns after that, with its old replicas and its old directory.
 """
@@ -72,23 +72,23 @@ class JobWorkload(Feature):
                 through, partial(cancel_job, job_id=self.random.choice(directory.open_jobs()).id, now_ms=now_ms)
             )
         else:
-            self._file(through, self._goal(directory))
+            self._file(through, self._spec(directory))
 
-    def _goal(self, directory: ClusterMetadata) -> JobSpec:
+    def _spec(self, directory: ClusterMetadata) -> JobSpec:
         """Sensible or not: refusing is the cluster's job."""
         draw = self.random
         node, other = draw.sample(sorted(directory.nodes), 2)
         shard = directory.shards[draw.choice(sorted(directory.shards))]
         move = ReplicaChangeSpec(shard.shard, "move", draw.choice(shard.replicas).node, node)
-        goals = [
+        specs = [
             move,
             move,
             move,
             ReplicaChangeSpec(shard.shard, "add", node),
             LabelSpec((node,), {"zone": draw.choice("abc")}),
         ]
-        goals += [DrainSpec((node,)), UndrainSpec((node,)), DecommissionSpec((node,))]
-        return draw.choice(goals if directory.shards_on((other,)) else [*goals, ReplaceSpec(node, other)])
+        specs += [DrainSpec((node,)), UndrainSpec((node,)), DecommissionSpec((node,))]
+        return draw.choice(specs if directory.shards_on((other,)) else [*specs, ReplaceSpec(node, other)])
 
     def _chores(self) -> None:
         """Takes new nodes in and stops removed ones. After the faults, ends drains and cancels what has no host to go to."""
@@ -106,27 +106,27 @@ class JobWorkload(Feature):
                 node.end(node.condemned, "kill", 1)
             elif world.healed and listed is not None and listed.state is NodeState.DRAINED:
                 self._file(through, UndrainSpec((node.node,)))
-        for op in directory.ops.values():
-            if not op.is_open and op.id not in self._counted:
-                self._counted.add(op.id)
-                what = "heal" if op.origin.reason.endswith("dead") else "balance"
-                world.ghost.count(f"op: {what if op.origin.by == BY_PLANNER else op.kind} {op.state}")
-            elif world.ends and op.is_open and isinstance(op.goal, DecommissionSpec | ReplaceSpec):
-                [node] = op.goal.nodes
+        for job in directory.jobs.values():
+            if not job.is_open and job.id not in self._counted:
+                self._counted.add(job.id)
+                what = "heal" if job.origin.reason.endswith("dead") else "balance"
+                world.ghost.count(f"job: {what if job.origin.by == BY_PLANNER else job.kind} {job.state}")
+            elif world.ends and job.is_open and isinstance(job.spec, DecommissionSpec | ReplaceSpec):
+                [node] = job.spec.nodes
                 if not all(_free_nodes(directory, shard, node) for shard in directory.shards_on((node,))):
-                    self._update(through, partial(cancel_job, job_id=op.id, now_ms=through.clock.wall_ms()))
+                    self._update(through, partial(cancel_job, job_id=job.id, now_ms=through.clock.wall_ms()))
 
     def _member(self) -> SimulatedNode | None:
         members = [node for node in self.world.reachable() if node.engine is not None]
         return self.random.choice(members) if members else None
 
-    def _file(self, through: SimulatedNode, goal: JobSpec) -> None:
-        self._update(through, partial(submit_job, spec=goal, origin=OPERATOR, now_ms=through.clock.wall_ms()))
+    def _file(self, through: SimulatedNode, spec: JobSpec) -> None:
+        self._update(through, partial(submit_job, spec=spec, origin=OPERATOR, now_ms=through.clock.wall_ms()))
 
     def _update(self, through: SimulatedNode, transform: Transform) -> None:
         def done(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, RaftCacheError):
-                self.world.ghost.count("op: refused")
+                self.world.ghost.count("job: refused")
 
         self.world.after(0, partial(through.engine.replicated_metadata.update, transform, done), node=through)
 
@@ -152,7 +152,7 @@ class JobWorkload(Feature):
 
     def unfinished(self) -> list[str]:
         directory = newest_directory(self.world)
-        left = [f"op {op.id} ({op.what}) waits for {op.note}" for op in directory.open_jobs()]
+        left = [f"job {job.id} ({job.what}) waits for {job.note}" for job in directory.open_jobs()]
         if directory.epoch != self._epoch:
             self._epoch, self._epoch_since_ns = directory.epoch, self.world.now_ns
         if self.world.now_ns < self._epoch_since_ns + STILL_MS * MS:

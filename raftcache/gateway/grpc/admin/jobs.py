@@ -26,39 +26,41 @@ class JobService:
     def __init__(self, administration: Administration) -> None:
         self._administration = administration
 
-    async def list_jobs(self, request: admin_pb2.ListOpsRequest) -> admin_pb2.ListOpsResponse:
+    async def list_jobs(self, request: admin_pb2.ListJobsRequest) -> admin_pb2.ListJobsResponse:
         jobs = await self._administration.jobs.list_jobs(ended=request.ended)
-        return admin_pb2.ListOpsResponse(ops=[job_message(job) for job in jobs])
+        return admin_pb2.ListJobsResponse(jobs=[job_message(job) for job in jobs])
 
-    async def get(self, request: admin_pb2.GetOpRequest) -> admin_pb2.GetOpResponse:
+    async def get(self, request: admin_pb2.GetJobRequest) -> admin_pb2.GetJobResponse:
         job = await self._administration.jobs.find(request.name) if request.name else None
         if job is None:
-            return admin_pb2.GetOpResponse()
+            return admin_pb2.GetJobResponse()
         steps = await self._administration.jobs.steps(job) if request.steps else []
-        return admin_pb2.GetOpResponse(op=job_message(job), steps=steps)
+        return admin_pb2.GetJobResponse(job=job_message(job), steps=steps)
 
-    async def cancel(self, request: admin_pb2.CancelOpRequest) -> admin_pb2.CancelOpResponse:
+    async def cancel(self, request: admin_pb2.CancelJobRequest) -> admin_pb2.CancelJobResponse:
         job = await self._administration.jobs.cancel(request.id, dry_run=request.dry_run)
-        return admin_pb2.CancelOpResponse(op=job_message(job))
+        return admin_pb2.CancelJobResponse(job=job_message(job))
 
-    async def record_rolling_restart(self, request: admin_pb2.RecordRollRequest) -> admin_pb2.RecordRollResponse:
+    async def record_rolling_restart(
+        self, request: admin_pb2.RecordRollingRestartRequest
+    ) -> admin_pb2.RecordRollingRestartResponse:
         if not (request.runner and request.state) or len(request.release) > RELEASE_CHARACTERS_MAX:
             raise InvalidRequest(
                 f"name a runner, a state, and a release of at most {RELEASE_CHARACTERS_MAX} characters"
             )
         done = tuple(NodeId(node) for node in request.done_nodes)
         roll = RollingRestartSpec(
-            request.release, request.runner, done, paused=request.state == admin_pb2.ROLL_STATE_PAUSED
+            request.release, request.runner, done, paused=request.state == admin_pb2.ROLLING_RESTART_STATE_PAUSED
         )
-        finished = request.state == admin_pb2.ROLL_STATE_FINISHED
+        finished = request.state == admin_pb2.ROLLING_RESTART_STATE_FINISHED
         job = await self._administration.jobs.record_rolling_restart(roll, note=request.note, finished=finished)
-        assert isinstance(job.goal, RollingRestartSpec), job
-        return admin_pb2.RecordRollResponse(op=job.id, done_nodes=job.goal.done)
+        assert isinstance(job.spec, RollingRestartSpec), job
+        return admin_pb2.RecordRollingRestartResponse(job=job.id, done_nodes=job.spec.done)
 
     async def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
         origin = JobOrigin(reason=request.reason, key=request.key)
         submitted = await self._administration.jobs.submit(_spec_of(request), origin, dry_run=request.dry_run)
-        return admin_pb2.ChangeNodesResponse(description=submitted.description, op=job_id_of(submitted))
+        return admin_pb2.ChangeNodesResponse(description=submitted.description, job=job_id_of(submitted))
 
 
 def _spec_of(request: admin_pb2.ChangeNodesRequest) -> JobSpec:
@@ -82,9 +84,9 @@ def job_id_of(submitted: SubmitResult) -> int:
     return submitted.job.id if submitted.job is not None else 0
 
 
-def job_message(job: Job) -> admin_pb2.Op:
+def job_message(job: Job) -> admin_pb2.Job:
     """Converts a job into its protobuf message."""
-    return admin_pb2.Op(
+    return admin_pb2.Job(
         id=job.id,
         kind=job.kind,
         what=job.what,
@@ -92,7 +94,7 @@ def job_message(job: Job) -> admin_pb2.Op:
         by=job.origin.by,
         reason=job.origin.reason,
         key=job.origin.key,
-        filed_ms=job.filed_ms,
+        submitted_ms=job.submitted_ms,
         ended_ms=job.ended_ms,
         done=job.done,
         total=job.total,

@@ -120,12 +120,12 @@ class AdminService:
             f"/{SERVICE}/ChangeNodes": _AdminMethod(
                 gateway, admin_pb2.ChangeNodesRequest.FromString, jobs.change_nodes
             ),
-            f"/{SERVICE}/ListOps": _AdminMethod(gateway, admin_pb2.ListOpsRequest.FromString, jobs.list_jobs),
-            f"/{SERVICE}/GetOp": _AdminMethod(gateway, admin_pb2.GetOpRequest.FromString, jobs.get),
-            f"/{SERVICE}/RecordRoll": _AdminMethod(
-                gateway, admin_pb2.RecordRollRequest.FromString, jobs.record_rolling_restart
+            f"/{SERVICE}/ListJobs": _AdminMethod(gateway, admin_pb2.ListJobsRequest.FromString, jobs.list_jobs),
+            f"/{SERVICE}/GetJob": _AdminMethod(gateway, admin_pb2.GetJobRequest.FromString, jobs.get),
+            f"/{SERVICE}/RecordRollingRestart": _AdminMethod(
+                gateway, admin_pb2.RecordRollingRestartRequest.FromString, jobs.record_rolling_restart
             ),
-            f"/{SERVICE}/CancelOp": _AdminMethod(gateway, admin_pb2.CancelOpRequest.FromString, jobs.cancel),
+            f"/{SERVICE}/CancelJob": _AdminMethod(gateway, admin_pb2.CancelJobRequest.FromString, jobs.cancel),
             f"/{SERVICE}/TransferLeader": _AdminMethod(
                 gateway, admin_pb2.TransferLeaderRequest.FromString, self._transfer_leader
             ),
@@ -189,7 +189,7 @@ class AdminService:
             force=request.force,
         )
         jobs = [each.job.id for each in submitted if each.job is not None]
-        return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in submitted), ops=jobs)
+        return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in submitted), jobs=jobs)
 
     async def _remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
         description = await self._admin.node_remove(NodeId(request.node), dry_run=request.dry_run)
@@ -209,7 +209,7 @@ class AdminService:
         spec = ReplicaChangeSpec(ShardId(request.shard), action, NodeId(request.node), target)
         origin = JobOrigin(reason=request.reason, key=request.key)
         submitted = await self._admin.change_replicas(spec, origin, dry_run=request.dry_run)
-        return admin_pb2.ChangeReplicasResponse(description=submitted.description, op=job_id_of(submitted))
+        return admin_pb2.ChangeReplicasResponse(description=submitted.description, job=job_id_of(submitted))
 
     async def _transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
         target = NodeId(request.target_node) if request.HasField("target_node") else None
@@ -238,7 +238,7 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
     response = admin_pb2.GetClusterResponse(
         cluster=info.cluster,
         epoch=info.epoch,
-        ops=[job_message(job) for job in info.jobs],
+        jobs=[job_message(job) for job in info.jobs],
         failure_tolerance=info.failure_tolerance,
         healthy=info.healthy,
         problems=info.problems,
