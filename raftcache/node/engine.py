@@ -1,21 +1,23 @@
-"""The node's brain: all replicas of one node, stepped in turns, with one write-ahead log and one fdatasync for all.
+"""Runs all replicas of one node, with one write-ahead log and one fdatasync for all of them.
 
-One turn of the loop (paper Figure 2 and thesis §10.2.1 give the order; the batching is ours):
+The engine works in *turns*. A turn is one callback of the event loop, and does this (the order is that of Raft Figure 2
+and Thesis §10.2.1):
 
-    1. each touched replica proposes what is queued and asks for a read index
-    2. each yields its `Ready`: messages leave at once, a leader sends while it writes
-    3. what must be durable, of all replicas, becomes ONE write and ONE fdatasync
-    4. only then: `persisted`, and the messages that promise durability
-    5. what was committed is applied, while a slow disk still syncs and the followers have their part. Applying and reading
-       each have a budget for the turn. Replicas that got none of it go first in the next turn
-    6. replies of all of this leave, one list per sink; frames leave, one per peer
+    1. Each replica in the ready queue proposes its queued writes, and requests a read index for its queued reads.
+    2. Each yields its `Ready`. Its messages are sent at once, so a leader replicates while it writes.
+    3. What all replicas must make durable becomes ONE write and ONE fdatasync.
+    4. Only then do votes and acknowledgements leave, because they promise durability.
+    5. Committed entries are applied and reads served, while a slow disk still syncs and the followers work. Both have a
+       budget per turn; replicas that got none of it go first in the next turn.
+    6. Replies leave as one list per sink, and Raft messages as one frame per peer.
 
 Rules of this file:
-- synchronous: nothing here awaits. The loop (production) or the simulator calls `tick`, `turn`, `on_messages`, `submit`;
-- each concern has a part of its own. The engine builds them and decides the order in which they act; no part knows the engine;
-- a failed fsync ends the process (`fatal`). The engine supervises its replicas: a lost state is rebuilt, and any other exception
-  (a bug) stops that replica only;
-- after `close` every call does nothing.
+- nothing here awaits. The event loop, or the simulator, calls `tick`, `turn`, `on_messages` and `submit`;
+- each concern has a component of its own. The engine builds them and decides their order; none of them knows the
+  engine;
+- a failed fsync ends the process (`Env.fatal`). A replica whose state is lost is rebuilt, and any other exception (a
+  bug) stops only the replica that raised it;
+- after `close`, every call does nothing.
 """
 
 from __future__ import annotations
@@ -103,16 +105,24 @@ from raftcache.storage.wal.wal import Wal
 from raftcache.time_budget import WorkBudget
 
 HOUSEKEEPING_TICKS = 10
-"""About once a second: deletes segments, looks at the disk, and syncs once if something was written."""
+"""Ticks between two rounds of housekeeping (about a second): checking the disk, deleting log segments, and dialing
+peers.
+"""
 ROUNDS_PER_TURN_MAX = 4
-"""Rounds of one turn: propose, persist, commit of a one-voter group, apply. The rest waits until the loop has done I/O."""
+"""How often one turn of the engine drains the ready queue. Four rounds let a group with one voter propose, persist,
+commit and apply; further work waits until the event loop has done I/O.
+"""
 UNAPPLIED_BYTES_MAX = 8 << 20
-"""While the replicas together hold so many bytes of entries to apply, none takes more from the log. After a start, each of a thousand
-replicas may have megabytes to replay."""
+"""While all replicas together hold this many bytes of entries to apply, none reads more from the log. After a start,
+each of a thousand replicas may have megabytes to replay.
+"""
 
 
 class Engine:
-    """See the module. Built by the composition root once the node belongs to a cluster."""
+    """Runs all Raft replicas of one node, and the components that serve and maintain them. It is synchronous: the event
+    loop or the simulator drives it by `submit`, `on_messages`, `tick` and `turn`. It is built once the node belongs to
+    a cluster.
+    """
 
     def __init__(
         self,
@@ -124,7 +134,9 @@ class Engine:
         save_metadata: Callable[[ClusterMetadata], bool],
         files: SmallFiles,
     ) -> None:
-        """`entry`: this node as the directory should have it. `save_metadata`: see `MetadataCache`."""
+        """`entry` is this node as the cluster metadata should list it. `save_metadata` writes the node's copy of the
+        metadata to disk, and returns whether that succeeded.
+        """
         self.settings = env.settings
         self.network, self.wal = env.network, wal
         self._env = env
@@ -176,11 +188,13 @@ class Engine:
         self.answers = self._answers()
         """Which part answers which kind of request between nodes."""
         self.misaddressed_messages = 0
-        """Messages dropped because they name a replica that is not here, or come from the wrong node."""
+        """The number of Raft messages that were dropped because their replica is not on this node, or their sender is
+        not on the node that they came from.
+        """
         self._apply_budget = WorkBudget(self._clock, self.settings.apply_bytes_per_turn)
         self._read_budget = WorkBudget(self._clock, READ_BYTES_PER_TURN)
         self._unapplied_bytes = 0
-        """The sum of `Replica.unapplied_bytes`, while replicas are stepped."""
+        """The sum of `Replica.unapplied_bytes` over the replicas with work. It is valid only while they are stepped."""
         self._closed = False
         self._ticks = 0
 
@@ -213,17 +227,22 @@ class Engine:
     # --- Life ---------------------------------------------------------------------------------------------------------
 
     def start(self) -> Iterator[None]:
-        """Opens every replica that the log knows, one in each step. Raises: `UnsupportedVersion`: files of a newer release."""
+        """Opens every replica that the write-ahead log knows, and yields after each so that the event loop can run.
+
+        Raises: `UnsupportedVersion` if a newer release wrote the files.
+        """
         self.log_repair.start()
         yield from self.lifecycle.open_all()
         catalog = self.local(CATALOG_SHARD)
         if catalog is not None and catalog.machine is not None:
-            # Its directory may be newer than the saved copy.
+            # The catalog's metadata may be newer than the saved copy.
             self.replicated_metadata.on_applied(catalog)
         self.lifecycle.match_metadata_soon()
 
     def close(self) -> None:
-        """Answers everything, writes the clean-shutdown markers and closes. What is called afterwards does nothing."""
+        """Fails all waiting requests, flushes each replica's state and marks it as cleanly closed, and closes the log.
+        Later calls to the engine do nothing.
+        """
         self._closed = True
         # A sync may be in flight in its thread, and nothing may touch the log beside it.
         self._env.scheduler.wait()
@@ -244,7 +263,7 @@ class Engine:
         self.wal.close()
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """See `shard.request.Submitter`."""
+        """Routes client requests to their shards. Each gets exactly one reply through `sink`, now or later."""
         self.router.submit(requests, sink)
         if self._closed:
             self.pending.flush()
@@ -253,26 +272,30 @@ class Engine:
 
     @property
     def metadata(self) -> ClusterMetadata:
-        """The newest directory that this node has seen."""
+        """The newest cluster metadata that this node has seen."""
         return self.registry.metadata
 
     @property
     def feature_level(self) -> int:
-        """What every node of the cluster understands. Compare it before anything new is proposed, sent or stored."""
+        """The feature level that every node of the cluster supports. Check it before anything new is proposed, sent or
+        stored.
+        """
         return self.registry.metadata.feature_level
 
     def local(self, shard: ShardId) -> Replica | None:
-        """This node's replica of the shard."""
+        """Returns this node's replica of the shard, or None if it has none."""
         return self.registry.local(shard)
 
     def owner(self, slot: int) -> ShardId:
-        """The shard that owns the slot; -1 where nobody does."""
+        """Returns the shard that owns the slot, or -1 if none does."""
         return self.registry.owner(slot)
 
     # --- Turns --------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """See the module."""
+        """Does one iteration of work for all replicas in the ready queue: proposes, sends, writes and syncs the log,
+        applies, serves reads, and delivers replies. If work remains, it schedules the next turn.
+        """
         ready_queue = self.ready_queue
         ready_queue.on_turn_started()
         if self._closed:
@@ -310,7 +333,9 @@ class Engine:
             ready_queue.schedule_turn()
 
     def _step_replica(self, replica: Replica, now_ns: int) -> Ready | None:
-        """Proposes, takes the next `Ready`, sends its messages, and hands its entries to the log."""
+        """Lets one replica propose its writes and start its reads, then takes its `Ready`, sends the messages and
+        passes the entries to the log writer. Returns the `Ready`, or None if there was none.
+        """
         ready: Ready | None = None
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
             return None
@@ -357,6 +382,9 @@ class Engine:
         return ready
 
     def _on_leader_change(self, replica: Replica) -> None:
+        """Records and reports that the replica sees a different leader, and retries the requests that waited for
+        one.
+        """
         replica.last_leader = replica.known_leader or replica.last_leader
         replica.known_leader = replica.raft.leader
         replica.leader_changes += 1
@@ -403,8 +431,8 @@ class Engine:
         return served
 
     def _apply(self, replica: Replica, now_ns: int) -> None:
-        """Applies a replica's committed entries until the apply budget is spent, then notifies the metrics, state
-        upkeep, lock waiters and the metadata copy.
+        """Applies a replica's committed entries until the apply budget is spent, then notifies the metrics, the
+        flusher, lock waiters and the metadata cache.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -418,6 +446,9 @@ class Engine:
             self.replicated_metadata.on_applied(replica)
 
     def _send(self, replica: Replica, message: Message) -> None:
+        """Sends one Raft message of `replica` to its recipient's node, or starts a snapshot transfer if the message
+        asks for one.
+        """
         if isinstance(message, InstallSnapshot):
             self.snapshots.send(replica, message)
             return
@@ -432,7 +463,9 @@ class Engine:
             self.network.send(node, replica.shard, message)
 
     def _on_persisted(self, group: list[ReplicaReady]) -> None:
-        """The group is durable: sends the promises that depend on it."""
+        """Tells each replica's Raft core that its `Ready` is durable, and sends the votes and acknowledgements that
+        waited for that.
+        """
         if self._closed:
             return
         for replica, ready in group:
@@ -452,7 +485,9 @@ class Engine:
     # --- What comes in from other nodes -------------------------------------------------------------------------------
 
     def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None:
-        """Steps each message at the replica that it names. A message that belongs elsewhere is counted and dropped."""
+        """Passes Raft messages from `from_node` to the replicas that they address. A message with an unknown recipient
+        or a wrong sender is counted and dropped.
+        """
         if self._closed:
             return
         now_ns = self._clock.monotonic_ns()
@@ -465,7 +500,7 @@ class Engine:
                 continue
             if replica.is_quiesced:
                 if isinstance(message, HeartbeatReply) and message.term == replica.raft.term:
-                    continue  # to its last heartbeat
+                    continue  # a late reply to the last heartbeat before it quiesced
                 replica.unquiesce()
             try:
                 replica.raft.step(message, now_ns)
@@ -483,7 +518,7 @@ class Engine:
         self.ready_queue.schedule_turn()
 
     def on_disconnected(self, node: NodeId) -> None:
-        """Tells every leader here that its peers on that node may have missed messages."""
+        """Tells every leader on this node that its followers on `node` may have missed messages."""
         if self._closed:
             return
         for replica in self.replicas.values():
@@ -491,14 +526,16 @@ class Engine:
                 for peer in replica.raft.progress:
                     if self.registry.node_of(peer) == node:
                         if replica.raft.progress[peer].responsive:
-                            # Only a leader that is awake ends the probing that begins here (CockroachDB #103828).
+                            # A quiesced leader would never end the probing that begins here (CockroachDB #103828).
                             replica.unquiesce()
                         replica.raft.report_unreachable(peer)
 
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """One tick of Raft time for every replica that is awake, and the node's housekeeping."""
+        """Advances time by one tick: expires requests, ticks the Raft core of every replica that is not quiesced, and
+        runs the node's periodic work.
+        """
         if self._closed:
             return
         self._ticks += 1
@@ -513,8 +550,8 @@ class Engine:
             try:
                 replica.raft.log.write_stalled = log_hangs
                 if log_hangs and not replica.is_leader:
-                    # Its entries may be committed elsewhere, but are applied here only when the disk answers. Answer the
-                    # clients now, so that they ask the next leader.
+                    # Its entries may be committed elsewhere, but cannot be applied here until the disk responds. Fail
+                    # the writes now, so that their clients turn to the next leader.
                     replica.writes.fail_proposals(replica.raft.last_index, "the disk of its leader hung")
                 replica.raft.tick(now_ns)
                 replica.staleness.tick(now_ns)
@@ -560,7 +597,9 @@ class Engine:
         self.ready_queue.schedule_turn()
 
     def _report_log_regressions(self) -> None:
-        """Reports followers that lost acknowledged entries: by a disk that lies, or an old copy. The next loss may cost a write."""
+        """Reports followers that have lost acknowledged entries, through a disk that ignores fsync or a stale copy of a
+        data directory. Another such loss could cost a write.
+        """
         for replica in self.replicas.values():
             found = replica.raft.log_regressions
             if found > replica.known_regressions:

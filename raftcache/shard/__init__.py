@@ -1,1 +1,24 @@
-"""Everything that a node does for the shards whose replicas it runs."""
+"""Everything that a node does for the shards whose replicas it runs. `node.engine` builds these components and decides
+the order in which they act.
+
+All code here is synchronous and runs on the event loop. It gets I/O, time and randomness from an `Env`, so the
+simulator can run it unchanged. A component takes the `Env` and the other components that it works with, and never the
+engine.
+
+Subpackages:
+- `replica`: one replica, with the reads and writes that wait on it.
+- `raft_groups`: many Raft groups on one node: their shared log, lifecycle, leader transfers and quiescing.
+- `routing`: takes each request to its shard's leader, on this node or another.
+- `state`: memtable flushes, checkpoints, sending and installing snapshots, and copies for backups.
+- `cache`: expiry, eviction, and the removal of dropped namespaces.
+- `watch`: streams the changes of keys to watchers.
+- `reconcile`: spreads the cluster metadata, and makes each group's membership match it.
+- `repair`: finds and repairs damaged logs and diverged replicas.
+
+Modules:
+- `request`: `Request` and `Reply`, the interface between a gateway and its node.
+- `env`: `Env`, the clock, network, scheduler and disk that a node runs on.
+- `settings`: the engine's limits and intervals.
+- `observer`: the interface through which events and timings are reported.
+- `rpc`: the RPCs between nodes.
+"""

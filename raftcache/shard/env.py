@@ -1,9 +1,9 @@
-"""What a node is given by whoever runs it: the server's process, a test, or the simulator.
+"""Everything that a node gets from the outside world: clock, randomness, network, scheduler, disk and settings.
 
-    Surroundings ──► Host ──► Engine ──► every part of it
+    Env ──► Node ──► Engine ──► every component of the engine
 
-A part takes the `Env` and the other parts that it works with, so its constructor says what it depends on. What a node is
-given in future reaches all parts at once.
+The server process passes the real things, and tests and the simulator pass their own. A component takes the `Env` and
+the other components that it works with, so its constructor shows what it depends on.
 """
 
 import random as random_module
@@ -23,14 +23,20 @@ from raftcache.storage.state.store import OutgoingCheckpoint, StateStore
 from raftcache.telemetry.tracing import NO_TRACER, Tracer
 
 OnReply = Callable[[bytes | RaftCacheError], None]
-"""Gets the answer to a request, or an error that says whether the request was surely not received."""
+"""The callback of an RPC. It gets the response's bytes, or an error whose `definite` says that the request was
+certainly not received.
+"""
 
 
 class Network(Protocol):
-    """The way to other nodes. Sending never blocks and never fails loudly: Raft repairs what is lost."""
+    """Sends Raft messages, snapshots and RPCs to other nodes. Sending never blocks and never raises: Raft resends what
+    is lost.
+    """
 
-    def send(self, node: NodeId, shard: ShardId, message: Message) -> None: ...
-    def flush(self) -> None: ...
+    def send(self, node: NodeId, shard: ShardId, message: Message) -> None:
+        """Queues a Raft message of `shard` for `node`. It is sent by the next `flush`."""
+    def flush(self) -> None:
+        """Sends all queued Raft messages, in one frame per node."""
     def send_snapshot(
         self,
         node: NodeId,
@@ -39,63 +45,82 @@ class Network(Protocol):
         source: OutgoingCheckpoint,
         on_done: Callable[[bool], None],
         pace: Callable[[], int],
-    ) -> None: ...
+    ) -> None:
+        """Streams the checkpoint `source` to `node` in the background, then calls `on_done` with whether it arrived.
+        `pace` returns the current limit in bytes per second, or 0 for none.
+        """
     def request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None: ...
     def request_address(
         self, address: tuple[str, int], kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int
     ) -> None: ...
-    def connected(self, node: NodeId) -> bool: ...
+    def connected(self, node: NodeId) -> bool:
+        """Returns whether this node has a working connection to `node`."""
     def drops_connections(self, node: NodeId) -> bool:
-        """Whether new connections to `node` fail, as a recent snapshot's did. A firewall may still let an older link pass."""
+        """Returns whether new connections to `node` fail, as the one for a recent snapshot did. A firewall may still
+        let an older connection pass.
+        """
         ...
 
     def is_backing_off(self, node: NodeId) -> bool:
-        """Whether `node` was not reachable a moment ago: a request to it would be refused at once."""
+        """Returns whether the last attempt to reach `node` failed a moment ago, so that a request to it would be
+        refused at once.
+        """
         ...
 
     def is_address_taken(self, node: NodeId) -> bool:
-        """Whether the last dial of `node` was answered by another node, or by one without a cluster."""
+        """Returns whether the last dial of `node`'s address reached a different node, or one that belongs to no
+        cluster.
+        """
         ...
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
-        """Makes this node known to those that it has no connection to."""
+        """Dials those of `nodes` that this node has no connection to, so that they learn of it."""
         ...
 
     def refusals(self) -> dict[NodeId, str]:
-        """The nodes that were refused a connection, each with the latest reason."""
+        """Returns the nodes whose handshake this node has refused and that are not connected, each with the latest
+        reason.
+        """
         ...
 
     def response_bytes_waiting(self, node: NodeId) -> int:
-        """Bytes of answers that `node` has asked for and not taken yet."""
+        """Returns the bytes of RPC responses that wait to be sent to `node`."""
         ...
 
     def set_cluster(self, cluster: ClusterId) -> None:
-        """This node belongs to `cluster` from now on."""
+        """Tells the network that this node belongs to `cluster` from now on."""
         ...
 
     def enable_membership(
         self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        """From now on this node may be known as a member; see `storage.lives`."""
+        """Starts to present this node to its peers as a member, with its boot ids and the position up to which its log
+        and votes are durable. By these, peers recognize a stale copy of a data directory; see `storage.boot_ids`.
+        """
         ...
 
 
 class Scheduler(Protocol):
-    """Who runs the node: an event loop, or the simulator."""
+    """Runs the node's callbacks and its blocking work. In production this is the event loop with its threads; in tests,
+    the simulator.
+    """
 
-    def call_soon(self, function: Callable[[], None]) -> None: ...
+    def call_soon(self, function: Callable[[], None]) -> None:
+        """Runs `function` on the event loop, after the current callback has returned."""
     def run_blocking(self, work: Callable[[], None], done: Callable[[], None]) -> None:
-        """Runs `work` off the loop, then `done` on it."""
+        """Runs `work` in a thread, and then `done` on the event loop."""
         ...
 
     def wait(self) -> None:
-        """Returns when all `work` has ended. Its `done` may come later, or never."""
+        """Blocks until all `work` given to `run_blocking` has ended. The `done` callbacks may run later, or never."""
         ...
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class Env:
-    """See the module."""
+    """A node's environment: its settings and every source of I/O, time and randomness. The simulator replaces these to
+    run the same code deterministically.
+    """
 
     settings: EngineSettings
     limits: KvLimits
@@ -104,18 +129,20 @@ class Env:
     network: Network
     scheduler: Scheduler
     open_state: Callable[[ReplicaId, ShardId], StateStore]
-    """The files of a replica's state."""
+    """Returns the store that holds the live state and the checkpoints of a replica."""
     disk_free: Callable[[], int]
-    """Bytes that are free on the disk of the data directory."""
+    """Returns the free bytes on the disk that holds the data directory."""
     memory_free: Callable[[], int]
-    """Bytes that the process may still allocate."""
+    """Returns the bytes of memory that the process may still allocate."""
     cpu_ns: Callable[[], int]
-    """CPU time of the process so far."""
+    """Returns the CPU time that the process has used so far."""
     fatal: Callable[[str], NoReturn]
-    """Ends the process at once: going on could lose or invent data."""
+    """Ends the process at once, with the given reason. It is called when going on could lose or invent data."""
     observer: Observer
     cores: int = 1
-    """That this process may run on."""
+    """The number of CPU cores that this process may run on."""
     tracer: Tracer = NO_TRACER
     realm: str = ""
-    """See `ids.cluster_id_in_realm`."""
+    """The name that keeps a copy of a cluster (for staging, say) apart from the original: nodes and clients talk only
+    to nodes of their own realm. See `ids.in_realm`.
+    """

@@ -1,37 +1,46 @@
-"""What the engine tells about itself: named events, and the few durations that only it can measure.
+"""How the engine reports on itself: named events, and the few durations that only it can measure.
 
-Counters and gauges are not pushed through here: a collector reads them from the engine when it is scraped, so the hot
-path pays nothing.
+Counters and gauges do not pass through here. A collector reads them from the engine when metrics are scraped, so they
+cost the hot path nothing.
 """
 
 from typing import Protocol
 
 
 class Observer(Protocol):
-    """Receives the engine's events. Names are constant snake_case and stand in `telemetry.names`."""
+    """Receives the engine's events and timings, for the log and the metrics."""
 
-    def event(self, name: str, **fields: object) -> None: ...
+    def event(self, name: str, **fields: object) -> None:
+        """Reports an event. `name` is a constant in snake_case that is listed in `telemetry.names`, and `fields` are
+        its values.
+        """
 
     def synced(self, took_ns: int) -> None:
-        """One fdatasync of the log took this long."""
+        """Reports how long one fdatasync of the write-ahead log took."""
         ...
 
     def wrote(self, *, entries: int, commands: int, written_bytes: int) -> None:
-        """One write to the log. `commands`: of entries that were proposed here."""
+        """Reports one write to the write-ahead log. `commands` counts only the commands of entries that this node
+        proposed.
+        """
         ...
 
     def applied(self, took_ns: int, commands: int) -> None:
-        """The state machine applied committed entries."""
+        """Reports how long a state machine took to apply some committed entries, and how many commands they had."""
         ...
 
     def flushed(self, took_ns: int) -> None:
-        """One flush of a live state took this long."""
+        """Reports how long it took to flush one slice of a memtable to LMDB."""
         ...
 
     def replicated(self, took_ns: int) -> None:
-        """The time from proposal to commit of one entry: a sample, one entry per shard at a time."""
+        """Reports the time from the proposal of one entry to its commit. This is a sample: each shard times one entry
+        at a time.
+        """
         ...
 
     def confirmed(self, took_ns: int) -> None:
-        """The time until a round of reads got its index: a sample, one round per shard at a time."""
+        """Reports how long a round of linearizable reads waited for its read index. This is a sample: each shard times
+        one round at a time.
+        """
         ...

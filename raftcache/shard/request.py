@@ -1,10 +1,10 @@
-"""What a front hands to the node and what it gets back: lists of requests, lists of replies, nothing per operation.
+"""The interface between a gateway and its node: lists of `Request` go in, and lists of `Reply` come out.
 
 Rules of this file:
-- plain data; a front never sees a replica, a log or a shard map's inside;
-- `submit` is synchronous and cheap, and never raises for an operating error: every request gets exactly one reply,
-  now or later, through the sink it was submitted with;
-- times are monotonic nanoseconds of the node's clock.
+- it holds plain data. A gateway never sees a replica, a log or the inside of the cluster metadata;
+- `submit` is synchronous and cheap, and never raises for an operating error. Every request gets exactly one reply, now
+  or later, through the sink that it was submitted with;
+- times are nanoseconds of the node's monotonic clock.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,106 +19,150 @@ from raftcache.telemetry.tracing import Span
 
 
 class Consistency(IntEnum):
-    """How fresh a read must be."""
+    """How recent the data must be that a read returns."""
 
     LINEARIZABLE = 0
-    """ReadIndex through the leader; the default."""
+    """The read sees every write that was acknowledged before it began. The leader serves it, by read index. This is the
+    default.
+    """
     STALE = 1
-    """This node's own replica, if it has one (else the nearest one's), with applied index and age in the reply."""
+    """Any replica serves the read from what it has applied: this node's if it has one, else another node's. The reply
+    gives the replica's applied index and how far behind it may be.
+    """
 
 
 @dataclass(slots=True, eq=False)
 class ResponseBudget:
-    """What may still be read for one answer to another node, shared by all requests of that answer."""
+    """Limits the bytes that are read for one batch of requests that another node has forwarded. All requests of the
+    batch share one budget.
+    """
 
     bytes_left: int
     is_congested: Callable[[], bool]
-    """Whether too many answers wait for that node to take them."""
+    """Returns whether too many bytes of earlier responses still wait to be sent to the forwarding node."""
 
     @property
     def has_space(self) -> bool:
+        """Whether another read may be done for this response: bytes are left, and the forwarding node keeps up with its
+        responses.
+        """
         return self.bytes_left > 0 and not self.is_congested()
 
 
 @dataclass(slots=True, eq=False)
 class Latch:
-    """Keys of one slot that other writes leave alone for a moment; see `latches`."""
+    """A short-lived claim on keys of one slot. While it lasts, the leader holds back other writes to that slot, so that
+    an optimistic transaction can commit without a conflict. See `latches`.
+    """
 
     keys: set[bytes]
     deadline_ns: int
+    """When the latch lapses if its transaction has not released it, on the monotonic clock."""
 
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One operation on its way to a shard. The front fills it up to `span`, the node the rest."""
+    """One operation on its way to a shard. The gateway sets the fields from `token` to `span`; the node sets the
+    others.
+    """
 
     token: Any
-    """The front's own; returned untouched in the reply."""
+    """Any value by which the submitter recognizes the request. The reply carries it back unchanged."""
     operation: Operation
     slot: Slot
-    """-1 where the request names a `shard` instead (sessions, per-shard scans)."""
+    """The hash slot of the operation's keys, or -1 if the request names a `shard` instead (sessions, scans of one
+    shard).
+    """
     deadline_ns: int
-    """The request is answered by then, or a tick later. Its front may lower it to give the request up."""
+    """The request gets its reply by this time, or at most one tick later. The submitter may lower it to cancel the
+    request.
+    """
     shard: ShardId | None = None
+    """The shard that must serve the request, or None to route it by `slot`."""
     stamp: SessionStamp | None = None
-    """Of a `PutMany`: of its first put; the others have the numbers after it."""
+    """The session and sequence number that make a retried write apply only once, or None. For a `PutMany` it is the
+    stamp of the first put, and the other puts have the numbers that follow.
+    """
     consistency: Consistency = Consistency.LINEARIZABLE
     local_only: bool = False
-    """Served by a replica of this node or refused, but never sent on: it came from another node, or belongs to this one."""
+    """If true, a replica of this node serves the request or it is refused; it is never forwarded. This is set for
+    requests that another node forwarded, and for the node's own.
+    """
     ordered: bool = False
-    """Part of a stream whose order counts: the node does not try it again by itself, which could overtake."""
+    """Whether the request belongs to a stream whose order matters. The node then never retries it, because a later
+    request could overtake the retry.
+    """
     response_budget: ResponseBudget | None = None
-    """Of what came from another node: where none is left a read is not done, and is asked for again."""
+    """The byte budget of the response, if another node forwarded the request. A read that finds the budget spent is not
+    done, and that node sends it again.
+    """
     latch: Latch | None = None
-    """Counts only for a write that is `local_only`."""
+    """The latch that this write acquires or releases. It is honoured only if the request is `local_only`."""
     traceparent: str = ""
-    """The W3C trace context of the caller's span, or of the span at the node that forwarded it; empty if there is none."""
+    """The W3C trace context of the caller's span, or of the span on the node that forwarded the request. Empty if there
+    is none.
+    """
     span: Span | None = None
     """The request's span at this node, or None if it is not traced."""
     cost_bytes: int = 0
-    """Bytes it holds in memory, roughly."""
+    """The approximate bytes of memory that the request occupies. They count against `limits.in_flight_bytes_max`."""
     reply_cost_bytes: int = 0
-    """Bytes that the reply to a write may hold."""
+    """The most bytes that the reply to this write can have; 0 for a read."""
     retry_until_ns: int = 0
-    """Until when the node looks for a leader by itself."""
+    """Until this time the node keeps looking for the shard's leader and retries the request by itself. Afterwards the
+    caller gets the error.
+    """
     shard_time_ms: int = 0
-    """Of a read that was held: the shard time at its first attempt. Later attempts go by it, so that they come to an end."""
+    """For a read that was deferred until a log entry is applied: the shard's time at the first attempt; else 0. Later
+    attempts judge expiry by the same time, so the read is not deferred again and again.
+    """
     replica: ReplicaId = NO_REPLICA
-    """The replica of this node at which it waits, if it does."""
+    """The replica on this node in whose queues the request waits, or `NO_REPLICA`."""
     started: bool = False
-    """It was proposed, read, or sent to another node. From then on a write may take effect."""
+    """Whether the request was proposed, read or forwarded to another node. From then on a write may take effect even if
+    it fails here.
+    """
     replied: bool = False
-    """Queues skip it."""
+    """Whether the request has got its one reply. Queues that still hold it skip it."""
 
 
 AGE_UNKNOWN_MS = 0xFFFF_FFFF
-"""The age of a state that was not level with a leader since its node started. 50 days: whoever wants young answers refuses it."""
+"""The age that a stale read reports if its replica has not been caught up with a leader since the node started. It
+equals 50 days, so any limit on the age rejects it.
+"""
 
 
 @dataclass(slots=True)
 class Reply:
-    """The answer to one request: a result, or an error that says whether it is definite."""
+    """The outcome of one request: a result, or an error that says whether the request definitely had no effect."""
 
     token: Any
+    """The `token` of the request that this reply belongs to."""
     result: Result | RaftCacheError
     shard: ShardId = ShardId(-1)
     index: Index = Index(0)
-    """Of a write: its place in the log. Of a read: the last entry that was applied when it was done."""
+    """For a write, the index of its log entry. For a read, the last index that was applied when it was served."""
     age_ms: int = 0
-    """Of a stale read: the time since this replica last knew itself level with a leader, or `AGE_UNKNOWN_MS`."""
+    """For a stale read, the milliseconds since its replica last knew that it had every acknowledged write, or
+    `AGE_UNKNOWN_MS`.
+    """
     steps: int = 0
-    """Of a read that this node has done: how many steps of the entry after `index` were applied. Two reads have seen the same state only
-    if they agree in `index` and in this."""
+    """For a read served on this node: how many steps of the entry after `index` were applied already (a costly entry is
+    applied in several steps). Two reads saw the same state only if both `index` and `steps` are equal.
+    """
 
 
 class ReplySink(Protocol):
-    """Where replies go; called on the loop, with as many replies as one turn produced."""
+    """Receives the replies to submitted requests."""
 
-    def deliver(self, replies: list[Reply]) -> None: ...
+    def deliver(self, replies: list[Reply]) -> None:
+        """Takes all replies for this sink that one event-loop iteration has produced. It is called on the event
+        loop.
+        """
 
 
 class CallbackSink:
-    """A sink for one request: hands its reply to a function."""
+    """A `ReplySink` for a single request, which passes the reply to a callback."""
 
     __slots__ = ("_callback",)
 
@@ -126,12 +170,13 @@ class CallbackSink:
         self._callback = callback
 
     def deliver(self, replies: list[Reply]) -> None:
-        """See `ReplySink`."""
+        """Calls the callback with the only reply in `replies`."""
         (reply,) = replies
         self._callback(reply)
 
 
 class Submitter(Protocol):
-    """The node as a front sees it."""
+    """Accepts requests for any shard. This is all that a gateway sees of its node."""
 
-    def submit(self, requests: Sequence[Request], sink: ReplySink) -> None: ...
+    def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
+        """Starts the requests and returns at once. Each gets exactly one reply through `sink`, also if it fails."""

@@ -1,8 +1,9 @@
-"""The first state of a shard: what every first member of its group writes, byte for byte the same, from the directory.
+"""Creates the initial state of a new shard. Every founding member of the group derives it from the cluster metadata,
+byte for byte the same.
 
-Those are all replicas that `init` lists, or the one founder of a shard that is born later (`new_shard`). The state stands at index 1
-of term 1, as if a first entry had been applied; the group's log begins at index 2. Nobody who joins later ever does this: a
-later member starts from nothing and is sent a snapshot.
+The founding members are all replicas that `raftcache init` lists, or the single founder of a shard that is added later
+(`new_shard`). The state is at index 1 of term 1, as if a first entry had been applied, and the group's log begins at
+index 2. A member that joins later starts empty instead, and is sent a snapshot.
 """
 
 from collections.abc import Iterator
@@ -28,7 +29,9 @@ FIRST_TERM = Term(1)
 
 
 def session_limits(limits: KvLimits) -> dict[str, int]:
-    """The limits that a cluster keeps for ever: state machines with different ones would part."""
+    """Returns the limits on sessions by name. A cluster stores them at its creation and never changes them, because
+    state machines with different limits would diverge.
+    """
     return {
         "session_window": limits.session_window,
         "session_reply_bytes_max": limits.session_reply_bytes_max,
@@ -38,7 +41,7 @@ def session_limits(limits: KvLimits) -> dict[str, int]:
 
 
 def first_snapshot_meta(shard: ShardMetadata) -> SnapshotMeta:
-    """Index 1, term 1, and the first voters."""
+    """Returns the snapshot metadata of a new shard's initial state: index 1, term 1, and its founding voters."""
     founders = (
         [shard.change.founder]
         if isinstance(shard.change, NewShard)
@@ -48,7 +51,9 @@ def first_snapshot_meta(shard: ShardMetadata) -> SnapshotMeta:
 
 
 def write_first_state(records: Records, metadata: ClusterMetadata, shard: ShardMetadata, limits: KvLimits) -> None:
-    """The state machine's first records; for the catalog, with the directory in it, at version 1."""
+    """Writes the initial state of a new shard into `records`. The catalog's state also gets the cluster metadata, as
+    its first key.
+    """
     configuration = encode_configuration(first_snapshot_meta(shard).configuration)
     catalog = shard.shard == CATALOG_SHARD
     StateMachine.create(
@@ -69,10 +74,11 @@ def write_first_state(records: Records, metadata: ClusterMetadata, shard: ShardM
 
 
 def create_first_replicas(plan: ClusterMetadata, node: NodeId, wal: Wal, env: Env) -> Iterator[None]:
-    """Makes this node's replicas of a new cluster, one in each step; durable when it is exhausted.
+    """Creates this node's replicas of a new cluster, and yields after each. They are durable once the iterator is
+    exhausted.
 
-    Each takes a handful of fsyncs, so a caller on a loop lets the loop run between steps. Done again from the start if it
-    was interrupted.
+    Each replica takes a handful of fsyncs, so the caller should let the event loop run between steps. If it was
+    interrupted, call it again from the start.
     """
     for shard in plan.shards.values():
         placed = shard.on_node(node)
@@ -85,8 +91,12 @@ def create_first_replicas(plan: ClusterMetadata, node: NodeId, wal: Wal, env: En
 def create_first_replica(
     metadata: ClusterMetadata, shard: ShardMetadata, replica: ReplicaId, wal: Wal, env: Env
 ) -> None:
-    """Makes one of them, which exists once the caller has synced the log. A state that a crash left without a log is used,
-    or written again if it is damaged: nobody has relied on it."""
+    """Creates one founding replica of a new shard, with the initial state. It exists once the caller has synced the
+    log.
+
+    A state that an earlier attempt left behind is reused, or written again if it is damaged, because nobody has relied
+    on it.
+    """
     state = env.open_state(replica, shard.shard)
     found = None
     try:

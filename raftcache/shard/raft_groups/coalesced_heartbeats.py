@@ -1,10 +1,12 @@
-"""A pulse: one message from node to node that stands for the heartbeats of all groups that sleep between the two.
+"""The coalesced heartbeat: one message from node to node that replaces the heartbeats of all quiesced groups between
+the two.
 
-    pulse     digest of the roll | the roll, until the receiver has confirmed it
-    roll      (follower, term, last index) for each group that the sender leads, and that sleeps
-    answer    the digest | the followers of the roll that are not as it says           nothing: the digest is unknown
+    list        (follower, term, last index) for each quiesced group that the sender leads
+    heartbeat   the digest of the list, followed by the list until the receiver has confirmed that digest
+    response    the digest, followed by the followers whose state differs; empty if the digest is unknown
 
-A pulse refers to no earlier one but by content. So one that is lost, late or repeated does what such a heartbeat does.
+A heartbeat refers to earlier ones only by their content. So one that is lost, late or repeated has the same effect as
+such a Raft heartbeat.
 """
 
 import struct
@@ -21,18 +23,26 @@ _REPLICA: Final = struct.Struct("<Q")
 
 
 class QuiescedLeaders:
-    """The leaders that sleep here and have a follower on one other node, by that follower."""
+    """The quiesced leaders on this node that have a follower on one particular other node. It builds the coalesced
+    heartbeat for that node.
+    """
 
     def __init__(self) -> None:
         self.reachable: dict[ReplicaId, Replica] = {}
+        """The leaders whose follower was responding when they quiesced, by that follower's id. The heartbeat names
+        these.
+        """
         self.unreachable: dict[ReplicaId, Replica] = {}
-        """Those that fell asleep while the node was down. They are not sent: its first answer wakes them."""
+        """The leaders that quiesced while the other node was down, by their follower's id. The heartbeat does not name
+        them, and the node's first response unquiesces them.
+        """
         self.silent_ticks = 0
+        """Ticks since the other node last confirmed a heartbeat."""
         self._encoded: dict[ReplicaId, bytes] = {}
         self._digest = self._confirmed = b""
 
     def add(self, follower: ReplicaId, leader: Replica) -> None:
-        """The leader falls asleep."""
+        """Adds a leader that is quiescing, and whose `follower` is on the other node."""
         if not leader.raft.progress[follower].responsive:
             self.unreachable[follower] = leader
             return
@@ -43,13 +53,15 @@ class QuiescedLeaders:
         self._digest = b""
 
     def remove(self, follower: ReplicaId) -> None:
-        """Its leader wakes."""
+        """Removes the leader of `follower`, because it unquiesces."""
         if self.unreachable.pop(follower, None) is None:
             del self.reachable[follower], self._encoded[follower]
             self._digest = b""
 
     def encode_heartbeat(self) -> bytes:
-        """The next pulse."""
+        """Returns the next coalesced heartbeat: the digest of the list of groups, and the list itself unless the other
+        node has confirmed that digest.
+        """
         if self._digest and self._digest == self._confirmed:
             return self._digest
         lines = b"".join(self._encoded.values())
@@ -57,7 +69,9 @@ class QuiescedLeaders:
         return self._digest + lines
 
     def on_response(self, response: bytes) -> list[Replica]:
-        """Returns the leaders that must wake."""
+        """Records the response to a coalesced heartbeat. Returns the leaders that must unquiesce, because their
+        follower disagrees or its node is back.
+        """
         if len(response) < DIGEST_BYTES or len(response) % _REPLICA.size:
             self._confirmed = b""
             return []
@@ -67,18 +81,26 @@ class QuiescedLeaders:
 
 
 class QuiescedFollowers:
-    """The followers here whose leaders sleep on one other node."""
+    """The followers on this node whose leaders are quiesced on one particular other node, as that node's last coalesced
+    heartbeat listed them.
+    """
 
     def __init__(self) -> None:
         self.positions: dict[ReplicaId, tuple[Term, Index]] = {}
+        """The term and last index that the heartbeat gives for each follower's leader."""
         self.quiesced: dict[ReplicaId, Replica] = {}
+        """The listed followers that are quiesced themselves."""
         self.active: set[ReplicaId] = set()
-        """The rest of `positions`. A pulse costs time only for these."""
+        """The listed followers that are not quiesced. A heartbeat costs time only for these."""
         self.heard_ns = self.silent_ticks = 0
         self._digest = b""
 
     def on_heartbeat(self, heartbeat: bytes) -> bool:
-        """Wakes the followers that the pulse no longer speaks for. Returns whether its roll is known. Raises: `struct.error`."""
+        """Reads a coalesced heartbeat, and unquiesces the followers that it no longer lists as before. Returns False if
+        it holds only a digest that is unknown here.
+
+        Raises: `struct.error` if the heartbeat is malformed.
+        """
         digest, encoded = heartbeat[:DIGEST_BYTES], heartbeat[DIGEST_BYTES:]
         if digest == self._digest:
             return True
@@ -91,5 +113,7 @@ class QuiescedFollowers:
         return True
 
     def encode_response(self, refusing: list[ReplicaId]) -> bytes:
-        """To the pulse that was taken last."""
+        """Returns the response to the last coalesced heartbeat: its digest, and the followers in `refusing`, whose
+        state differs from what it says.
+        """
         return self._digest + b"".join([_REPLICA.pack(follower) for follower in refusing])

@@ -1,6 +1,8 @@
-"""Tells operators why a shard's leader changed. Only the winner and the loser report, so each election is told once.
+"""Emits the events that tell operators why a shard's leader changed. Only the winner and a leader that steps down
+report, so each election appears once.
 
-Caveat: a leader steps down in silence. The engine sees it at the next message or campaign, up to two election timeouts later.
+Caveat: a leader steps down silently. The engine notices at its next message or campaign, up to two election timeouts
+later.
 """
 
 from raftcache.raft.messages import Role
@@ -10,10 +12,12 @@ from raftcache.shard.replica.replica import Replica
 
 
 def report_role_change(replica: Replica, registry: ReplicaRegistry, observer: Observer) -> None:
-    """The replica's role is no longer its `known_role`."""
+    """Emits `leader_elected` or `leader_stepped_down`, with the reason, if the replica's change of role calls for one.
+    Call it before the new role is recorded.
+    """
     raft = replica.raft
     if raft.role is Role.CANDIDATE:
-        # Thesis §3.10: a hand-over skips the pre-vote.
+        # Thesis §3.10: a leader transfer skips the pre-vote.
         replica.called_to_lead = replica.known_role is Role.FOLLOWER
     elif raft.role is Role.LEADER:
         observer.event(
@@ -26,6 +30,7 @@ def report_role_change(replica: Replica, registry: ReplicaRegistry, observer: Ob
 
 
 def _election_reason(replica: Replica, registry: ReplicaRegistry) -> str:
+    """Returns a phrase for operators that says why the replica has just been elected."""
     if len(replica.raft.configuration.voters) == 1:
         return "it is the only voter"
     if not replica.last_leader:

@@ -1,14 +1,14 @@
-"""Where the leaderships of this node's replicas go.
+"""Decides when and where the leaders on this node transfer their leadership.
 
-    home      to the shard's preferred replica, so that leaders are spread over the nodes and return after a restart
-    away      to a node with a better disk, while the disk here is full or slow; to any active node, while this one is drained
-    drain     to any other voter, because this node is leaving
+    to the preferred replica   so that leaders are spread over the nodes, and return after a restart
+    to a better node           while the disk here is full or slow, or while this node is drained ("shedding")
+    to any other voter         because this node is shutting down (`drain`), or an operator asked
 
 Rules of this file:
-- the other node is asked before a leadership goes there, and answers with a `PeerHealth`. If every disk is full or slow, each
-  leadership stays: it would go round in circles, and no client would get an answer;
-- no leadership goes to a replica that is to leave its group;
-- a leadership goes home only if the log there is not slower than the log here (`log_latency`).
+- in the first two cases the other node is first asked for its `PeerHealth`. If every disk is full or slow, each
+  leadership stays, because it would go round in circles and no client would get a reply;
+- no leadership is shed to a replica that is about to leave its group;
+- a leadership goes to the preferred replica only if the log there is not much slower than here (`log_latency`).
 """
 
 import struct
@@ -33,32 +33,45 @@ from raftcache.shard.settings import MS
 
 HEALTH_TIMEOUT_NS = 2_000 * MS
 TO_PREFERRED_EVERY_TICKS = 5
-"""At most two hand-overs a second and node: 64 leaders go home within a minute of a restart, without a thundering herd."""
+"""Ticks between two transfers to a preferred replica. At two a second per node, 64 leaderships return within a minute
+of a restart, without a thundering herd.
+"""
 TENURE_NS = 15_000 * MS
-"""A leader keeps a leadership for this long before it goes home: longer than a clean shutdown takes, or it would return to a node
-that is leaving."""
+"""How long a leader keeps its leadership before it transfers it to the preferred replica. It is longer than a clean
+shutdown takes, or the leadership would return to a node that is shutting down.
+"""
 UNWILLING_TICKS = 150
-"""A node that did not want to lead is asked again after 15 s. By then it has left, or has room again."""
+"""Ticks (15 s) before a preferred node that declined a leadership is asked again. By then it has shut down, or has free
+space again.
+"""
 SHED_EVERY_TICKS = 2
-"""Between two rounds of asking who takes the leaderships that leave a bad disk."""
+"""Ticks between two attempts to move the leaderships away from a node whose disk is full or slow."""
 DRAINED_EVERY_TICKS = 5 * SHED_EVERY_TICKS
-"""A node may stay drained for days, and its leaders serve well: it looks for them once a second."""
+"""Ticks (1 s) between two attempts to move the leaderships away from a drained node. There is no hurry, because its
+leaders serve well and it may stay drained for days.
+"""
 OUTPACED_TICKS = 3
-"""For so long a log is outpaced before its leaderships leave. With the syncs that show it, this fits into an election timeout."""
+"""For how many ticks in a row another node's log must be far faster before leaderships move away. Together with the
+syncs that show it, this fits into an election timeout.
+"""
 DRAINS_MAX = 3
-"""A leadership that has come back this often comes from nodes that are leaving as well. It stays until this node ends."""
+"""How often a node that is shutting down transfers the leadership of one shard. If it keeps coming back, the other
+nodes are shutting down too, so it stays.
+"""
 
 _REPLICA = struct.Struct("<Q")
 
 
 class LeaderTransfers:
-    """See the module. One per node; everything runs on the loop."""
+    """Transfers the leaderships of this node's replicas: to each shard's preferred replica, away from a full or slow
+    disk, and before a shutdown. There is one per node, used only on the event loop.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, space_guard: SpaceGuard
     ) -> None:
         self.draining = False
-        """This node is leaving."""
+        """Whether this node is shutting down, and so transfers all its leaderships away."""
         self._env = env
         self._registry = registry
         self._ready_queue = ready_queue
@@ -69,33 +82,40 @@ class LeaderTransfers:
         self._disk_slow = False
         self._outpaced_ticks = 0
         self._checking_preferred = False
-        """A node is being asked whether a leadership may go home to it."""
+        """Whether an RPC is in flight that asks a preferred node if it accepts a leadership."""
         self._unwilling: dict[NodeId, int] = {}
-        """Nodes that did not want to lead, and the tick at which they are asked again."""
+        """The preferred nodes that declined a leadership, each with the tick at which it may be asked again."""
         self._terms_while_draining: dict[ReplicaId, set[Term]] = {}
-        """By replica: the terms in which it led while the node was leaving."""
+        """For each replica, the terms in which it was the leader while this node was shutting down."""
 
     @property
     def accepts_leadership(self) -> bool:
-        """Whether leaderships may come here. Not while the node is leaving, is drained or refuses writes."""
+        """Whether this node accepts leader transfers. It does not while it is shutting down, is drained, or refuses
+        writes.
+        """
         return not self.draining and not self._space_guard.write_refusal and not self._is_drained(self._registry.node)
 
     def full_nodes(self) -> set[NodeId]:
-        """The nodes that refuse writes, as they said last."""
+        """Returns the nodes, this one included, that refuse writes for lack of disk space or memory, according to their
+        last reports.
+        """
         others = {node for node, there in self._health_monitor.peers.items() if not there.accepts_writes}
         return others | {self._registry.node} if self._space_guard.write_refusal else others
 
     def stuck_nodes(self) -> set[NodeId]:
-        """The nodes whose disks are stuck, as they said last."""
+        """Returns the nodes, this one included, whose log takes `STUCK_NS` or longer to sync, according to their last
+        reports.
+        """
         others = {node for node, there in self._health_monitor.peers.items() if there.latency.current_ns >= STUCK_NS}
         return others | {self._registry.node} if self._latency.current_ns() >= STUCK_NS else others
 
     def _is_drained(self, node: NodeId | None) -> bool:
+        """Returns whether the cluster metadata marks `node` as drained or leaving, so that it should lead no shard."""
         listed = self._registry.metadata.nodes
         return node is not None and node in listed and listed[node].state is not NodeState.ACTIVE
 
     def tick(self) -> None:
-        """Asks how the other nodes stand, and moves leaderships by what they say."""
+        """Polls the health of the other nodes, and starts the leader transfers that are due."""
         self._ticks += 1
         self._health_monitor.tick()
         self._compare_latency()
@@ -104,11 +124,13 @@ class LeaderTransfers:
             self._transfer_one_to_preferred()
 
     def transfer(self, replica: Replica, to: ReplicaId = NO_REPLICA, *, reason: str = "") -> ReplicaId:
-        """Hands leadership to `to`, or to the most up-to-date connected voter. Returns whom; 0 = there is nobody.
+        """Starts to transfer `replica`'s leadership to `to`, or else to the most up-to-date connected voter. Returns
+        the target, or `NO_REPLICA` if there is none.
 
-        Voters that failed to take over come last, even after drained ones: writes wait for each attempt.
+        Voters that already failed to take over in this term are chosen last, even after those on drained nodes, because
+        writes wait during each attempt.
 
-        Raises: `PreconditionFailed` where `to` cannot lead.
+        Raises: `PreconditionFailed` if `to` cannot lead.
         """
         if replica.leader_transfers[0] != replica.raft.term:
             replica.leader_transfers = (replica.raft.term, {})
@@ -130,7 +152,11 @@ class LeaderTransfers:
         return to
 
     def on_transfer_request(self, document: dict[str, Any]) -> dict[str, Any]:
-        """Hands a leadership over for an operator; see `KIND_TRANSFER`. Raises: `RaftCacheError`."""
+        """Serves an operator's request to transfer a shard's leadership to a given node, or to any voter. The response
+        names the target replica.
+
+        Raises: `NotLeader` if this node does not lead the shard; `PreconditionFailed` if there is no suitable target.
+        """
         shard, target = ShardId(int(document["shard"])), NodeId(int(document["target"]))
         replica = self._registry.local(shard)
         if replica is None or not replica.is_leader:
@@ -158,7 +184,9 @@ class LeaderTransfers:
         return {"to": to}
 
     def drain(self) -> int:
-        """Starts to hand every leadership over; returns how many are still here. Called again until 0 or out of patience."""
+        """Starts to transfer every leadership away because this node is shutting down, and returns how many are still
+        here. Call it repeatedly until it returns 0 or time runs out.
+        """
         self.draining = True
         left = 0
         for replica in self._registry.replicas.values():
@@ -175,11 +203,12 @@ class LeaderTransfers:
     # --- Home -----------------------------------------------------------------------------------------------------------
 
     def _transfer_one_to_preferred(self) -> None:
-        """Hands one leadership to the shard's *preferred* replica, the first that the directory lists.
+        """Starts to transfer at most one leadership to its shard's *preferred* replica, the first that the cluster
+        metadata lists.
 
-        The directory spreads those over the nodes, so leaders spread too, and go home after a restart. One at a time, and
-        only to a voter that answers and is level, so that nobody waits, on a node that wants it: one that hands its
-        leaderships off (it is leaving, its disk is full) would send it back, over and over.
+        The metadata spreads preferred replicas over the nodes, so leaders spread too, and return after a restart. The
+        target must be caught up, so that no client waits. Its node is asked first, because one that is shutting down or
+        full would send the leadership back again and again.
         """
         if self._checking_preferred:
             return
@@ -204,11 +233,14 @@ class LeaderTransfers:
             return
 
     def _may_transfer_to_preferred(self, replica: Replica, shard: ShardMetadata) -> bool:
+        """Returns whether `replica` has led for long enough, no change or transfer is in progress, and the shard's
+        preferred replica is caught up and could take over.
+        """
         if not replica.is_leader or shard.change is not None or not shard.replicas:
             return False
         preferred = shard.replicas[0].replica
         return (
-            # Where the last attempt was in vain, the next has time: writes wait for each.
+            # After a failed attempt, wait as long again: writes stall during each one.
             self._env.clock.monotonic_ns() - max(replica.led_since_ns, replica.sent_home_ns) >= TENURE_NS
             and replica.raft.is_transfer_candidate(preferred)
             and replica.raft.progress[preferred].match >= replica.raft.commit
@@ -218,6 +250,9 @@ class LeaderTransfers:
     def _on_preferred_health(
         self, shard_id: ShardId, node: NodeId, preferred: ReplicaId, epoch: int, response: bytes | RaftCacheError
     ) -> None:
+        """Handles the health that a shard's preferred node has reported. It transfers the leadership there, or backs
+        off if that node declines or is slow.
+        """
         self._checking_preferred = False
         registry, there = self._registry, PeerHealth.decode(response)
         if not there.accepts_leadership or not may_return_to_preferred(
@@ -226,7 +261,7 @@ class LeaderTransfers:
             self._unwilling[node] = self._ticks + UNWILLING_TICKS
             return
         shard, replica = registry.metadata.shards.get(shard_id), registry.local(shard_id)
-        # Time has passed; everything is looked at again.
+        # Anything may have changed while the RPC was in flight.
         if shard is None or replica is None or registry.metadata.epoch != epoch or self.draining:
             return
         if self._may_transfer_to_preferred(replica, shard):
@@ -236,6 +271,9 @@ class LeaderTransfers:
     # --- Away from a disk that is full or slow ----------------------------------------------------------------------------
 
     def _compare_latency(self) -> None:
+        """Marks this node's log as outpaced once a connected node's log has been far faster for `OUTPACED_TICKS` in a
+        row.
+        """
         here_ns, network = self._latency.steady_ns(), self._env.network
         outpaced = any(
             outpaces(there.latency, slow_ns=here_ns) and network.connected(node)
@@ -245,9 +283,11 @@ class LeaderTransfers:
         self._latency.outpaced = self._outpaced_ticks >= OUTPACED_TICKS
 
     def _shed_leaderships(self) -> None:
-        """While the disk here is full or slow, every leadership goes to a voter on a better one.
+        """Offers every leadership to a voter on a better node, while this node's disk is full or slow or the node is
+        drained.
 
-        Nodes that were no better off a second ago are not asked: that may last for hours, and there may be a thousand shards.
+        Nodes whose last report was no better are not asked, because that may last for hours and there may be a thousand
+        shards.
         """
         slow = self._latency.is_slow()
         if slow is not self._disk_slow:
@@ -262,13 +302,15 @@ class LeaderTransfers:
         offered: Counter[NodeId] = Counter()
         for replica in self._registry.replicas.values():
             if replica.is_leader and replica.raft.lead_transferee == NO_REPLICA:
-                # In turns, or the neighbour that answers first would get all of them.
+                # Rotate the first choice, or the node that responds first would get all leaderships.
                 candidates = sorted(self._candidates(replica), key=lambda candidate: offered[candidate[0]])
                 offered.update([node for node, _ in candidates[:1]])
                 self._offer_leadership(replica, candidates)
 
     def _candidates(self, replica: Replica) -> list[tuple[NodeId, ReplicaId]]:
-        """The voters that could lead, on nodes that were better off when they said last."""
+        """Returns the voters, each with its node, that could take over from `replica` and whose nodes last reported
+        better health than this one has.
+        """
         candidates = []
         for peer in replica.raft.progress:
             node = self._registry.node_of(peer)
@@ -283,13 +325,17 @@ class LeaderTransfers:
         return candidates
 
     def _offer_leadership(self, replica: Replica, candidates: list[tuple[NodeId, ReplicaId]]) -> None:
-        """Asks one after the other. The first who wants the leadership gets it."""
+        """Asks the candidates' nodes one after the other, and transfers `replica`'s leadership to the first that
+        accepts it.
+        """
         if candidates:
             node, peer = candidates[0]
             self._request_health(node, peer, partial(self._on_candidate_health, replica, peer, candidates[1:]))
 
     def _stays_in_group(self, replica: Replica, peer: ReplicaId) -> bool:
-        """Whether the directory wants `peer` in the group. One that is to go hands leadership back, so it would never go."""
+        """Returns whether the cluster metadata keeps `peer` in `replica`'s group. A replica that is to be removed
+        should not lead, because that would keep it from being removed.
+        """
         shard = self._registry.metadata.shards.get(replica.shard)
         if shard is None:
             return True
@@ -303,6 +349,9 @@ class LeaderTransfers:
         others: list[tuple[NodeId, ReplicaId]],
         response: bytes | RaftCacheError,
     ) -> None:
+        """Handles the health that `peer`'s node has reported. It transfers the leadership to `peer` if that node is a
+        better place, and otherwise asks the next of `others`.
+        """
         here = self._registry.replicas.get(replica.replica_id) is replica
         if not here or not replica.is_leader or replica.raft.lead_transferee != NO_REPLICA:
             return
@@ -314,7 +363,9 @@ class LeaderTransfers:
             self._offer_leadership(replica, others)
 
     def _is_better_node(self, there: PeerHealth) -> bool:
-        """Whether leaderships are better off on a node that stands so than on this one."""
+        """Returns whether a node with the health `there` is a better place for leaders than this one: it accepts
+        writes, and it is much faster or this node accepts no leadership.
+        """
         faster = is_much_slower(here_ns=self._latency.current_ns(), there_ns=there.latency.current_ns)
         if self._latency.outpaced and not faster:
             faster = outpaces(there.latency, slow_ns=self._latency.steady_ns())
@@ -323,12 +374,16 @@ class LeaderTransfers:
     # --- What other nodes ask ---------------------------------------------------------------------------------------------
 
     def _request_health(self, node: NodeId, replica_id: ReplicaId, on_reply: OnReply) -> None:
-        """Asks `node` how it stands, and whether that replica of it can lead."""
+        """Requests the `PeerHealth` of `node`, including whether its replica `replica_id` can lead."""
         deadline_ns = self._env.clock.monotonic_ns() + HEALTH_TIMEOUT_NS
         self._env.network.request(node, KIND_WILLING, _REPLICA.pack(replica_id), on_reply, deadline_ns)
 
     def on_health_request(self, payload: bytes) -> bytes:
-        """See `KIND_WILLING`. Raises: `struct.error`."""
+        """Serves the RPC that asks for this node's `PeerHealth`, including whether the named replica would accept a
+        leadership.
+
+        Raises: `struct.error` if the payload is malformed.
+        """
         replica = self._registry.replicas.get(ReplicaId(_REPLICA.unpack_from(payload)[0]))
         able = replica is not None and not replica.stopped and replica.raft.promotable() and not replica.is_replaying
         space_guard = self._space_guard

@@ -1,17 +1,18 @@
-"""The life of the replicas of one node: found at the start, created, rebuilt, removed.
+"""Opens, creates, rebuilds and destroys the replicas of one node.
 
-    log knows it ──open──► running ──damage──► stopped ──rebuild──► running        (checkpoint, then the log after it)
-    directory gives it ──create──► running, empty: its leader sends a snapshot
-    directory takes it, group has let it go ──destroy──► tombstone in the log, no files
+    the log has it ──open──► running ──damage──► stopped ──rebuild from checkpoint and log──► running
+    the metadata adds it ──create──► running and empty, until its leader sends a snapshot
+    the metadata drops it, and its group has removed it ──destroy──► a tombstone in the log, and no files
 
 Rules of this file:
-- the log says which replicas are here; the directory says which should be;
-- a replica is destroyed only if the directory is newer than it and no longer lists it, *and* its group has committed a
-  configuration without it (`ReplicaGc`). A directory may be an old copy, and does not prove that a replica has no vote;
-- a node has at most one replica of a shard. The next one is created when the one before is gone;
-- a replica that the directory lists as a *voter* is never created. It was here, voted, and is lost: a blank one in its place
-  could vote twice in one term (pitfall 35). It stays absent until an operator replaces it;
-- a replica that cannot be opened stops no other. It is tried again, with growing pauses;
+- the write-ahead log says which replicas are here, and the cluster metadata says which should be;
+- a replica is destroyed only if the metadata is newer than it and no longer lists it, *and* its group has committed a
+  configuration without it (`ReplicaGc`). The metadata may be out of date, and does not prove that a replica has no
+  vote;
+- a node has at most one replica of a shard. The next one is created when the previous one is gone;
+- a replica that the metadata lists as a *voter* is never created. It was here, has voted and is lost, and a blank one
+  in its place could vote twice in one term. It stays absent until it is replaced;
+- a replica that cannot be opened stops no other. It is retried with exponential backoff;
 - replicas are created and destroyed between two syncs of the log.
 """
 
@@ -40,31 +41,38 @@ from raftcache.storage.state.store import StateLost, StateStore
 from raftcache.storage.wal.wal import ReplicaLog, ReplicaWrite
 
 NEVER = 1 << 62
+"""A tick that is never reached. It marks an absent replica for which no retry is scheduled."""
 BACKOFF_TICKS_MIN = 10
-"""Pause before a replica is rebuilt again without having made progress (1 s). The first attempt is made at once."""
+"""The first backoff (1 s) before a replica is opened or rebuilt again after a failure. The very first rebuild starts at
+once.
+"""
 BACKOFF_TICKS_MAX = 600
-"""The longest pause, after doubling (1 min): the disk is full, or every attempt fails alike."""
+"""The longest backoff (1 min) between two attempts to open or rebuild a replica. It is reached if the disk is full or
+every attempt fails alike.
+"""
 
 
 @dataclass(slots=True)
 class AbsentReplica:
-    """A replica that should be here, and is not."""
+    """A replica that should run on this node and does not, because it failed to open or its log is lost."""
 
     shard: ShardId
     reason: str
     due_tick: int = NEVER
-    """When it is tried again."""
+    """The tick of the next attempt to open the replica, or `NEVER`."""
     attempts: int = 0
 
 
 class ReplicaLifecycle:
-    """See the module. One per node; everything runs on the loop."""
+    """Opens this node's replicas at the start, creates and destroys them as the cluster metadata demands, and rebuilds
+    or stops those that fail. There is one per node, used only on the event loop.
+    """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, requests: PendingRequests
     ) -> None:
         self.absent: dict[ReplicaId, AbsentReplica] = {}
-        """Not opened, and why; for the status."""
+        """The replicas that should run here and do not, each with the reason, which the node's status shows."""
         self._replica_gc = ReplicaGc(env, registry, on_left=self.match_metadata_soon)
         self._env = env
         self._observer = env.observer
@@ -75,20 +83,27 @@ class ReplicaLifecycle:
         self._pending = requests
         self._ticks = 0
         self._state_losses: dict[ReplicaId, tuple[Index, int]] = {}
-        """The highest applied index at which the state was given up, and how often in a row it had not grown."""
+        """For each replica that has lost its state: the highest applied index at which that happened, and how often in
+        a row it has happened without progress.
+        """
         self._rebuild_ticks: dict[ReplicaId, int] = {}
-        """Stopped replicas, and the tick at which each is rebuilt."""
+        """The tick at which each stopped replica is rebuilt next."""
         self._match_failed = False
-        """The disk had no room to create or destroy what the directory wants; tried again every second."""
+        """Whether the disk was too full to create or destroy a replica as the cluster metadata demands. That is retried
+        every second.
+        """
 
     def open_all(self) -> Iterator[None]:
-        """Opens every replica that the log knows, one in each step. Raises: `UnsupportedVersion`: files of a newer release."""
+        """Opens every replica that the write-ahead log knows, and yields after each so that the event loop can run.
+
+        Raises: `UnsupportedVersion` if a newer release wrote the files.
+        """
         for replica_id in self._wal.replicas():
             self._try_open(replica_id, self._wal.shard(replica_id), attempts=0)
             yield
 
     def tick(self) -> None:
-        """Tries again what is due."""
+        """Retries the opens and rebuilds whose backoff has ended."""
         self._ticks += 1
         for replica_id, absent in list(self.absent.items()):
             if absent.due_tick <= self._ticks:
@@ -105,12 +120,14 @@ class ReplicaLifecycle:
             self.match_metadata_soon()
 
     def not_serving(self) -> list[tuple[ShardId, str]]:
-        """The shards whose replica on this node does not work, each with the reason."""
+        """Returns the shards whose replica on this node is stopped or absent, each with the reason."""
         stopped = [(replica.shard, replica.stopped) for replica in self._registry.replicas.values() if replica.stopped]
         return stopped + [(absent.shard, absent.reason) for absent in self.absent.values()]
 
     def leaderless(self) -> list[ShardId]:
-        """The shards whose replica on this node knows no leader. A replica that is coming or leaving does not count."""
+        """Returns the shards whose replica on this node knows no leader. Replicas that are joining or leaving their
+        group do not count.
+        """
         return [
             replica.shard
             for replica in self._registry.replicas.values()
@@ -120,13 +137,15 @@ class ReplicaLifecycle:
         ]
 
     def _is_joining(self, replica: Replica) -> bool:
-        """Whether it is being filled, and has no vote yet."""
+        """Returns whether the replica is being added to its group, and is not a voter yet."""
         listed = self._registry.metadata.shards.get(replica.shard)
         votes = replica.replica_id in replica.raft.configuration.voters
         return not votes and listed is not None and listed.receiving_node() == self._registry.node
 
     def catching_up(self) -> list[ShardId]:
-        """The shards whose voter on this node follows a leader, and has not been level with one since it was opened."""
+        """Returns the shards whose voter on this node follows a leader, and has not caught up with one since it was
+        opened.
+        """
         return [
             replica.shard
             for replica in self._registry.replicas.values()
@@ -139,6 +158,11 @@ class ReplicaLifecycle:
     # --- Opening ------------------------------------------------------------------------------------------------------
 
     def _try_open(self, replica_id: ReplicaId, shard: ShardId, *, attempts: int) -> None:
+        """Opens a replica. If that fails, it records the replica as absent and schedules a retry; `attempts` counts the
+        earlier retries.
+
+        Raises: `UnsupportedVersion` if a newer release wrote the files.
+        """
         try:
             self._open(replica_id, shard)
         except UnsupportedVersion:
@@ -158,7 +182,9 @@ class ReplicaLifecycle:
             self._try_open(replica_id, absent.shard, attempts=absent.attempts + 1)
 
     def _open(self, replica_id: ReplicaId, shard: ShardId, state: StateStore | None = None) -> Replica:
-        """Builds a running replica from what is durable: a clean live state or a checkpoint, then the log after it."""
+        """Builds a running replica from what is on disk, and registers it. Its state is the cleanly closed live state
+        or a checkpoint, and the log after that is applied later.
+        """
         settings = self._env.settings
         log = self._wal.log(replica_id)
         state = state or self._env.open_state(replica_id, shard)
@@ -210,10 +236,11 @@ class ReplicaLifecycle:
     def _load_state(
         self, replica_id: ReplicaId, shard: ShardId, log: ReplicaLog, state: StateStore
     ) -> StateMachine | None:
-        """The state that the log goes on from; None for a newcomer, and where the state is lost.
+        """Opens a replica's state machine and makes its log consistent with it. Returns None if the replica is new or
+        its state is lost.
 
-        Lost: the log and the vote are intact. The core sees a log that begins after the state and asks its leader for a
-        snapshot; until that is installed it votes and acknowledges, but neither campaigns nor serves.
+        If the state is lost, the log and the vote are still intact. The Raft core then asks its leader for a snapshot;
+        until that is installed it votes and acknowledges, but neither campaigns nor serves.
         """
         log.forget_snapshot()
         state.report_damage_to(partial(self._on_damage, log))
@@ -227,7 +254,7 @@ class ReplicaLifecycle:
             )
             state.drop_marker()
             if not usable:
-                # The clean marker vouched for the state, and the log is not the one it was made from.
+                # The state was closed cleanly, but the log no longer has the entry that it applied last.
                 state.discard_live()
                 machine = self._open_machine(state)
         except Corruption as damage:
@@ -239,9 +266,9 @@ class ReplicaLifecycle:
         if newest is not None:
             log.set_snapshot(newest)
         if machine is not None and not _log_continues_state(machine, log) and machine.applied_index > log.start_index:
-            # A crash came between installing a snapshot and the log's record of it, or damage has cut the log below
-            # the checkpoint: the log goes on from there. (A state *before* the log's beginning, from an older checkpoint,
-            # is another matter: the core takes it for lost.)
+            # A crash came between installing a snapshot and recording it in the log, or damage has cut the log below
+            # the checkpoint. Restart the log at the checkpoint. (If the state is *before* the log's start, because it
+            # comes from an older checkpoint, the Raft core treats it as lost.)
             assert newest is not None, f"a state at {machine.applied_index} that no checkpoint vouches for"
             assert newest.index == machine.applied_index, f"state {machine.applied_index}, checkpoint {newest.index}"
             self._wal.write([ReplicaWrite(replica_id, snapshot=newest)])
@@ -249,7 +276,9 @@ class ReplicaLifecycle:
         return machine
 
     def _checkpoint_resumed_state(self, machine: StateMachine, log: ReplicaLog, state: StateStore) -> bool:
-        """Makes a checkpoint of a resumed state if damage has cut the log below it: it may be the last copy of those entries."""
+        """Saves a cleanly closed live state as a checkpoint if damage has cut the log below it, because it may be the
+        last copy of those entries. Returns whether it did.
+        """
         newest = state.newest()
         covered = max(log.start_index, newest.index if newest is not None else 0)
         if self._wal.floor(log.replica) is None or machine.applied_index <= covered:
@@ -261,7 +290,9 @@ class ReplicaLifecycle:
             self._env.fatal(f"checkpoint of shard {log.shard}: {error}")
 
     def _on_damage(self, log: ReplicaLog, path: str, found: str) -> None:
-        """Without a checkpoint the log is not compacted, and `Checkpointer` takes a new one."""
+        """Reports a damaged checkpoint file, and makes the log forget its checkpoint. The log is then not compacted
+        until a new checkpoint is taken.
+        """
         log.forget_snapshot()
         self._observer.event("damage_found", shard=log.shard, file=path, reason=found)
 
@@ -272,10 +303,15 @@ class ReplicaLifecycle:
     # --- As the directory wants it ------------------------------------------------------------------------------------
 
     def match_metadata_soon(self) -> None:
-        """Creates the replicas that the directory gives this node and destroys those that have left, between two syncs."""
+        """Schedules creating the replicas that the cluster metadata assigns to this node, and destroying those that
+        have left their groups. That happens between two syncs of the log.
+        """
         self._log.between_syncs("match", self._match_metadata)
 
     def _match_metadata(self) -> None:
+        """Destroys the replicas that have left their groups, and creates those that the cluster metadata newly assigns
+        to this node. If the disk is full, it is retried later.
+        """
         reported, self._match_failed = self._match_failed, False
         metadata = self._registry.metadata
         wanted = {
@@ -309,10 +345,10 @@ class ReplicaLifecycle:
                 self._observer.event("disk_low", reason=full.message)
 
     def _create(self, replica_id: ReplicaId, shard: ShardMetadata) -> None:
-        """A new member of a running group: an empty log, no state, no configuration; the leader sends the rest. Or the founder of
-        a new group, with the first state.
+        """Creates and opens a replica. A new member of a running group starts empty, and its leader sends it a
+        snapshot. The founder of a new shard gets the initial state.
 
-        Raises: `StorageFull`, `StateLost` (the disk refuses the founder's state): the replica does not exist then.
+        Raises: `StorageFull`, or `StateLost` if the founder's state cannot be written. The replica then does not exist.
         """
         if isinstance(shard.change, NewShard) and shard.change.founder == replica_id:
             create_first_replica(self._registry.metadata, shard, replica_id, self._wal, self._env)
@@ -322,7 +358,11 @@ class ReplicaLifecycle:
         self._try_open(replica_id, shard.shard, attempts=0)
 
     def _destroy(self, replica_id: ReplicaId) -> None:
-        """Its group removed it: leave a durable tombstone, then delete its files. Raises: `StorageFull`, nothing done."""
+        """Writes a durable tombstone for a replica that its group has removed, then fails its requests and deletes its
+        files.
+
+        Raises: `StorageFull`, in which case nothing was done.
+        """
         absent = self.absent.get(replica_id)
         if replica_id in self._wal.replicas():
             self._wal.remove(replica_id)
@@ -345,11 +385,11 @@ class ReplicaLifecycle:
     # --- Damage -------------------------------------------------------------------------------------------------------
 
     def rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
-        """Discards a damaged live state and rebuilds it from checkpoint and log, as after a restart. With `from_peers` the
-        checkpoints are discarded as well, and the leader sends a snapshot.
+        """Stops a replica whose live state is damaged, and rebuilds that state from checkpoint and log, as after a
+        crash. With `from_peers` the checkpoints are discarded as well, and the leader sends a snapshot.
 
-        The first attempt is made at once. If the state is lost again without progress (an entry that cannot be applied, a
-        full disk), the pauses between attempts grow.
+        The first attempt starts at once. If the state is lost again without progress (an entry that cannot be applied,
+        a full disk), the attempts back off.
         """
         if replica.stopped:
             return
@@ -368,7 +408,9 @@ class ReplicaLifecycle:
             self._reopen_soon(replica)
 
     def _reopen_soon(self, replica: Replica) -> None:
-        """Reopens the replica in two steps: copying the checkpoint takes long, and the other shards must go on meanwhile."""
+        """Starts to rebuild a stopped replica. Its checkpoint is copied in the background, so that the other shards go
+        on, and then it is reopened.
+        """
         between_syncs, name = self._log.between_syncs, f"reopen {replica.replica_id}"
 
         def begin() -> None:
@@ -381,6 +423,9 @@ class ReplicaLifecycle:
         between_syncs(name, begin)
 
     def _reopen(self, replica: Replica) -> None:
+        """Replaces a stopped replica with a new object that has the rebuilt state. If that fails, it schedules another
+        attempt.
+        """
         if self._registry.replicas.get(replica.replica_id) is not replica:
             return
         try:
@@ -395,14 +440,18 @@ class ReplicaLifecycle:
             )
 
     def on_error(self, replica: Replica, error: Exception) -> None:
-        """An exception left the replica's code: its state is lost, or it has a bug."""
+        """Handles an exception that a replica's code has raised. Damage to its state starts a rebuild; anything else is
+        a bug, and stops the replica.
+        """
         if isinstance(error, (Corruption, StateLost)):
             self.rebuild(replica, str(error))
         else:
             self.stop(replica, error)
 
     def stop(self, replica: Replica, error: BaseException) -> None:
-        """Stops a replica for good, because a bug was caught in it. The other replicas of the node go on."""
+        """Stops a replica until the node restarts, because of the bug that raised `error`, and fails its requests. The
+        node's other replicas go on.
+        """
         replica.stopped = f"{type(error).__name__}: {error}"
         self._log.drop(replica)
         replica.fail_requests(Unavailable(f"shard {replica.shard} stopped on this node: {replica.stopped}"))
@@ -410,10 +459,13 @@ class ReplicaLifecycle:
 
 
 def _log_continues_state(machine: StateMachine, log: ReplicaLog) -> bool:
-    """Whether the log holds the last entry that the state has applied, in the same term."""
+    """Returns whether the log holds the last entry that the state machine has applied, with the same term."""
     return log.term(machine.applied_index) == machine.applied_term
 
 
 def _backoff_ticks(attempts: int) -> int:
+    """Returns the ticks to wait after `attempts` failures in a row. The wait doubles with each, up to
+    `BACKOFF_TICKS_MAX`.
+    """
     assert attempts > 0, attempts
     return int(min(BACKOFF_TICKS_MIN << min(attempts - 1, 16), BACKOFF_TICKS_MAX))

@@ -1,17 +1,16 @@
-"""How long the log takes to make a write durable. By this, leaderships leave a slow disk and return to a sound one.
-
-    sync begins ──► half an election timeout later its age counts ──► it returns: running mean, and worst of the last 30 s
+"""Measures how long this node's log takes to make a write durable. By this measure, leaderships leave a slow disk and
+return to a healthy one.
 
 Rules of this file:
-- while a disk hangs, the age of the unfinished sync is its delay. It counts only after a while: single slow syncs are usual
-  beside a checkpoint, and no reason to move a leadership;
-- a log is slow if it is far slower than that of another node. Nodes that share a disk slow down together, and leaderships would
-  go round in circles;
-- a disk can be a hundred times slower than the others and still answer within a tick. It is *outpaced* if even the fastest of its
-  last syncs is far slower than theirs, which single slow syncs cannot cause. The process's CPU time is
-  taken off first: a busy leader's thread waits for the interpreter lock, and would do so on any node;
-- a leadership leaves by the *present* delay. It returns only if the *worst* delay of the last half minute was good as well: a disk
-  that hung once hangs again.
+- while a disk hangs, the age of the unfinished sync is its latency. That counts only after half an election timeout,
+  because single slow syncs are usual during a checkpoint and are no reason to move a leadership;
+- a leadership leaves only if the log is far slower than another node's. Nodes that share a disk slow down together, and
+  leaderships would go round in circles;
+- a disk can be a hundred times slower than the others and still respond within a tick. It is *outpaced* if even the
+  fastest of its last syncs is far slower than theirs, which single slow syncs cannot cause. The process's CPU time is
+  subtracted first, because a busy leader's thread waits for the interpreter lock and would do so on any node;
+- a leadership leaves by the *current* latency. It returns only if the *worst* latency of the last 30 s was good as
+  well, because a disk that hung once tends to hang again.
 """
 
 from collections import deque
@@ -22,33 +21,50 @@ from raftcache.clock import Clock
 from raftcache.shard.settings import MS
 
 SLOW_NS = 100 * MS
-"""One tick. A shorter delay never counts as slow: a sync beside a checkpoint may take as long on a sound disk."""
+"""The log latency from which a disk counts as slow. It is one tick, because a sync during a checkpoint may take that
+long on a healthy disk.
+"""
 STUCK_NS = 5_000 * MS
-"""A log that takes this long is a problem, however slow the other nodes' disks are. Its node gets no new replicas."""
+"""The log latency from which a disk counts as stuck, however slow the other nodes' disks are. Such a node gets no new
+replicas.
+"""
 SLOWER_FACTOR = 4
-"""A leadership leaves for a log that is at least four times as fast. It returns to one whose worst delay is at most twice that of
-the log here. Between the two it stays."""
+"""A leadership moves to a node whose log is at least this many times as fast. It returns to a node whose worst latency
+is at most half this factor times the leader's. In between it stays.
+"""
 WORST_WINDOW_NS = 30_000 * MS
+"""How long the worst log latency is remembered."""
 STEADY_SYNCS = 6
+"""The steady latency is the shortest of this many recent syncs."""
 OUTPACED_NS = 2 * MS
-"""A steady delay below it moves no leadership: clients would hardly gain."""
+"""A log whose steady latency is below this never counts as outpaced by another, because clients would hardly gain from
+moving the leader.
+"""
 OUTPACED_FACTOR = 8
-"""Twice `SLOWER_FACTOR`: short delays vary more, and a leader's log is busier than a follower's. A leadership returns at half of both."""
+"""A log is outpaced if its steady latency is this many times another node's latency. It is twice `SLOWER_FACTOR`,
+because short latencies vary more and a leader's log is busier than a follower's. A leadership returns at half of this
+factor and of `OUTPACED_NS`.
+"""
 _UNMEASURED = -1
 
 
 class LatencyReport(NamedTuple):
-    """What a node tells others about its log, in nanoseconds."""
+    """The write latency of a node's log, as it reports it to other nodes."""
 
     current_ns: int
+    """The running mean of recent syncs, or the age of an unfinished sync if that is more."""
     worst_ns: int
+    """The highest latency of the last 30 s."""
     steady_ns: int = 0
+    """The shortest of the last few syncs, without the CPU time that the process used meanwhile."""
     measured: bool = False
-    """The log has synced a few times since the start. Before that it only looks fast."""
+    """Whether the log has been synced a few times since the node started. Before that it only looks fast."""
 
 
 class LogLatency:
-    """See the module. `on_finished` may be called in the thread that synced, everything else on the loop."""
+    """Tracks how long writes and syncs of this node's log take, and whether the disk is slow or hangs. `on_finished`
+    may be called in the thread that synced, and everything else only on the event loop.
+    """
 
     __slots__ = (
         "_clock",
@@ -64,29 +80,32 @@ class LogLatency:
     )
 
     def __init__(self, clock: Clock, *, hang_ns: int, cpu_ns: Callable[[], int]) -> None:
-        """`hang_ns`: a disk that has not answered for this long hangs. Shorter than an election timeout, so that a leader hands
-        over before the others elect."""
+        """A disk that has not responded for `hang_ns` counts as hanging. That must be shorter than an election timeout,
+        so that a leader transfers its leadership before the others start an election.
+        """
         self.outpaced = False
-        """Another node's log has been far faster for a while; set by `LeaderTransfers`."""
+        """Whether another node's log has been steadily far faster than this one. `LeaderTransfers` sets it."""
         self._recent_ns = deque([_UNMEASURED], maxlen=STEADY_SYNCS)
         self._clock = clock
         self._cpu_ns = cpu_ns
         self._cpu_at_ns = 0
         self._hang_ns = hang_ns
         self._pending_since_ns = -1
-        """When the unfinished write or sync began; -1: there is none."""
+        """When the unfinished write or sync began, or -1 if there is none."""
         self._mean_ns = 0
-        """Running mean over about four syncs."""
+        """The running mean of the latency, over about four syncs."""
         self._worst_ns = 0
         self._worst_at_ns = 0
 
     def on_started(self, at_ns: int) -> None:
-        """A write or sync began at this time."""
+        """Records that a write or sync of the log began at `at_ns`."""
         self._pending_since_ns = at_ns
         self._cpu_at_ns = self._cpu_ns()
 
     def on_finished(self, *, synced: bool) -> None:
-        """It has ended. Without `synced` the disk may have had nothing to do, and a short duration means nothing."""
+        """Records that the write or sync has ended. Unless `synced` is true the disk may have had nothing to do, so a
+        short duration is ignored.
+        """
         now_ns = self._clock.monotonic_ns()
         took_ns = now_ns - self._pending_since_ns
         self._pending_since_ns = -1
@@ -98,54 +117,64 @@ class LogLatency:
                 self._worst_ns, self._worst_at_ns = took_ns, now_ns
 
     def pending_ns(self) -> int:
-        """The age of the unfinished write or sync; 0 if there is none."""
+        """Returns the age of the unfinished write or sync, or 0 if there is none."""
         since_ns = self._pending_since_ns
         return self._clock.monotonic_ns() - since_ns if since_ns >= 0 else 0
 
     def current_ns(self) -> int:
-        """How long a write takes now."""
+        """Returns the log's current latency: the running mean, or the age of a sync that hangs."""
         out_ns = self.pending_ns()
         return max(self._mean_ns, out_ns) if out_ns >= self._hang_ns else self._mean_ns
 
     def report(self) -> LatencyReport:
-        """What other nodes are told. An unfinished sync counts at once: if they share the disk, theirs is unfinished as well."""
+        """Returns the latencies to report to other nodes. An unfinished sync counts at once, because if they share the
+        disk, theirs is unfinished as well.
+        """
         measured = self._recent_ns[0] != _UNMEASURED
         return LatencyReport(max(self._mean_ns, self.pending_ns()), self.worst_ns(), self.steady_ns(), measured)
 
     def steady_ns(self) -> int:
-        """The shortest of the last few syncs, without the CPU time that the process used meanwhile."""
+        """Returns the shortest of the last few syncs, without the CPU time that the process used meanwhile."""
         return max(0, min(self._recent_ns.copy()))  # a thread may append
 
     def worst_ns(self) -> int:
-        """The longest delay of the last half minute."""
+        """Returns the highest latency of the last 30 s."""
         fresh = self._clock.monotonic_ns() - self._worst_at_ns <= WORST_WINDOW_NS
         return max(self.current_ns(), self._worst_ns if fresh else 0)
 
     def is_hanging(self) -> bool:
-        """Whether the disk hangs now: the node can promise nothing, votes included."""
+        """Returns whether a write or sync has been unfinished for too long. The node can then neither vote nor
+        acknowledge entries.
+        """
         return self.pending_ns() >= self._hang_ns
 
     def hung_recently(self) -> bool:
-        """Whether the disk hung in the last half minute."""
+        """Returns whether a write or sync has hung in the last 30 s."""
         return self._worst_ns >= self._hang_ns and self.worst_ns() >= self._hang_ns
 
     def is_slow(self) -> bool:
-        """Whether the log is so slow that other nodes should be asked how fast theirs are."""
+        """Returns whether the log is so slow that this node should look for faster ones to take its leaderships."""
         return self.outpaced or self.current_ns() >= SLOW_NS
 
 
 def is_much_slower(*, here_ns: int, there_ns: int) -> bool:
-    """Whether a leadership leaves a log with the present delay `here_ns` for one with `there_ns`."""
+    """Returns whether a log with the latency `here_ns` is slow, and so much slower than one with `there_ns` that
+    leaderships should move there.
+    """
     return here_ns >= SLOW_NS and here_ns >= SLOWER_FACTOR * there_ns
 
 
 def outpaces(fast: LatencyReport, *, slow_ns: int) -> bool:
-    """Whether a log with the steady delay `slow_ns` should leave the leading to `fast`."""
+    """Returns whether the log that reported `fast` is so much faster than one with the steady latency `slow_ns` that
+    leaderships should move to it.
+    """
     return fast.measured and slow_ns >= OUTPACED_NS and slow_ns >= OUTPACED_FACTOR * fast.current_ns
 
 
 def may_return_to_preferred(*, here: LatencyReport, preferred: LatencyReport) -> bool:
-    """Whether a leadership may return to its preferred replica: not if it would leave again."""
+    """Returns whether a leadership may go from this node to its preferred one, judging by the latencies of both logs.
+    It may not if it would soon leave that node again.
+    """
     if outpaces(here, slow_ns=2 * preferred.steady_ns):
         return False
     sound = preferred.worst_ns < SLOW_NS or preferred.worst_ns <= SLOWER_FACTOR // 2 * here.worst_ns

@@ -1,14 +1,14 @@
-"""What a node still does when its log is full: it votes, and writes the entries that a group cannot do without.
+"""Decides what a node still writes when its log is full: votes, and the entries that a Raft group cannot do without.
 
-    a `Ready` of a full log ──► `now`: term and vote, and messages about them     overwrites the old ones, and is sent
-                            └─► `later`: entries, and messages about the log      held back until there is room
+    a `Ready` ──► now:    term and vote, and the messages about them    they overwrite the old ones and need no space
+              └─► later:  entries, and the messages about the log       held back until there is space
 
-The last half segment is kept for entries without clients' data: the first one of a term (a leader answers nobody before that is
-committed), configurations, the directory, deletes. A log has no gaps, so entries that were held back before go with them, if
-they fit.
+The last half segment of the log is the *reserve*. It is kept for entries without client data: the first entry of a term
+(a leader serves nobody until that is committed), configurations, cluster metadata and deletes. A log has no gaps, so
+earlier entries that were held back are written with them, if they fit.
 
-A vote may be sent while older entries are not durable. They count in the comparison of logs as if they were (Raft §5.4.1), and
-nobody was told that they had arrived, should a crash lose them.
+A vote may be sent while older entries are not durable. They count in the comparison of logs as if they were (Raft
+§5.4.1), and if a crash loses them, no leader was told that they had arrived.
 """
 
 from collections.abc import Sequence
@@ -20,19 +20,23 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.codec import adds_data
 
 ReplicaReady = tuple[Replica, Ready]
-"""A replica and what it wants persisted."""
+"""A replica, and a `Ready` of its Raft core that waits to be persisted."""
 
 ENTRY_OVERHEAD_BYTES = 100
-"""An upper bound of what an entry takes in the log besides its data."""
+"""An upper bound on the bytes that an entry takes in the log besides its data."""
 
 
 def needs_space(ready: Ready) -> bool:
-    """Whether the `Ready` appends to the log."""
+    """Returns whether persisting `ready` appends to the log. A term and a vote are overwritten in place, and need no
+    space.
+    """
     return bool(ready.entries) or (ready.snapshot is not None and not ready.snapshot_keeps_log)
 
 
 def split_ready(ready: Ready) -> tuple[Ready | None, Ready]:
-    """The part that needs no room, if there is one, and the rest. The first has no number: the core waits for the rest."""
+    """Splits `ready` into the part that a full log can persist now (term, vote and their messages; None if there is
+    none) and the rest. The first part has number 0, so the Raft core goes on waiting for the rest.
+    """
     speaks = [message for message in ready.messages_after_persist if _depends_on_log(message)]
     if ready.hard_state is None and len(speaks) == len(ready.messages_after_persist):
         return None, ready
@@ -42,7 +46,9 @@ def split_ready(ready: Ready) -> tuple[Ready | None, Ready]:
 
 
 def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
-    """Keeps only the newest promises of each replica, which include the older ones. So what is held does not grow."""
+    """Returns the held-back `Ready`s without the older ones that have only messages. A replica's newest acknowledgement
+    includes its older ones, so this keeps the backlog from growing.
+    """
     kept: list[ReplicaReady] = []
     spoken: set[ReplicaId] = set()
     for replica, ready in reversed(held):
@@ -54,7 +60,9 @@ def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
 
 
 def backlogged_replicas(waiting: Sequence[ReplicaReady], bytes_max: int) -> set[ReplicaId]:
-    """If more than `bytes_max` of entries wait: the replicas that have more than their share of them."""
+    """Returns the replicas that have more than an equal share of `bytes_max` in waiting entries, or none if all
+    together have at most `bytes_max`.
+    """
     sizes: dict[ReplicaId, int] = {}
     for replica, ready in waiting:
         for entry in ready.entries:
@@ -65,11 +73,19 @@ def backlogged_replicas(waiting: Sequence[ReplicaReady], bytes_max: int) -> set[
 
 
 def _depends_on_log(message: Message) -> bool:
+    """Returns whether the message states how far its sender's log reaches, so that it must wait until those entries are
+    durable.
+    """
     return isinstance(message, RequestVote) or (isinstance(message, AppendReply) and not message.rejected)
 
 
 def allot_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[ReplicaId, int]:
-    """The replicas that may use the last `free_bytes`, each with the number of its last `Ready` that may."""
+    """Chooses the replicas that may write into the last `free_bytes` of a full log. Returns, for each, the number of
+    its last `Ready` that may be written.
+
+    A `Ready` qualifies if no client data comes with or before it, if it has an entry that Raft itself needs, or if it
+    requests votes.
+    """
     wanted: dict[ReplicaId, tuple[int, int]] = {}
     sizes: dict[ReplicaId, int] = {}
     with_data: set[ReplicaId] = set()
@@ -92,7 +108,9 @@ def allot_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[Replic
 
 
 def _has_client_data(shard: ShardId, ready: Ready) -> bool:
-    """Whether it holds clients' data."""
+    """Returns whether `ready` would add client data to the log: a snapshot, or commands that grow a shard other than
+    the catalog.
+    """
     if ready.snapshot is not None and not ready.snapshot_keeps_log:
         return True
     return shard != CATALOG_SHARD and any(

@@ -1,20 +1,20 @@
-"""The node's log: one write and one fdatasync for everything that a turn wants durable, of all replicas.
+"""Group commit for a node: one write and one fdatasync make the entries and votes of all its replicas durable.
 
-    Ready, Ready, ... ──add──► group ──persist──► write, fdatasync ──► `persisted`: only now may promises leave
+    Ready, Ready, ... ──add──► batch ──persist──► write, fdatasync ──► callback: votes and acknowledgements may leave
 
 Rules of this file:
-- at most one fdatasync is in flight. What comes meanwhile gathers in the group and goes with the next one;
-- the `Ready`s of a replica are persisted in the order in which they were taken;
-- the sync runs on the event loop if the disk is fast (running mean) and no other request waits at this node, because the loop
-  takes in no requests while it syncs. Otherwise it runs in a thread;
-- it also runs in a thread while a checkpoint is written (some syncs then take fifty times the mean), and for as long as
-  `LogLatency` remembers that the disk hung: a hanging sync on the loop would stop the whole node;
-- segments are filled with zeros in a thread. If the next one is not ready, the group waits for it;
-- work that needs the log to itself (opening or removing a replica, deleting segments) runs *between* two syncs, after every
-  single one: under load there is always a next group;
-- a full disk holds back only what needs room. Votes need none and go on (`log_reserve`).
+- at most one fdatasync is in flight. What arrives meanwhile gathers in the batch for the next one;
+- a replica's `Ready`s are persisted in the order in which they were added;
+- the sync runs on the event loop if the disk is fast (by a running mean) and no other request waits on this node,
+  because the loop accepts no requests while it syncs. Otherwise it runs in a thread;
+- it also runs in a thread while a checkpoint is written (some syncs then take fifty times the mean), and while
+  `LogLatency` remembers that the disk hung, because a sync that hangs on the loop stops the whole node;
+- new segments are filled with zeros in a thread. If the next one is not ready, the batch waits for it;
+- work that needs the log to itself (opening or removing a replica, deleting segments) runs *between* two syncs. It gets
+  its chance after every sync, because under load there is always a next batch;
+- a full disk holds back only what needs space. Votes need none, and go on (`log_reserve`).
 
-Invariant: a promise (vote, acknowledgement) never leaves before the sync that covers it returned.
+Invariant: a vote or an acknowledgement never leaves before the sync that covers it has returned.
 """
 
 import contextlib
@@ -42,12 +42,15 @@ from raftcache.telemetry.names import SPAN_FSYNC
 from raftcache.telemetry.tracing import NO_SPAN, Span
 
 READIES_HELD_MAX = 10_000
-"""While the log is full, each replica still yields some ten `Ready`s a second, of a few hundred bytes each. Beyond this many,
-promises are dropped, as if the network had lost them."""
+"""The most `Ready`s that wait for the log before those with nothing but messages are dropped, as if the network had
+lost them. While the log is full, each replica still yields some ten a second, of a few hundred bytes each.
+"""
 
 
 class LogWriter:
-    """See the module. Everything is called on the loop."""
+    """Writes the entries and votes of all replicas on this node to their shared write-ahead log, with one fdatasync per
+    batch. All its methods are called on the event loop.
+    """
 
     def __init__(
         self,
@@ -58,23 +61,27 @@ class LogWriter:
         *,
         persisted: Callable[[list[ReplicaReady]], None],
     ) -> None:
-        """`persisted` is called with what has become durable."""
+        """`persisted` is called with each batch of replicas and their `Ready`s once it is durable."""
         settings = env.settings
         self.full_reason = ""
-        """Why the log refuses entries now; empty while it takes them."""
+        """Why the log refuses entries now, or "" while it accepts them."""
         self.starved_reason = ""
-        """Why the log should behave as if it were full, though it is not; set by `SpaceGuard`."""
+        """Why the log must behave as if it were full although it is not, or "". `SpaceGuard` sets it when disk space or
+        memory is nearly gone.
+        """
         self.syncing = False
-        """A thread is writing or syncing the log: nobody else may touch it."""
+        """Whether a thread is writing or syncing the log. Nothing else may touch the log meanwhile."""
         self.latency = LogLatency(
             env.clock,
             hang_ns=settings.election_timeout_ticks * settings.tick_ns // 2,
             cpu_ns=env.cpu_ns,
         )
         self.checkpoint_running = False
-        """A checkpoint is being written; set by `Checkpointer`."""
+        """Whether a checkpoint is being written, which makes some syncs slow. The checkpointer sets it."""
         self.backlogged: set[ReplicaId] = set()
-        """Followers that take no further entries, because too many wait for the disk. Their leaders send them again later."""
+        """The followers that accept no further entries, because too many of theirs wait for the disk. Their leaders
+        resend the entries later.
+        """
         self.wal = wal
         self._settings = settings
         self._scheduler = env.scheduler
@@ -87,18 +94,22 @@ class LogWriter:
         self._on_persisted = persisted
         self._batch: list[ReplicaReady] = []
         self._compactions: dict[ReplicaId, ReplicaWrite] = {}
-        """Compactions that go with the next write; only the newest of each replica."""
+        """The newest log compaction of each replica that waits to be written with the next batch."""
         self._between_syncs: dict[str, Callable[[], None]] = {}
-        """What runs between two syncs, by name: only the newest action of a name."""
+        """The actions that wait to run between two syncs, by name. A newer action replaces an older one of the same
+        name.
+        """
         self._sync_mean_ns = 0
         self._preallocating = self._closed = False
         self._was_full = False
-        """The log was full at the last attempt, and that has been reported."""
+        """Whether the log was full at the last attempt to write, so that this has been reported already."""
 
     # --- What is to become durable ------------------------------------------------------------------------------------
 
     def add(self, replica: Replica, ready: Ready) -> None:
-        """Takes a `Ready` whose messages left; `persisted` is called with it."""
+        """Adds a replica's `Ready` to the next batch, if it has anything to persist or any message that must wait for a
+        sync.
+        """
         if not ready.must_sync and not ready.messages_after_persist:
             return
         if len(self._batch) >= READIES_HELD_MAX and not ready.must_sync:
@@ -106,30 +117,40 @@ class LogWriter:
         self._batch.append((replica, ready))
 
     def drop(self, replica: Replica) -> None:
-        """Forgets what the replica wanted persisted and was not written yet: it has stopped, or is gone."""
+        """Discards the replica's `Ready`s that are not written yet, because it has stopped or was destroyed."""
         self._batch = [(other, ready) for other, ready in self._batch if other is not replica]
 
     def write_later(self, write: ReplicaWrite) -> None:
-        """Writes a compaction with the next sync. No promise waits for it, and a later one of the replica replaces it."""
+        """Queues the record of a log compaction for the next batch. No message waits for it, and a later one of the
+        same replica replaces it.
+        """
         self._compactions[write.replica] = write
 
     def cut_at_damage(self, replica_id: ReplicaId) -> None:
-        """See `Wal.cut_at_damage`; between two syncs. A compaction that waits may name entries that go."""
+        """Truncates the replica's log at its first unreadable entry (`Wal.cut_at_damage`), and drops its queued
+        compaction, which may name entries that are cut. Call it only between two syncs.
+        """
         self._compactions.pop(replica_id, None)
         self.wal.cut_at_damage(replica_id)
 
     def between_syncs(self, name: str, action: Callable[[], None]) -> None:
-        """Runs `action` at the end of a turn, when nothing else uses the log. A later action of the same `name` replaces it."""
+        """Runs `action` on the event loop as soon as no write or sync of the log is in flight. A later action with the
+        same `name` replaces it if it has not run yet.
+        """
         if not self._closed:
             self._between_syncs[name] = action
             self._ready_queue.schedule_turn()
 
     def between_syncs_in_thread(self, name: str, work: Callable[[], None], done: Callable[[], None]) -> None:
-        """The same for `work` that waits for the disk: it runs in a thread, then `done` on the loop."""
+        """Runs the blocking `work` in a thread while nothing else uses the log, and then `done` on the event loop. A
+        later action with the same `name` replaces it if it has not started yet.
+        """
         self.between_syncs(name, partial(self._run_disk_work, work, done, others=True))
 
     def close(self) -> None:
-        """Stops writing. A sync that has ended in its thread may still report on the loop; that does nothing."""
+        """Discards the unwritten batch and the waiting actions. A sync that has ended in its thread may still report
+        back, which does nothing.
+        """
         self._batch.clear()
         self._between_syncs.clear()
         self._closed = True
@@ -137,7 +158,9 @@ class LogWriter:
     # --- The turn -----------------------------------------------------------------------------------------------------
 
     def persist(self) -> None:
-        """Begins to make the group durable. While a sync is in flight, the group waits for the next one."""
+        """Writes the batch to the log and starts its fdatasync. If a sync is in flight, it does nothing and the batch
+        waits for the next call.
+        """
         if self.syncing or not (self._batch or self._compactions):
             return
         if self.wal.needs_spare:
@@ -165,7 +188,7 @@ class LogWriter:
         took_ns = 0
 
         def sync() -> None:
-            # Timed in the thread: the way back to a busy loop would make a fast disk look slow for ever.
+            # Timed in the thread: the wait for a busy event loop would make a fast disk look slow for ever.
             nonlocal took_ns
             started_ns = self._clock.monotonic_ns()
             self.wal.sync()
@@ -178,12 +201,14 @@ class LogWriter:
         )
 
     def finish_turn(self) -> None:
-        """Persists what the last round left, and runs what waits for the moment between two syncs."""
+        """Persists what is left in the batch at the end of an engine turn, and runs the actions that wait for a moment
+        between two syncs.
+        """
         self.persist()
         self._run_between_syncs()
 
     def tick(self) -> None:
-        """Prepares the next segment, and tries a full log again."""
+        """Updates `backlogged`, retries a full log, and preallocates the next segment in a thread if it is due."""
         self.backlogged = backlogged_replicas(self._batch, self._settings.backlog_bytes_max)
         if self.full_reason and not self.syncing:
             self._retry_full_log()
@@ -192,7 +217,9 @@ class LogWriter:
             self._scheduler.run_blocking(self._preallocate, self._on_preallocated)
 
     def _retry_full_log(self) -> None:
-        """Writes the compactions first: they are small and free the room."""
+        """Lets the next batch try a full log again. The queued compactions are written first, because they are small
+        and free space.
+        """
         side, self._compactions = self._compactions, {}
         try:
             self.wal.write([*side.values()], use_reserve=True)
@@ -205,9 +232,11 @@ class LogWriter:
         self._preallocating = False
 
     def housekeep(self) -> None:
-        """Once a second: deletes segments that nobody needs, and marks the last batch as synced.
+        """Deletes the log segments that no replica needs, and records that the last batch was synced. The engine calls
+        it once a second.
 
-        After a slow sync the mark is written even if nothing changed: an idle node would never learn that its disk has recovered.
+        After a slow sync that record is written even if nothing changed. Otherwise an idle node would never learn that
+        its disk has recovered.
         """
         self.between_syncs("collect", lambda: self._run_disk_work(self.wal.delete_unneeded_segments, self._loosen))
         slow = self.latency.is_slow()
@@ -217,7 +246,11 @@ class LogWriter:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _write(self, side: list[ReplicaWrite], batch: list[ReplicaReady]) -> bool:
-        """Writes the group; False if there was nothing to write. Raises: `StorageFull`, with nothing written."""
+        """Writes the compactions `side` and the `Ready`s of `batch` to the log, without a sync. Returns False if there
+        was nothing to write.
+
+        Raises: `StorageFull`, in which case nothing was written.
+        """
         writes = list(side)
         for replica, ready in batch:
             snapshot = None if ready.snapshot_keeps_log else ready.snapshot
@@ -225,24 +258,28 @@ class LogWriter:
                 writes.append(ReplicaWrite(replica.replica_id, ready.entries, ready.hard_state, snapshot=snapshot))
         if not writes:
             return False
-        # The leader sends while it writes; it counts itself only when durable (thesis §10.2.1).
+        # Thesis §10.2.1: a leader replicates while it writes, and counts its own copy only once that is durable.
         self._network.flush()
         self.wal.write(writes, use_reserve=bool(self.full_reason))
         self._report_write(batch)
         return True
 
     def _write_what_fits(self, batch: list[ReplicaReady]) -> tuple[list[ReplicaReady], bool]:
-        """Writes what still fits into a full log. Returns the part of the group that passed, and whether anything was written."""
+        """Writes the part of `batch` that fits into a full log's reserve, and keeps the rest for later. Returns that
+        part, and whether anything was written.
+        """
         passing = self._hold_back(batch, self.wal.free_bytes)
         try:
             return passing, self._write([], passing)
         except StorageFull:
-            # The last room is in two pieces, and an entry fits into neither.
+            # The reserve is split over two segments, and an entry fits into neither part.
             passing = self._hold_back(passing, 0)
             return passing, self._write([], passing)
 
     def _hold_back(self, batch: list[ReplicaReady], room_bytes: int) -> list[ReplicaReady]:
-        """Keeps for later the entries that find no room, and the promises that speak of them; returns the rest."""
+        """Returns the part of `batch` that may be written with only `room_bytes` left in the log. The other entries,
+        and the messages that depend on them, go back into the next batch.
+        """
         entitled_to = allot_reserve(batch, room_bytes)
         passing: list[ReplicaReady] = []
         held: list[ReplicaReady] = []
@@ -269,10 +306,12 @@ class LogWriter:
         synced: bool = False,
         others: bool = False,
     ) -> None:
-        """Runs `work` in a thread, then `done` on the loop; or both at once if the disk is fast and idle.
+        """Runs the blocking `work` in a thread and then `done` on the event loop, or both at once if the disk is fast
+        and nothing else waits.
 
-        `began_ns`: when the writes began that it syncs. `synced`: its duration says how fast the disk is. `others`: other
-        requests wait at this node, so the loop must not block.
+        `began_ns` is when the writes began that `work` syncs. `synced` says that `work` includes a sync, so that its
+        duration measures the disk. `others` says that other requests wait on this node, so that the loop must not
+        block.
         """
         latency = self.latency
         latency.on_started(began_ns if began_ns >= 0 else self._clock.monotonic_ns())
@@ -290,7 +329,7 @@ class LogWriter:
         def finished() -> None:
             self.syncing = False
             done()
-            # Before the next group is written: under load there is always one.
+            # Run them before the next batch is written: under load there is always one.
             self._run_between_syncs()
             self._ready_queue.schedule_turn()
 
@@ -298,11 +337,14 @@ class LogWriter:
         self._scheduler.run_blocking(timed, finished)
 
     def _on_synced(self, batch: list[ReplicaReady], took_ns: int, span: Span) -> None:
+        """Records the duration of a finished sync, reports its batch as durable, and sends the messages that waited for
+        it.
+        """
         span.end()
         self._sync_mean_ns += (took_ns - self._sync_mean_ns) // 16
         self._observer.synced(took_ns)
         self._on_persisted(batch)
-        # Flush now: a leader waits for these promises, and nobody waits for what this turn applies next.
+        # Flush now: a leader waits for these acknowledgements, and nobody waits for what this turn applies next.
         self._network.flush()
 
     def _run_between_syncs(self) -> None:
@@ -314,11 +356,12 @@ class LogWriter:
             self.wal.relocate_oldest()
 
     def _preallocate(self) -> None:
-        # The next write reports that there is no room.
+        # The next write reports that the disk is full.
         with contextlib.suppress(StorageFull):
             self.wal.preallocate()
 
     def _report_write(self, group: list[ReplicaReady]) -> None:
+        """Reports the numbers of entries, commands and bytes in a written batch to the metrics."""
         entries = commands = size = 0
         for replica, ready in group:
             entries += len(ready.entries)
@@ -328,6 +371,9 @@ class LogWriter:
         self._observer.wrote(entries=entries, commands=commands, written_bytes=size)
 
     def _fsync_span(self, batch: list[ReplicaReady]) -> Span:
+        """Starts the tracing span of a batch's sync, linked to its sampled requests. Returns `NO_SPAN` if it has
+        none.
+        """
         links = [
             span
             for replica, ready in batch

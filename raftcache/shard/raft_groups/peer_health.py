@@ -1,11 +1,13 @@
-"""Which nodes want to lead, how fast their logs are, and whether they have room.
+"""Polls the health of the other nodes: whether they accept leadership, how fast their logs are, and whether they have
+free space.
 
-    KIND_WILLING ──► `PeerHealth` ──► leaderships go where they are wanted and the log is fast     (`LeaderTransfers`)
-                               └──► writes go where a majority has room for them                (`PeerHealthMonitor`)
+    poll ──► `PeerHealth` ──► leaderships go to willing nodes with a fast log        (`LeaderTransfers`)
+                         └──► writes are accepted only if a majority can store them  (`PeerHealthMonitor`)
 
-With one full disk and one dead node of three there is a leader, but no majority can store what it proposes. Writes would wait
-for ever, and deletes behind them. So the leader refuses writes, and those that wait already get the last room of the full disk.
-Deletes go on in that room. They are refused too when it runs out, or when the full replica is too far behind to reach them.
+With one full disk and one dead node out of three there is a leader, but no majority can store what it proposes. Writes
+would wait for ever, and deletes behind them. So the leader refuses new writes, and those that already wait are pushed
+into the full log's reserve (`log_reserve`). Deletes go on in that reserve. They are refused too when it runs out, or
+when the full replica is too far behind to reach them.
 """
 
 from __future__ import annotations
@@ -27,31 +29,38 @@ from raftcache.shard.rpc.kinds import KIND_WILLING
 from raftcache.shard.settings import MS
 
 POLL_EVERY_TICKS = 10
-"""Every second: a disk can fill within seconds, and a question takes a few bytes."""
+"""Ticks (1 s) between two polls of the other nodes' health. A disk can fill within seconds, and a poll takes a few
+bytes.
+"""
 POLL_TIMEOUT_NS = 1_000 * MS
 
 ZERO_LATENCY = LatencyReport(0, 0)
 _PEER_HEALTH = struct.Struct("<?QQQ???")
 NO_REPLICA_NAMED = bytes(8)
-"""Asks about the node only."""
+"""The payload of a health request that asks only about the node, and not about one of its replicas."""
 
 
 @dataclass(slots=True, frozen=True)
 class PeerHealth:
-    """The answer to `KIND_WILLING`."""
+    """What a node reports about its fitness to lead and to store writes."""
 
     accepts_leadership: bool = False
-    """The node wants to lead, and the named replica is able to."""
+    """Whether the node accepts leader transfers, and the replica named in the request is able to lead."""
     latency: LatencyReport = ZERO_LATENCY
-    """How long its log takes."""
+    """The write latency of the node's log."""
     accepts_writes: bool = True
+    """Whether the node has enough free disk space and memory for writes."""
     accepts_deletes: bool = True
+    """Whether the node's log still has space for deletes."""
 
     def encode(self) -> bytes:
         return _PEER_HEALTH.pack(self.accepts_leadership, *self.latency, self.accepts_writes, self.accepts_deletes)
 
     @staticmethod
     def decode(response: bytes | RaftCacheError) -> PeerHealth:
+        """Decodes the response to a health request. An error or a malformed response gives the defaults, which decline
+        leadership.
+        """
         if isinstance(response, RaftCacheError) or len(response) != _PEER_HEALTH.size:
             return PeerHealth()
         willing, now_ns, worst_ns, steady_ns, measured, has_space_guard, takes_deletes = _PEER_HEALTH.unpack(response)
@@ -59,21 +68,23 @@ class PeerHealth:
 
 
 ASSUMED_HEALTH = PeerHealth()
-"""Assumed of a node that has not answered yet."""
+"""The health that is assumed of a node that has not responded yet: it is fast and has free space."""
 
 
 @dataclass(slots=True)
 class StallProbe:
-    """Whether a leader's log moves while room is short."""
+    """Tracks whether a leader still applies entries while it, or a voter that it needs, is out of space."""
 
     blank_index: int = 0
-    """The index of the last entry that was proposed to push the others through."""
+    """The index of the last empty entry that was proposed to push waiting entries into the full log's reserve."""
     applied: int = -1
-    """The applied index at the last look, if entries were waiting."""
+    """The applied index at the last check if entries were waiting then, and otherwise -1."""
 
 
 class PeerHealthMonitor:
-    """Whether the shards led here have a majority with room. One per node; everything runs on the loop."""
+    """Polls the health of the other nodes, and makes each leader on this node refuse writes while no majority of its
+    voters has space for them. There is one per node, used only on the event loop.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, space_guard: SpaceGuard) -> None:
         self._space_guard = space_guard
@@ -84,10 +95,14 @@ class PeerHealthMonitor:
         self._ready_queue = ready_queue
         self._ticks = 0
         self.peers: dict[NodeId, PeerHealth] = {}
-        """Each node's last answer. Every node asks, so that the next leader knows it already."""
+        """The last health that each other node has reported. Every node polls, so that a new leader knows it
+        already.
+        """
 
     def tick(self) -> None:
-        """Decides by the last answers whether writes are taken, and asks again."""
+        """Decides by the last reports whether each leader accepts writes, and polls the other nodes again. It acts once
+        a second.
+        """
         self._ticks += 1
         if self._ticks % POLL_EVERY_TICKS:
             return
@@ -111,6 +126,9 @@ class PeerHealthMonitor:
             self.peers[node] = PeerHealth.decode(response)
 
     def _check_quorum_space(self, replica: Replica, probe: StallProbe | None) -> None:
+        """Sets whether the leader `replica` refuses writes, and even deletes, because no majority of its voters has
+        space for them.
+        """
         full = self._needed_for_quorum(
             replica, [node for node, there in self.peers.items() if not there.accepts_writes]
         )
@@ -124,11 +142,13 @@ class PeerHealthMonitor:
             replica.jammed = self._probe_stall(replica, probe or StallProbe(), anyway=begins) or bool(cramped)
 
     def _probe_stall(self, replica: Replica, probe: StallProbe, *, anyway: bool) -> bool:
-        """Pushes entries through that wait for room. Returns whether that was tried before, in vain."""
+        """Proposes an empty entry if the leader's entries are stuck behind a full log, or if `anyway` is set. Returns
+        whether an earlier such entry has failed to get them applied.
+        """
         raft = replica.raft
         stands, tried = raft.applied == probe.applied, probe.blank_index > raft.applied
         if anyway or (stands and not tried):
-            # An entry without data takes the last room of the full disk, and all entries before it with it.
+            # An empty entry may use a full log's reserve, and takes all entries before it along.
             raft.propose_blank()
             probe.blank_index = raft.last_index
             self._ready_queue.add(replica)
@@ -137,7 +157,9 @@ class PeerHealthMonitor:
         return stands and tried
 
     def _needed_for_quorum(self, replica: Replica, unable: list[NodeId]) -> list[NodeId]:
-        """Those of `unable` that vote in the replica's group, if it has no majority without them."""
+        """Returns the nodes among `unable` that have voters of the replica's group, if the group has no reachable
+        majority without them. Otherwise it returns an empty list.
+        """
         if not unable:
             return []
         registry, configuration = self._registry, replica.raft.configuration

@@ -1,18 +1,19 @@
-"""Idle groups sleep: their replicas get no ticks, and one pulse between two nodes stands for all their heartbeats (`coalesced_heartbeats`).
+"""Quiesces idle Raft groups. Their replicas get no ticks, and one *coalesced heartbeat* between two nodes replaces the
+heartbeats of all of them (`coalesced_heartbeats`).
 
-                 falls asleep                                  wakes at any request or Raft message, and when
-    leader       idle, and its followers have everything       a follower refuses a pulse; a node falls silent, or returns
-    follower     idle, and a pulse names its term and index    the pulses end, or no longer name it
+                 quiesces when it is idle and            unquiesces at any request or Raft message, and when
+    leader       its followers have all its entries      a follower rejects a heartbeat, or a node falls silent or returns
+    follower     a heartbeat names its term and index    the heartbeats end, or no longer name it
 
 Rules of this file:
-- a pulse names each group, so a node that lives never vouches for a leader that has stopped or was restarted;
-- a follower that wakes has counted the silence since the last pulse. It campaigns and votes when it would have without sleep
-  (TiKV #16429 and #18916 took minutes);
-- a leader wakes after half an election timeout without an answer. Heartbeats and the quorum check decide the rest;
-- a pulse grants no lease and confirms no read. Linearizability does not depend on this file;
-- a follower wakes alone, for a stale read or a chore, and takes pulses as heartbeats meanwhile;
-- a node that is down keeps no group awake (CockroachDB #9446);
-- the catalog never sleeps.
+- a coalesced heartbeat names each group, so a live node never vouches for a leader that has stopped or restarted;
+- a follower that unquiesces has counted the silence since the last heartbeat. It campaigns and votes when it would have
+  without quiescing (in TiKV #16429 and #18916 that took minutes);
+- a leader unquiesces after half an election timeout without a response. Raft's heartbeats and quorum check do the rest;
+- a coalesced heartbeat grants no lease and confirms no read, so linearizability does not depend on this file;
+- a follower may unquiesce alone, for a stale read or background work. It then takes coalesced heartbeats as Raft's;
+- a node that is down keeps no group active (CockroachDB #9446);
+- the catalog never quiesces.
 """
 
 from functools import partial
@@ -29,7 +30,9 @@ from raftcache.shard.rpc.kinds import KIND_HEARTBEAT
 
 
 class Quiescer:
-    """See the module. One per node; everything runs on the loop."""
+    """Stops the ticks of idle Raft groups on this node, and exchanges one coalesced heartbeat per peer node for all of
+    them. It makes a replica active again when its leader or a follower goes missing. There is one per node.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, reconciler: Reconciler) -> None:
         settings = self._settings = env.settings
@@ -46,13 +49,15 @@ class Quiescer:
         """When the process was last seen running."""
 
     def tick(self, now_ns: int, *, log_hangs: bool) -> None:
-        """Wakes replicas, puts leaders to sleep, and sends pulses. Called before the replicas get their tick."""
+        """Unquiesces the replicas that need ticks again, quiesces idle leaders, and sends the coalesced heartbeats. The
+        engine calls it before it ticks the replicas.
+        """
         self._ticks += 1
         self._unquiesce_after_pause(now_ns)
         self._unquiesce_after_silence()
         self._unquiesce_after_metadata_change()
         if log_hangs:
-            # A replica learns by its tick that it must not campaign.
+            # Only its tick tells a replica that it must not campaign while the disk hangs.
             _unquiesce_all(self._registry.replicas)
         beats = self._ticks % self._settings.heartbeat_ticks == 0
         for replica in self._registry.to_visit():
@@ -71,7 +76,9 @@ class Quiescer:
                 )
 
     def _is_idle(self, replica: Replica) -> bool:
-        """Whether nothing needs its ticks."""
+        """Returns whether the replica may be quiesced: it has no work, its group's membership is settled, and it is not
+        the catalog's.
+        """
         listed = self._registry.metadata.shards.get(replica.shard)
         if listed is None or listed.change is not None or replica.shard in self._reconciler.disagreements:
             return False
@@ -83,12 +90,17 @@ class Quiescer:
     # --- What wakes many at once --------------------------------------------------------------------------------------
 
     def _unquiesce_after_pause(self, now_ns: int) -> None:
-        """After a pause of the process, leaders may be deposed and pulses old; see `freshness`."""
+        """Unquiesces all replicas if the process was paused for an election timeout, because leaders may be deposed by
+        now and heartbeats out of date.
+        """
         if now_ns - self._running_ns > self._timeout_ns:
             _unquiesce_all(self._registry.replicas)
         self._running_ns = now_ns
 
     def _unquiesce_after_silence(self) -> None:
+        """Counts a tick of silence for each peer node, and unquiesces the leaders and followers whose peer has been
+        silent for too long.
+        """
         for sent in self._sent.values():
             sent.silent_ticks += 1
             if sent.silent_ticks >= self._silent_ticks_max:
@@ -100,6 +112,7 @@ class Quiescer:
             heard.silent_ticks += 1
 
     def _unquiesce_after_metadata_change(self) -> None:
+        """Unquiesces the leaders whose shards have changed in the cluster metadata since the last tick."""
         old, new = self._metadata, self._registry.metadata
         if new is not old:
             self._metadata = new
@@ -110,6 +123,9 @@ class Quiescer:
     # --- Leaders ------------------------------------------------------------------------------------------------------
 
     def _maybe_quiesce_leader(self, replica: Replica, now_ns: int) -> None:
+        """Quiesces an idle leader, provided that each follower either has all its entries or is on a node that is
+        down.
+        """
         raft, since_ns = replica.raft, now_ns - self._silent_ticks_max * self._settings.tick_ns
         if not replica.is_clock_synced or not raft.may_quiesce(since_ns):
             return
@@ -117,7 +133,7 @@ class Quiescer:
         for peer, progress in raft.progress.items():
             if peer != replica.replica_id:
                 node = self._registry.node_of(peer)
-                # Only heartbeats notice when a silent replica returns on a node that was there all the time.
+                # Only Raft's own heartbeats notice when a silent replica returns on a node that stayed connected.
                 if node is None or node == self._registry.node or progress.responsive != self._network.connected(node):
                     return
                 groups_by_follower[peer] = self._sent.setdefault(node, QuiescedLeaders())
@@ -135,6 +151,7 @@ class Quiescer:
         self._activate(replica)
 
     def _on_response(self, groups: QuiescedLeaders, response: bytes | RaftCacheError) -> None:
+        """Handles the response to a coalesced heartbeat, and unquiesces the leaders whose followers need attention."""
         if isinstance(response, bytes):
             for leader in groups.on_response(response):
                 leader.unquiesce()
@@ -142,7 +159,11 @@ class Quiescer:
     # --- Followers ----------------------------------------------------------------------------------------------------
 
     def on_heartbeat(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Answers `KIND_HEARTBEAT`. Raises: `struct.error`."""
+        """Serves a coalesced heartbeat from `from_node`. It counts as a Raft heartbeat for each follower that it names,
+        and idle ones quiesce. The response lists the followers whose state differs from what it says.
+
+        Raises: `struct.error` if the payload is malformed.
+        """
         now_ns = self._clock.monotonic_ns()
         self._unquiesce_after_pause(now_ns)
         groups = self._received.setdefault(from_node, QuiescedFollowers())
@@ -164,11 +185,13 @@ class Quiescer:
         respond(groups.encode_response(refusing))
 
     def _agrees(self, replica: Replica, node: NodeId, term: Term, index: Index) -> bool:
-        """Whether it follows the leader on `node`, and needs nothing from it."""
+        """Returns whether the replica follows a leader on `node`, is caught up at `term` and `index`, and needs nothing
+        else from that leader.
+        """
         raft, machine = replica.raft, replica.machine
         if replica.stopped or machine is None or self._registry.node_of(raft.leader) != node:
             return False
-        # After a restart only an entry tells it the shard's time.
+        # After a restart, only a new entry tells it the shard's time.
         return raft.is_caught_up_at(term, index) and (replica.clock.has_leader_time or not machine.expiring)
 
     def _quiesce_follower(self, replica: Replica, groups: QuiescedFollowers) -> None:
@@ -185,6 +208,7 @@ class Quiescer:
         self._activate(replica)
 
     def _activate(self, replica: Replica) -> None:
+        """Gives a replica that was quiesced its ticks again, and resumes the tracking of its staleness."""
         replica.staleness.unquiesce(running_ns=self._running_ns, now_ns=self._clock.monotonic_ns())
         self._registry.active[replica.replica_id] = replica
 

@@ -1,10 +1,11 @@
-"""Which replicas have something to do, and when: what the engine's next turn is made of.
+"""The queue of replicas that have work to do. The engine steps them in its next *turn* (one callback of the event
+loop).
 
-    touch ──► now          in the next round of this turn, or in the next turn
-              after_sync   when the sync that is in flight has ended
-              next_turn    in the next turn, after the loop has done I/O
+    add ──► now          stepped in the next round of this turn, or in the next turn
+            after_sync   stepped when the fdatasync that is in flight has ended
+            next_turn    stepped in the next turn, after the event loop has done I/O
 
-Whoever gives a replica work touches it here; nobody needs the engine for that.
+A component that gives a replica work adds it here, and so needs no reference to the engine.
 """
 
 from collections.abc import Callable
@@ -15,36 +16,45 @@ from raftcache.shard.replica.replica import Replica
 
 
 class ReadyQueue:
-    """See the module. One per node; everything runs on the loop."""
+    """The replicas that the engine must step because they have work to do. Adding one schedules a turn of the engine on
+    the event loop. There is one per node.
+    """
 
     def __init__(self, scheduler: Scheduler, turn: Callable[[], None]) -> None:
-        """`turn` does the work. The scheduler is asked for it once until it runs."""
+        """`turn` is the engine's function that steps the queued replicas. At most one call of it is scheduled at a
+        time.
+        """
         self.now: dict[ReplicaId, Replica] = {}
+        """The replicas to step as soon as possible."""
         self.after_sync: dict[ReplicaId, Replica] = {}
-        """Leaders that got writes during a sync. Proposed when it ends, all these writes share the next sync, on every node."""
+        """Leaders that got writes during an fdatasync. They propose when it ends, so that all those writes share the
+        next sync on every node.
+        """
         self.next_turn: dict[ReplicaId, Replica] = {}
-        """Replicas with more to apply, or to read, than one turn does."""
+        """Replicas that have more to apply or read than one turn of the engine allows. They continue after the event
+        loop has done I/O.
+        """
         self._scheduler = scheduler
         self._turn = turn
         self._turn_scheduled = False
 
     def add(self, replica: Replica) -> None:
-        """The replica has something to do."""
+        """Queues a replica that has work to do, unquiesces it, and schedules a turn of the engine."""
         replica.unquiesce()
         self.now[replica.replica_id] = replica
         self.schedule_turn()
 
     def schedule_turn(self) -> None:
-        """A turn is wanted."""
+        """Schedules a turn of the engine on the event loop, unless one is scheduled already."""
         if not self._turn_scheduled:
             self._turn_scheduled = True
             self._scheduler.call_soon(self._turn)
 
     def on_turn_started(self) -> None:
-        """From now on another turn may be wanted."""
+        """Notes that the scheduled turn of the engine has started, so that `schedule_turn` schedules another."""
         self._turn_scheduled = False
 
     def remove(self, replica_id: ReplicaId) -> None:
-        """The replica is gone, or another object has taken its place."""
+        """Removes a replica from all queues, because it was destroyed or a new object replaces it."""
         for waiting in (self.now, self.after_sync, self.next_turn):
             waiting.pop(replica_id, None)

@@ -1,13 +1,13 @@
-"""What this node knows of the cluster: which node has which replicas, which shard owns a slot, and who leads.
+"""What this node knows of the cluster: its own replicas, where the others are, which shard owns a slot, and who leads.
 
-    directory        slot -> shard -> replicas -> nodes         exact, but perhaps old
-    own replicas     leaders of the shards that are here        as Raft knows them
-    hints            leaders of the other shards                as other nodes named them last
+    cluster metadata    slot -> shard -> replicas -> nodes        exact, but perhaps out of date
+    local replicas      the leaders of the shards that are here   as Raft knows them
+    leader hints        the leaders of the other shards           as other nodes last named them
 
 Rules of this file:
-- a leader is *known*, because the replica here or another node named it, or unknown. Nothing here guesses;
-- if a leader is unknown, a node with a replica of the shard is asked (`KIND_LEADER`), one question per shard at a time;
-- an error here costs a refusal and another question, never more: the groups themselves decide.
+- a leader is either *known*, because the local replica or another node has named it, or unknown. Nothing here guesses;
+- if a leader is unknown, a node with a replica of the shard is asked, by one RPC per shard at a time;
+- wrong knowledge here costs a refusal and a retry, and never more, because the Raft groups themselves decide.
 """
 
 import struct
@@ -24,29 +24,37 @@ from raftcache.shard.rpc.kinds import KIND_LEADER
 from raftcache.shard.settings import MS
 
 FIND_LEADER_TIMEOUT_NS = 1_000 * MS
-"""An election timeout. A node that does not answer within it counts as down, and another one is asked."""
+"""The timeout of the RPC that asks another node for a shard's leader. It equals an election timeout; after it, another
+node is asked.
+"""
 VISIT_QUIESCED_EVERY_TICKS = 25
-"""A replica that sleeps is looked at every 2.5 s, without waking it. Odd, so that parts that skip every second tick see all."""
+"""Periodic work visits a quiesced replica once in this many ticks (2.5 s), and leaves it quiesced. The number is odd,
+so that work that runs at every second tick still visits all replicas.
+"""
 
 _SHARD = struct.Struct("<I")
 _NODE = struct.Struct("<Q")
 
 
 class ReplicaRegistry:
-    """See the module. One per node, shared by its parts; everything runs on the loop."""
+    """The replicas on this node, the newest cluster metadata, and the known owner and leader of every slot. All
+    components of a node share one registry, and use it only on the event loop.
+    """
 
     def __init__(self, entry: NodeMetadata, metadata: ClusterMetadata, env: Env) -> None:
-        """`node_entry`: this node as the directory should have it."""
+        """`entry` is this node as the cluster metadata should list it."""
         self.node = entry.node
         self.node_entry = entry
         self.metadata = ClusterMetadata(metadata.cluster, 0)
-        """The newest directory that this node has seen."""
+        """The newest cluster metadata that this node has seen."""
         self.restoring = False
-        """`ClusterMetadata.restoring`, which every request asks."""
+        """Whether a backup is being restored into the cluster. It caches `ClusterMetadata.restoring`, which every
+        request checks.
+        """
         self.replicas: dict[ReplicaId, Replica] = {}
-        """The replicas of this node."""
+        """All replicas that run on this node, by id."""
         self.active: dict[ReplicaId, Replica] = {}
-        """Those of them that get ticks; see `quiesce`."""
+        """The replicas on this node that are not quiesced, and so get ticks; see `quiesce`."""
         self.ticks = 0
         """Counted by the engine."""
         self._shards_end = 0
@@ -55,7 +63,9 @@ class ReplicaRegistry:
         self._random = env.random
         self._by_shard: dict[ShardId, Replica] = {}
         self._replica_nodes: dict[ReplicaId, NodeId] = {}
-        """From the directory; for replicas that are newer than it, from where their messages came."""
+        """The node of each known replica. It comes from the cluster metadata or, for a replica newer than that, from
+        the node that its messages came from.
+        """
         self._listed: set[ReplicaId] = set()
         self._slot_table = self.metadata.slot_table()
         self._leader_hints: dict[ShardId, NodeId] = {}
@@ -63,7 +73,9 @@ class ReplicaRegistry:
         self.set_metadata(metadata)
 
     def set_metadata(self, metadata: ClusterMetadata) -> None:
-        """Takes a newer directory."""
+        """Switches to newer cluster metadata, and updates the tables of slot owners, replica locations and leader
+        hints.
+        """
         old, self.metadata = self.metadata, metadata
         self.restoring = metadata.restoring
         changed = changed_keys(old.shards, metadata.shards)
@@ -81,7 +93,9 @@ class ReplicaRegistry:
             self._leader_hints = {shard: node for shard, node in self._leader_hints.items() if node in metadata.nodes}
 
     def _forget_unlisted(self) -> None:
-        # Keep members that the directory does not list: they must be reached as well.
+        """Forgets the nodes of replicas that the cluster metadata has dropped, unless they are still members of a local
+        replica's group.
+        """
         members = {peer for replica in self._by_shard.values() for peer in members_of(replica.raft.configuration)}
         for replica_id in self._replica_nodes.keys() - self._listed - members:
             if replica_id < self.metadata.next_replica:
@@ -89,19 +103,23 @@ class ReplicaRegistry:
 
     @property
     def removed(self) -> bool:
-        """Whether the newest directory no longer lists this node. (Epoch 0 stands for a lost directory.)"""
+        """Whether the newest cluster metadata no longer lists this node. It is False if the node has lost its copy of
+        the metadata (epoch 0).
+        """
         return self.node not in self.metadata.nodes and self.metadata.epoch > 0
 
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
     def add(self, replica: Replica) -> None:
-        """The replica runs here now. It replaces an older object of its id, and an older replica of its shard."""
+        """Registers a replica that now runs on this node. It replaces an older object with the same id, and becomes the
+        local replica of its shard.
+        """
         self.replicas[replica.replica_id] = self.active[replica.replica_id] = replica
         self._shards_end = max(self._shards_end, replica.shard + 1)
         self._by_shard[replica.shard] = replica
 
     def remove(self, replica: Replica) -> None:
-        """The replica no longer runs here."""
+        """Unregisters a replica that no longer runs on this node."""
         replica.unquiesce()
         self.active.pop(replica.replica_id, None)
         self.replicas.pop(replica.replica_id, None)
@@ -109,53 +127,63 @@ class ReplicaRegistry:
             del self._by_shard[replica.shard]
 
     def local(self, shard: ShardId) -> Replica | None:
-        """This node's replica of the shard."""
+        """Returns this node's replica of the shard, or None if it has none."""
         return self._by_shard.get(shard)
 
     def round_robin(self, tick: int, every: int) -> list[Replica]:
-        """The replicas whose turn it is, if each has one in `every` ticks."""
+        """Returns the share of this node's replicas that is due at `tick`, such that each replica is due once in
+        `every` ticks.
+        """
         found = [self._by_shard.get(ShardId(shard)) for shard in range(-tick % every, self._shards_end, every)]
         return [replica for replica in found if replica is not None]
 
     def to_visit(self) -> list[Replica]:
-        """The replicas that this tick's chores look at: those that are awake, and a few of the others in turn."""
+        """Returns the replicas that periodic work should look at in this tick: all active ones, and a rotating 25th of
+        the quiesced ones.
+        """
         return [
             *self.active.values(),
             *[each for each in self.round_robin(self.ticks, VISIT_QUIESCED_EVERY_TICKS) if each.is_quiesced],
         ]
 
     def nodes(self) -> list[NodeId]:
-        """All known nodes: those in the directory and, in case it was lost, those that messages came from."""
+        """Returns all known nodes, sorted: those in the cluster metadata and, in case that was lost, those that Raft
+        messages came from.
+        """
         return sorted({*self.metadata.nodes, *self._replica_nodes.values()})
 
     def node_name_of(self, replica_id: ReplicaId) -> str:
-        """Where a replica is, for people."""
+        """Returns the name of a replica's node for use in messages, or a description if the node is unknown."""
         entry = self.metadata.nodes.get(self.node_of(replica_id) or NodeId(0))
         return entry.name if entry is not None else f"the node of replica {replica_id}"
 
     def node_of(self, replica_id: ReplicaId) -> NodeId | None:
-        """The node of a replica."""
+        """Returns the node that has the replica, or None if that is unknown."""
         return self._replica_nodes.get(replica_id)
 
     def check_sender(self, replica_id: ReplicaId, node: NodeId) -> bool:
-        """Whether the replica belongs to that node. A replica never moves to another node."""
+        """Returns whether the replica, from which `node` has delivered a message, is on that node. An unknown replica
+        is recorded as being there, because a replica never moves.
+        """
         return self._replica_nodes.setdefault(replica_id, node) == node
 
     def owner(self, slot: int) -> ShardId:
-        """The shard that owns the slot; -1 where nobody does."""
+        """Returns the shard that owns the slot, or -1 if none does."""
         return self._slot_table[slot]
 
     def slot_owners(self) -> Sequence[ShardId]:
-        """`owner` of every slot."""
+        """Returns the owning shard of every slot, indexed by slot, with -1 where there is none."""
         return self._slot_table
 
     def client_address(self, node: NodeId) -> str:
-        """The node's address for clients; empty where it is not known."""
+        """Returns the address at which `node` serves clients, or "" if it is unknown."""
         found = self.metadata.nodes.get(node)
         return found.client_address if found is not None else ""
 
     def pick_voter_node(self, shard: ShardId) -> NodeId | None:
-        """A connected node with a replica of the shard, chosen at random to spread the load."""
+        """Returns another node that has a voter of the shard, or None if there is none. It prefers connected nodes, and
+        chooses at random to spread the load.
+        """
         found = self.metadata.shards.get(shard)
         if found is None:
             return None
@@ -182,7 +210,9 @@ class ReplicaRegistry:
     # --- Leaders ------------------------------------------------------------------------------------------------------
 
     def remote_leader(self, shard: ShardId) -> NodeId | None:
-        """The other node that is known to lead the shard; None if the leader is unknown, or is this node."""
+        """Returns the other node that is known to lead the shard, or None if the leader is unknown or is on this
+        node.
+        """
         replica = self._by_shard.get(shard)
         if replica is not None and not replica.stopped and replica.raft.leader != NO_REPLICA:
             node = self._replica_nodes.get(replica.raft.leader)
@@ -190,14 +220,16 @@ class ReplicaRegistry:
         return self._leader_hints.get(shard)
 
     def known_leader(self, shard: ShardId) -> NodeId | None:
-        """The node that is known to lead the shard, this one included."""
+        """Returns the node that is known to lead the shard, which may be this one, or None if the leader is unknown."""
         replica = self._by_shard.get(shard)
         if replica is not None and replica.is_leader:
             return self.node
         return self.remote_leader(shard)
 
     def not_leader_error(self, shard: ShardId) -> NotLeader:
-        """The refusal, with what this node knows of the leader as its metadata."""
+        """Returns a `NotLeader` error for the shard. If the leader is known, the error's metadata names its node and
+        client address.
+        """
         metadata = {"shard": str(shard)}
         leader = self.remote_leader(shard)
         if leader is None:
@@ -206,8 +238,9 @@ class ReplicaRegistry:
         return NotLeader(f"shard {shard} is led by node {leader} at {metadata['leader_address']}", metadata=metadata)
 
     def update_leader_hint(self, shard: ShardId, node: NodeId | None, on_found: Callable[[ShardId], None]) -> None:
-        """`node` leads the shard. None: the leader known so far does not lead, and another node is asked. `on_found` is called
-        when it names one."""
+        """Records that `node` leads the shard. If `node` is None or this node, it drops the hint and asks another node
+        for the leader; `on_found(shard)` is called if that names one.
+        """
         if node is not None and node != self.node:
             self._leader_hints[shard] = node
             return
@@ -215,6 +248,9 @@ class ReplicaRegistry:
         self._find_leader(shard, on_found)
 
     def _find_leader(self, shard: ShardId, on_found: Callable[[ShardId], None]) -> None:
+        """Asks a node with a voter of the shard who leads it, unless such a request is in flight. If it names a leader,
+        that becomes the hint and `on_found(shard)` is called.
+        """
         nearest = self.pick_voter_node(shard)
         if nearest is None or shard in self._finding_leader:
             return
@@ -233,6 +269,10 @@ class ReplicaRegistry:
         self._network.request(nearest, KIND_LEADER, _SHARD.pack(shard), on_reply, deadline_ns)
 
     def on_find_leader(self, payload: bytes) -> bytes:
-        """The answer to `KIND_LEADER`: the leader's node, 0 where it is not known here. Raises: `struct.error`."""
+        """Serves the RPC that asks who leads a shard. The response is the leader's node id, or 0 if this node does not
+        know it.
+
+        Raises: `struct.error` if the payload is malformed.
+        """
         (shard,) = _SHARD.unpack(payload)
         return _NODE.pack(self.known_leader(ShardId(shard)) or 0)

@@ -1,15 +1,16 @@
-"""Finds out whether a replica that the directory no longer lists has left its group. Only then may its files be deleted.
+"""Finds out whether a replica that the cluster metadata no longer lists has really left its Raft group. Only then may
+its files be deleted.
 
-The directory says what is wanted, not what is. A leader that acted on an old directory may have made a voter of a replica that
-was taken off the list meanwhile. If that replica were destroyed, the group would count a voter that never answers. So the nodes
-of the group are asked.
+The metadata says what is wanted, not what is. A leader that acted on old metadata may have made a voter of a replica
+that was unlisted meanwhile. If that replica were destroyed, the group would count a voter that never responds. So the
+group's nodes are asked.
 
 Rules of this file:
-- a replica has left when its group's *leader* has committed a configuration without it. The leader must have committed at least
-  as much as the replica knows to be committed: one that was replaced without noticing may never have heard of the replica;
-- a replica that has left stays away: ids are never used twice, and no leader adds a replica that the newest directory does not
-  list;
-- while the group has no leader, it is asked again, and nothing is destroyed.
+- a replica has left when its group's *leader* has committed a configuration without it. The leader must have committed
+  at least as much as the replica knows to be committed, because a deposed leader may never have heard of it;
+- a replica that has left never returns: ids are not reused, and no leader adds a replica that the newest metadata does
+  not list;
+- while the group has no leader, nothing is destroyed, and the group is asked again.
 """
 
 import json
@@ -25,32 +26,40 @@ from raftcache.shard.rpc.kinds import KIND_STATUS
 from raftcache.shard.settings import MS
 
 POLL_EVERY_TICKS = 10
-"""For questions after the first, which is asked at once and settles most cases."""
+"""Ticks between two polls of the groups of unlisted replicas. The first poll is made at once, and settles most
+cases.
+"""
 POLL_TIMEOUT_NS = 2_000 * MS
 
 
 class ReplicaGc:
-    """See the module. Belongs to `ReplicaLifecycle`; everything runs on the loop."""
+    """Asks the Raft groups of local replicas that the cluster metadata no longer lists whether they have removed them,
+    so that their files may be deleted. `ReplicaLifecycle` owns it.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, on_left: Callable[[], None]) -> None:
-        """`on_left` is called when replicas have left; `collectable` names them."""
+        """`on_left` is called when a group has confirmed a removal. `collectable` then returns that replica."""
         self._network = env.network
         self._clock = env.clock
         self._registry = registry
         self._on_left = on_left
         self._ticks = 0
         self.unconfirmed: dict[ReplicaId, ShardId] = {}
-        """Replicas that the directory does not list, and that are still members as far as is known."""
+        """The local replicas that the cluster metadata does not list and whose removal no leader has confirmed yet,
+        each with its shard.
+        """
         self._left: set[ReplicaId] = set()
 
     def tick(self) -> None:
-        """Asks again about replicas of which no leader has told yet."""
+        """Polls the groups again, once a second, while a removal is unconfirmed."""
         self._ticks += 1
         if self.unconfirmed and self._ticks % POLL_EVERY_TICKS == 0:
             self._poll_groups()
 
     def collectable(self, unlisted: dict[ReplicaId, ShardId]) -> list[ReplicaId]:
-        """Those of the unlisted replicas that have left their groups. About the others the groups are asked."""
+        """Returns those of the `unlisted` replicas that are confirmed to have left their groups, and may be destroyed.
+        It starts to poll the groups of the others.
+        """
         gone = sorted(unlisted.keys() & self._left)
         staying = {replica: shard for replica, shard in unlisted.items() if replica not in self._left}
         news = staying.keys() - self.unconfirmed.keys()
@@ -60,6 +69,9 @@ class ReplicaGc:
         return gone
 
     def _poll_groups(self) -> None:
+        """Requests the status of each shard with an unconfirmed removal from the other nodes that have a replica of
+        it.
+        """
         metadata = self._registry.metadata
         shards = sorted(set(self.unconfirmed.values()) & metadata.shards.keys())
         nodes = {placed.node for shard in shards for placed in metadata.shards[shard].replicas}
@@ -86,6 +98,9 @@ class ReplicaGc:
             self._on_left()
 
     def _has_left(self, replica_id: ReplicaId, report: dict[str, Any]) -> bool:
+        """Returns whether `report`, the status of another replica of the shard, comes from an up-to-date leader whose
+        committed configuration lacks `replica_id`.
+        """
         replica = self._registry.replicas.get(replica_id)
         known = replica.raft.commit if replica is not None else 0
         needed = max(known, report["configured"])

@@ -1,12 +1,12 @@
-"""Whether this node's disk and memory have room, and what is refused while they have none.
+"""Watches this node's free disk space and memory, and decides what is refused while either is low.
 
-    bytes free   < storage.disk_free_bytes_min     writes are refused, leaderships go to nodes with room; reads and votes go on
-                 < an eighth of that               live states are not flushed, and the log takes no clients' data at all
-    log          full or cramped                   as below the minimum; when cramped, deletes are refused as well
-    memory free  < its reserve                     as below the minimum, until a quarter more is free (hysteresis)
-                 < a quarter of that               the log takes no clients' data: a follower's state would go on growing
+    free disk     < storage.disk_free_bytes_min   writes are refused and leaderships move away; reads and votes go on
+                  < an eighth of that             memtables are not flushed, and the log accepts no client data at all
+    the log       is full                         as below the minimum; once its reserve is low, deletes are refused too
+    free memory   < its reserve                   as below the minimum, until a quarter more is free (hysteresis)
+                  < a quarter of that             the log accepts no client data, or a follower's state would keep growing
 
-The last eighth is for the live states: a flush that fails would cost the state, and with it the vote.
+The last eighth protects the live states: a failed flush would lose the replica's state.
 """
 
 from raftcache.shard.env import Env
@@ -16,7 +16,9 @@ from raftcache.shard.settings import MIB
 
 
 def is_disk_starved(env: Env) -> bool:
-    """Whether the disk has no room for a flush of a live state."""
+    """Returns whether the disk is too full to flush a memtable safely: less than an eighth of
+    `storage.disk_free_bytes_min` is free.
+    """
     return env.disk_free() < env.settings.disk_free_bytes_min // 8
 
 
@@ -26,21 +28,25 @@ def usable_bytes(env: Env) -> int:
 
 
 class SpaceGuard:
-    """See the module. One per node; everything runs on the loop."""
+    """Watches this node's free disk space and memory, and says whether writes and deletes must be refused. There is one
+    per node, used only on the event loop.
+    """
 
     def __init__(self, env: Env, log: LogWriter) -> None:
         self.write_refusal = ""
-        """Why writes are refused; empty while they are taken."""
+        """Why this node refuses writes (its disk or memory is full), or "" while it accepts them."""
         self.disk_low = self.memory_low = ""
-        """The two possible reasons."""
+        """The message that says that the disk (`disk_low`) or the memory (`memory_low`) is full, or "" while it is
+        not.
+        """
         self.refuses_deletes = False
-        """Deletes are refused as well: the log has used up the room that it keeps for them."""
+        """Whether this node refuses even deletes, because the log has used up the space that it reserves for them."""
         self._env = env
         self._log = log
         self._disk_starved = ""
 
     def delete_refusal(self, replica: Replica) -> str:
-        """Why this leader proposes no removals either; empty while it does."""
+        """Returns why the leader `replica` must refuse even deletes, or "" if it may propose them."""
         return (self.write_refusal or replica.short) if self.refuses_deletes or replica.jammed else ""
 
     def free_bytes(self) -> int:
@@ -48,11 +54,13 @@ class SpaceGuard:
         return 0 if self.write_refusal else usable_bytes(self._env)
 
     def check_disk(self) -> None:
-        """Looks at the disk, once a second."""
+        """Measures the free disk space, and starts or stops refusing writes. It checks the memory too. The engine calls
+        it once a second.
+        """
         env, log = self._env, self._log
         free, floor = env.disk_free(), env.settings.disk_free_bytes_min
         self._disk_starved = f"{free} bytes are free" if is_disk_starved(env) else ""
-        # A log that is starved of memory says nothing about the disk.
+        # A log that refuses entries only for lack of memory says nothing about the disk.
         low = ("" if log.full_reason == log.starved_reason else log.full_reason) or (
             "the log has no room" if log.wal.full else ""
         )
@@ -68,7 +76,9 @@ class SpaceGuard:
         self.check_memory()
 
     def check_memory(self) -> None:
-        """Looks at the memory, with each tick: it fills faster than a disk."""
+        """Measures the free memory, and starts or stops refusing writes. The engine calls it at each tick, because
+        memory fills faster than a disk.
+        """
         env = self._env
         free, reserve = env.memory_free(), env.settings.memory_reserve_bytes
         if free < reserve and not self.memory_low:

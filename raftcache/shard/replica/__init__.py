@@ -1,1 +1,13 @@
-"""One replica of a shard, and the reads and writes that wait on it."""
+"""One replica of a shard, and the reads and writes that wait on it. Nothing here knows of other replicas on the node,
+or does I/O.
+
+- `replica`: `Replica`, which ties a Raft core to its log and its state machine, and applies committed entries.
+- `writes`: batches writes into log entries, and replies when they are applied.
+- `latches`: holds back writes to a slot while an optimistic transaction commits.
+- `batch_results`: matches the results of a log entry to its requests.
+- `reads`: linearizable reads by read index, and stale reads.
+- `staleness`: how far a replica may be behind its leader, which a stale read reports as its age.
+- `shard_clock`: the replica's estimate of the shard's time, by which keys expire.
+- `pending_requests`: gives every request on the node exactly one reply, by its deadline.
+- `tracing`: the tracing spans of requests and log entries.
+"""

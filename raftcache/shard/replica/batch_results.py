@@ -1,8 +1,8 @@
-"""The results of one log entry, dealt out to the requests that it was made of.
+"""Matches the results of one log entry to the requests that the entry was made of.
 
-Puts are put together on their way, where that saves work: by the gateway (a `PutMany` is one request), by the replica that
-proposes them (`Replica._next_batch`), and by the state machine (`StateMachine.apply`). So a result may be that of several requests, and a
-request may have several results.
+Puts are merged on their way wherever that saves work: by the gateway (a `PutMany` is one request), by the leader
+(`PendingWrites._next_batch`), and by the state machine (`StateMachine.apply`). So one result may belong to several
+requests, and one request may have several results.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,7 +13,9 @@ from raftcache.shard.request import Request
 from raftcache.statemachine.operations import Failure, PutMany, PutManyResult, Result, WriteResult
 
 RETRY_PUTS_SINGLY = {"puts": "one by one"}
-"""What a refusal carries where the puts of a session have results of their own: each is to be asked for under its own number."""
+"""Error metadata that says that the puts of a session's `PutMany` had different results. The sender must retry each put
+under its own sequence number to learn them.
+"""
 
 
 def match_results(results: Sequence[Result], requests: Sequence[Request], shard: ShardId) -> list[Result | Unavailable]:
@@ -38,27 +40,29 @@ def match_results(results: Sequence[Result], requests: Sequence[Request], shard:
 
 
 class _ResultReader:
-    """Takes results apart as far as that is needed."""
+    """Reads the results of a log entry in order, and splits or joins the results of merged puts to fit the requests."""
 
     def __init__(self, results: Sequence[Result], shard: ShardId) -> None:
         self._results = results
         self._shard = shard
         self._position = 0
         self._split_results: Iterator[Result] = iter(())
-        """What is left of a result that is being taken apart, in `_split_left` pieces."""
+        """The remaining results, one per put, of the `PutManyResult` that is being split. There are `_split_left` of
+        them.
+        """
         self._split_left = 0
 
     def is_done(self) -> bool:
         return self._position == len(self._results) and not self._split_left
 
     def next_unsplit(self) -> Result:
-        """The next result as it is."""
+        """Returns the next result as the state machine gave it, even if it covers several puts."""
         assert not self._split_left, f"{self._split_left} puts of result {self._position} belong to nobody"
         self._position += 1
         return self._results[self._position - 1]
 
     def next_single(self) -> Result:
-        """The result of the next command."""
+        """Returns the result of the next single command, splitting a `PutManyResult` if necessary."""
         if not self._split_left:
             result = self.next_unsplit()
             if not isinstance(result, PutManyResult):
@@ -68,7 +72,9 @@ class _ResultReader:
         return next(self._split_results)
 
     def next_many(self, count: int) -> Result | Unavailable:
-        """The results of the next puts as one, if they are like that of one command."""
+        """Returns one result for the next `count` puts. If their results cannot be expressed as one, it returns an
+        error that asks the sender to retry them singly.
+        """
         if not self._split_left:
             result = self._results[self._position]
             if isinstance(result, PutManyResult) and result.count == count:
@@ -80,12 +86,13 @@ class _ResultReader:
             if singles == [WriteResult(Revision(revision)) for revision in revisions]:
                 return PutManyResult(last.revision, count)
         if isinstance(last, Failure) and 1 == len({type(single) is Failure and single.reason for single in singles}):
-            # Nothing was applied: the session is gone, say.
+            # All failed for one reason, such as an expired session, so nothing was applied.
             return last
         return Unavailable(f"shard {self._shard}: the puts have results of their own", metadata=RETRY_PUTS_SINGLY)
 
 
 def _split_result(result: PutManyResult, shard: ShardId) -> Iterator[Result]:
+    """Yields one result for each put that `result` covers: its revision, or the failure if it was refused."""
     refused = set(result.refused)
     revision = result.revision - (result.count - len(refused))
     for position in range(result.count):

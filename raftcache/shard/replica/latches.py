@@ -1,13 +1,14 @@
-"""Lets an optimistic transaction win against plain writes that keep changing its keys.
+"""Latches let an optimistic transaction win against plain writes that keep changing its keys.
 
-    a write with a `Latch` is proposed ─► writes to the keys wait ─► the next write with that `Latch` passes them, and ends it
+    a write with a `Latch` is proposed ─► other writes to the slot wait ─► the next write with that latch overtakes
+                                                                           them, and releases it
 
-Once the first is answered, all earlier writes are applied, so the keys stay as the transaction reads them.
+Once the first write has its reply, all earlier writes are applied. So the keys stay as the transaction reads them.
 
 Rules of this file:
-- the first write takes its place in the queue, so transactions and plain writes take turns;
-- clients' writes keep their order: those behind a waiting one wait too;
-- a hold is only in the leader's memory, and has a deadline. Safety never rests on it.
+- the write that acquires a latch queues like any other, so transactions and plain writes alternate;
+- clients' writes keep their order: those behind a blocked one wait too;
+- a latch exists only in the leader's memory, and has a deadline. It helps progress; safety never depends on it.
 """
 
 from raftcache.clock import Clock
@@ -17,25 +18,33 @@ from raftcache.statemachine.operations import PutMany, Renew
 
 
 class Latches:
-    """See the module. One per replica."""
+    """The latches in force at one leader. A latch holds back other writes to a slot until a transaction has committed
+    there.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.by_slot: dict[Slot, Latch] = {}
 
     def on_proposed(self, slot: Slot, latch: Latch) -> None:
-        """Begins the hold, or ends it."""
+        """Acquires `latch` on the slot when the first write that carries it is proposed, and releases it when the
+        second is.
+        """
         if self.by_slot.pop(slot, None) is not latch:
             self.by_slot[slot] = latch
 
     def may_overtake(self, request: Request) -> bool:
-        """Whether the write goes before those that wait. A transaction's read may need a `Renew`."""
+        """Returns whether the write may go ahead of those that a latch blocks. That is true for the latch's own
+        transaction, and for a `Renew`, which the transaction's read may need.
+        """
         if request.latch is not None:
             return self.by_slot.get(request.slot) is request.latch
         return type(request.operation) is Renew
 
     def blocks(self, request: Request) -> bool:
-        """Whether the write must wait."""
+        """Returns whether the write must wait for another transaction's latch. It also drops latches whose deadline has
+        passed.
+        """
         now_ns, operation = self._clock.monotonic_ns(), request.operation
         self.by_slot = {slot: latch for slot, latch in self.by_slot.items() if latch.deadline_ns > now_ns}
         if isinstance(operation, PutMany):

@@ -1,21 +1,22 @@
-"""Every request that this node has taken and not answered yet.
+"""Tracks every request that this node has accepted until it has its one reply.
 
-    front ──submit──► Router ──take──► Requests ──answer──► one list of replies for each sink and turn
+    gateway ──submit──► Router ──add──► PendingRequests ──reply, flush──► one list of replies per sink
 
-What a caller is told if the request ends without a result, because of its deadline, a lost leader, a replaced state, a lost
-connection, a shutdown or a bug:
+A request may end without a result because of its deadline, a lost leader, a replaced state, a lost connection, a
+shutdown or a bug. Its caller then gets:
 
-    read                                                        a definite error: it had no effect
-    write that was only queued                                  a definite error
-    write that was proposed, or sent to another node            `OutcomeUnknown`: it may still take effect (Raft §8)
-    ... until another term's entry is committed in its place    a definite error
+    for a read                                                a definite error: it had no effect
+    for a write that was only queued                          a definite error
+    for a write that was proposed or forwarded                `OutcomeUnknown`: it may still take effect (Raft §8)
+    for a write whose index another term's entry has taken    a definite error
 
 Rules of this file:
-- a request stays here until it is answered, wherever else it waits. Queues only keep order: they skip answered requests, and
-  if a queue loses one, it is answered at its deadline all the same;
-- a definite refusal that the shard's next leader may not repeat does not reach the caller yet: the router tries that leader.
+- a request stays here until it has its reply, wherever else it waits. The queues only keep the order: they skip
+  requests that have a reply, and a request that a queue loses still times out at its deadline;
+- a definite error that the shard's next leader might not repeat does not reach the caller yet. The router first retries
+  the request at that leader.
 
-Invariant: `len(requests)` and `bytes` count exactly what was taken and is not answered.
+Invariant: `len(pending)` and `bytes` count exactly the requests that were added and have no reply.
 """
 
 from collections.abc import Callable
@@ -32,34 +33,36 @@ NO_INDEX: Final = Index(0)
 
 
 class PendingRequests:
-    """See the module. One per node; everything runs on the loop."""
+    """All requests on this node that wait for a reply. It gives each exactly one, enforces deadlines, and batches the
+    replies by sink. It is used only on the event loop.
+    """
 
     def __init__(self, env: Env, schedule_turn: Callable[[], None]) -> None:
-        """`schedule_turn` asks for another turn of the engine."""
+        """`schedule_turn` asks the engine to run again soon, so that replies are flushed and retries are made."""
         self._clock = env.clock
         self._observer = env.observer
         self._schedule_turn = schedule_turn
         self._sinks: dict[Request, ReplySink] = {}
-        """The requests in the order of their arrival, each with the sink of its answer."""
+        """The waiting requests in the order of their arrival, each with the sink that gets its reply."""
         self._outbox: dict[ReplySink, list[Reply]] = {}
         self.to_retry: list[tuple[ShardId, Request]] = []
-        """Requests that the router is to try again, each with the shard that refused it."""
+        """Requests that were refused and that the router is to retry, each with the shard that refused it."""
         self.bytes = 0
-        """Memory that the requests take, roughly."""
+        """The approximate memory that the waiting requests occupy."""
         self.closed = False
-        """The node is shutting down: new requests are refused, and none is tried again."""
+        """Whether the node is shutting down. New requests are then refused, and none is retried."""
 
     def __len__(self) -> int:
         return len(self._sinks)
 
     def add(self, request: Request, sink: ReplySink) -> None:
-        """Registers a request. `sink` gets exactly one answer, at the latest one tick after the deadline."""
+        """Registers a request. `sink` gets exactly one reply to it, at the latest one tick after its deadline."""
         assert not request.replied, f"a request is submitted twice: {request}"
         self._sinks[request] = sink
         self.bytes += request.cost_bytes
 
     def at_replica(self, replica: ReplicaId) -> list[Request]:
-        """The requests that wait at a replica of this node, in the order of their arrival."""
+        """Returns the requests that wait at the given replica of this node, in the order of their arrival."""
         return [request for request in self._sinks if request.replica == replica]
 
     # --- How a request ends -------------------------------------------------------------------------------------------
@@ -73,7 +76,9 @@ class PendingRequests:
         age_ms: int = 0,
         steps: int = 0,
     ) -> None:
-        """Answers the request. Later answers to it are dropped."""
+        """Queues the reply to `request` for the next `flush`. It does nothing if the request has had a reply
+        already.
+        """
         sink = self._sinks.pop(request, None)
         if sink is None:
             return
@@ -87,7 +92,9 @@ class PendingRequests:
             replies.append(reply)
 
     def fail(self, request: Request, refusal: RaftCacheError, shard: ShardId = NO_SHARD) -> None:
-        """The request ends without a result; see the module for what its caller is told."""
+        """Ends a request without a result. A write that was proposed or forwarded gets `OutcomeUnknown`, because it may
+        still take effect. Any other request is refused with `refusal`, and may be retried.
+        """
         if request.started and request.operation.writes():
             self.reply(
                 request, OutcomeUnknown(f"{refusal.message}; the write was in flight and may still take effect"), shard
@@ -96,7 +103,9 @@ class PendingRequests:
             self.refuse(request, refusal, shard)
 
     def refuse(self, request: Request, refusal: RaftCacheError, shard: ShardId = NO_SHARD) -> None:
-        """The request certainly had no effect. If the shard's next leader may accept it, it is tried again; else it is refused."""
+        """Ends an attempt that certainly had no effect. If the shard's next leader may accept the request and there is
+        time left, the router retries it; otherwise the caller gets `refusal`.
+        """
         if (
             isinstance(refusal, (NotLeader, Unavailable, WrongShard))
             and not (request.replied or request.local_only or request.ordered or self.closed)
@@ -110,9 +119,10 @@ class PendingRequests:
             self.reply(request, refusal, shard)
 
     def expire(self, now_ns: int) -> bool:
-        """Ends requests whose deadline has passed; whether there were any. Called with each tick.
+        """Fails the requests whose deadline has passed, and returns whether there were any. The engine calls it at each
+        tick.
 
-        It looks at all requests. That takes a millisecond for the 20,000 that there may be. Keeping them sorted by
+        It scans all requests, which takes a millisecond for the 20,000 that there may be. Keeping them sorted by
         deadline would cost more.
         """
         late = [request for request in self._sinks if request.deadline_ns <= now_ns]
@@ -124,7 +134,7 @@ class PendingRequests:
         return bool(late)
 
     def close(self) -> None:
-        """Answers all requests, and hands the answers out."""
+        """Fails all waiting requests because the node is shutting down, and delivers those replies."""
         self.closed = True
         for request in list(self._sinks):
             self.fail(request, Unavailable("the node is shutting down"))
@@ -134,7 +144,7 @@ class PendingRequests:
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Hands each sink its replies of this turn, as one list. A sink that raises loses its own replies and nobody else's."""
+        """Delivers the queued replies, as one list per sink. If a sink raises, only its own replies are lost."""
         outbox, self._outbox = self._outbox, {}
         for sink, replies in outbox.items():
             try:
@@ -142,5 +152,6 @@ class PendingRequests:
             except Exception as error:  # noqa: BLE001 - the supervisor of sinks: what a caller sent must end no node
                 self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
         if self._outbox:
-            # Who asks again at once, and is refused again, gets that in the next turn: else this one might never end.
+            # A sink has submitted again and was refused at once. Deliver that in the next turn, or this one might never
+            # end.
             self._schedule_turn()

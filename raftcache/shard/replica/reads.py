@@ -1,16 +1,17 @@
-"""Queues the reads of one replica, confirms the leadership for linearizable ones, and serves them when the state is
-recent enough.
+"""The read path of one replica: it queues reads, confirms leadership for the linearizable ones, and serves them when
+the state is recent enough.
 
-    offer ──► queue ──ask──► round ──read index──► confirmed ──applied that far──► readable ──serve──► answers
-    offer_stale ───────────────────────────────────────────────────────────────────┘
+    enqueue ──► queue ──start_round──► round ──read index──► confirmed ──applied──► readable ──serve──► replies
+    enqueue_stale ─────────────────────────────────────────────────────────────────────┘
 
 Rules of this file:
-- thesis §6.4: one round confirms leadership for every read that waits. A linearizable read is done when its read index is
-  applied, and never earlier;
-- a stale read takes the state as it is, and says how old that may be. It never says that something is absent which the
-  replica may just not have yet;
-- a read that needs a log entry is held until it is applied: the key is due, or its sliding TTL is to be renewed (`expiry`);
-- the time and the bytes of one turn's reads are bounded, by the caller's budget and by the room in answers to other nodes.
+- Thesis §6.4: one round of heartbeats confirms leadership for every waiting read. A linearizable read is served when
+  its read index is applied, and never earlier;
+- a stale read takes the state as it is, and reports how old that may be. It never calls a key absent that the replica
+  may just not have received yet;
+- a read is deferred until a log entry is applied if its key is due to expire, or has a sliding TTL to renew (`expiry`);
+- the reads of one event-loop iteration are bounded in time and bytes, by the caller's budget and by the
+  `ResponseBudget` of forwarded requests.
 """
 
 from collections import deque
@@ -33,12 +34,15 @@ from raftcache.statemachine.operations import Failure, Get, GetResult, Result, S
 from raftcache.time_budget import WorkBudget
 
 READ_BYTES_PER_TURN: Final = 4 << 20
-"""Bytes that all replicas of a node together read in one turn. The front limits what waits to be written to clients, but sees
-replies only at the end of a turn. Reading this much takes some milliseconds."""
+"""The bytes that all replicas of a node together may read in one event-loop iteration, which takes some milliseconds. A
+gateway limits its unsent replies too, but sees them only at the end of the iteration.
+"""
 
 
 class PendingReads:
-    """See the module. One per replica."""
+    """The reads that wait at one replica: for a read index, for that index to be applied, or for their turn to be
+    served.
+    """
 
     def __init__(
         self,
@@ -50,9 +54,13 @@ class PendingReads:
         time: ShardClock,
         committed_at_start: Index,
     ) -> None:
-        """`committed_at_start`: the last index that is known to be committed before the start; the last of the log if none is."""
+        """`committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
+        index if none is known.
+        """
         self.needs_reroute = False
-        """The Raft core refused a round because it knows no leader. The queue belongs to the next leader."""
+        """Whether the Raft core has refused a read-index round, because it knows no leader. The queued reads must then
+        go to the next leader.
+        """
         self._rounds_max = env.settings.read_rounds_in_flight_max
         self._clock = env.clock
         self._observer = env.observer
@@ -63,50 +71,56 @@ class PendingReads:
         self._shard_clock = time
         self._committed_at_start = committed_at_start
         self.deferred: dict[tuple[int, bytes] | None, list[Request]] = {}
-        """Reads that need a log entry, by the namespace and key that it must renew; None: any entry, for its time."""
+        """Reads that wait for a log entry, by the namespace and key whose sliding TTL that entry must renew. Those
+        under None need any new entry, because it advances the shard's time.
+        """
         self._queue: list[Request] = []
-        """Reads for the next round."""
+        """Linearizable reads that wait for the next read-index round to start."""
         self._rounds: dict[int, list[Request]] = {}
-        """Reads that wait for their read index, by the context of their round."""
+        """Reads that wait for their read index, by the context number of their round."""
         self._confirmed: deque[tuple[Index, list[Request]]] = deque()
-        """Reads that wait until their read index is applied; ascending."""
+        """Reads that wait until their read index is applied, each group with that index, in ascending order."""
         self._readable: deque[Request] = deque()
-        """Reads that can be done now."""
+        """Reads that can be served now."""
         self._next_context = STALENESS_CONTEXT + 1
         self._timed_round: tuple[int, int] = (STALENESS_CONTEXT, 0)
-        """Context and start of one round in flight. Only one at a time is timed."""
+        """The context number and start time of the round whose latency is being measured. Only one is timed at a
+        time.
+        """
 
     def __bool__(self) -> bool:
-        """Whether there are reads without an answer."""
+        """Returns whether any read waits at this replica."""
         return bool(self._queue or self._rounds or self._confirmed or self._readable or self.deferred)
 
     # --- To the read index --------------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a linearizable read; the next `start_round` takes it up."""
+        """Queues a linearizable read for the next `start_round`."""
         self._queue.append(request)
 
     def enqueue_stale(self, request: Request) -> None:
-        """Queues a stale read."""
+        """Queues a stale read. It needs no read index, so the next `serve` takes it up."""
         self._readable.append(request)
 
     @property
     def has_queued(self) -> bool:
-        """Whether there are reads for another round."""
+        """Whether any linearizable reads wait for a read-index round to start."""
         return bool(self._queue)
 
     def can_start_round(self) -> bool:
-        """Whether there are reads for another round, and fewer rounds than allowed in flight."""
+        """Returns whether reads wait for a read-index round, and fewer rounds than allowed are in flight."""
         return bool(self._queue) and len(self._rounds) < self._rounds_max
 
     def start_round(self, now_ns: int, *, by_lease: bool) -> None:
-        """Begins one round for all queued reads. `by_lease`: the round may ask nobody while the leader's lease holds."""
+        """Requests one read index from Raft for all queued reads, unless too many rounds are in flight. With
+        `by_lease`, a leader whose lease holds skips the round of heartbeats.
+        """
         if not self.can_start_round():
             return
         context = self._next_context
         self._next_context += 1
         try:
-            # Not `now_ns`: the clock must be read after the last of them has come.
+            # Not `now_ns`: the lease must be checked at a time after the last of these reads arrived.
             self._raft.read_index(context, lease_at_ns=self._clock.monotonic_ns() if by_lease else 0)
         except Overloaded as refusal:
             for request in self.take_queued():
@@ -119,7 +133,9 @@ class PendingReads:
             self._rounds[context], self._queue = self._queue, []
 
     def on_rounds_dropped(self, contexts: list[int]) -> None:
-        """These rounds will not be confirmed."""
+        """Refuses the reads of the read-index rounds with these context numbers, which Raft has dropped. The router may
+        retry them at the next leader.
+        """
         for context in contexts:
             if context == STALENESS_CONTEXT:
                 self._staleness.on_read_index_dropped()
@@ -128,7 +144,9 @@ class PendingReads:
                 self._pending.refuse(request, lost, self._shard)
 
     def on_rounds_confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
-        """These rounds have their read index."""
+        """Records the read indexes that Raft has confirmed. The reads of those rounds now wait until their index is
+        applied.
+        """
         for read_state in read_states:
             if read_state.context == STALENESS_CONTEXT:
                 self._staleness.on_read_index(read_state.index)
@@ -141,23 +159,23 @@ class PendingReads:
     # --- To the answer ------------------------------------------------------------------------------------------------
 
     def on_applied(self, through: Index) -> None:
-        """The log is applied up to `through`."""
+        """Makes the reads ready to be served whose read index is at most `through`, the applied index."""
         while self._confirmed and self._confirmed[0][0] <= through:
             self._readable.extend(self._confirmed.popleft()[1])
 
     def resume(self, reads: list[Request]) -> None:
-        """The entry is applied for which these reads were held."""
+        """Makes deferred reads ready to be served again, after the log entry that they needed was applied."""
         self._readable.extend(reads)
 
     def can_serve(self) -> bool:
-        """Whether `serve` has something to do."""
+        """Returns whether any read is ready to be served."""
         return bool(self._readable)
 
     def serve(self, machine: StateMachine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
-        """Answers the reads that are ready until `budget` is spent or they have used `share_bytes`. A read counts with
+        """Serves the reads that are ready, until `budget` is spent or they have used `share_bytes`. A read counts with
         the bytes that it returns, or with those whose checksums it verified if that is more.
 
-        Raises: `Corruption`, `StateLost`.
+        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         table = machine.table
         while self._readable and share_bytes > 0 and not budget.spent():
@@ -175,7 +193,11 @@ class PendingReads:
                 self._pending.refuse(request, response_full_error(), self._shard)
 
     def _read(self, request: Request, machine: StateMachine, now_ns: int) -> int:
-        """Does one read; returns how many bytes it brought. Raises: `Corruption`, `StateLost`."""
+        """Does one read, and then replies to it, defers it or redirects it to the leader. Returns the size of its
+        result in bytes.
+
+        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
+        """
         operation = request.operation
         now_ms = (request.shard_time_ms or self._shard_clock.now_ms(now_ns)) if machine.expiring else 0
         result = machine.read(operation, request.slot, now_ms)
@@ -198,9 +220,12 @@ class PendingReads:
         return size
 
     def _maybe_defer(self, request: Request, result: Result, machine: StateMachine, now_ms: int) -> bool:
-        """Holds the read, or sends it on, if it needs a log entry; whether it does."""
+        """Checks whether the read needs a log entry first, to renew a sliding TTL or to make an expiry final. If so, it
+        defers the read (or redirects a stale one to the leader) and returns True.
+        """
         operation, renewal = request.operation, None
-        # Only the leader knows how much is left: a follower's estimate lags by as long as its last entry took to reach it.
+        # Only the leader knows the remaining TTL: a follower's clock lags by the time that its last entry took to
+        # arrive.
         knows_time = self._shard_clock.synced_term == self._raft.term
         if (
             type(operation) is Get
@@ -221,13 +246,15 @@ class PendingReads:
         return True
 
     def _redirect_to_leader(self, request: Request, why: str) -> None:
-        """The router asks the leader instead."""
+        """Refuses a stale read in such a way that the router retries it at the leader, as a linearizable one."""
         self._pending.refuse(request, Unavailable(f"shard {self._shard}: {why}; ask its leader"), self._shard)
 
     def _may_miss_writes(self, result: Result) -> bool:
-        """Whether a stale read may miss acknowledged writes, because this replica has heard from no leader since its start.
+        """Returns whether a stale read's `result` may miss acknowledged writes, because this replica has not been
+        caught up with a leader since it started.
 
-        A key that it has is good for an answer. A scan is, once everything that was known before the start is applied.
+        A key that was found may be returned. So may a scan, once all entries that were committed before the start are
+        applied.
         """
         if self._staleness.caught_up_ns is not None:
             return False
@@ -236,13 +263,16 @@ class PendingReads:
         return isinstance(result, GetResult) and result.entry is None
 
     def _refuse_unknown(self, request: Request) -> None:
+        """Refuses a stale read whose result may miss acknowledged writes. If a leader is known, the router retries the
+        read there.
+        """
         unknown = Unavailable(
             f"this node has heard from no leader of shard {self._shard} since it started: what it does not have may exist all "
             "the same",
             metadata={"shard": str(self._shard)},
         )
         if self._raft.leader == NO_REPLICA:
-            # Nobody to ask: who reads like this wants to know at once.
+            # There is no leader to ask, and the caller of a stale read does not want to wait for one.
             self._pending.reply(request, unknown, self._shard)
         else:
             self._pending.refuse(request, unknown, self._shard)
@@ -250,14 +280,14 @@ class PendingReads:
     # --- What ends otherwise ------------------------------------------------------------------------------------------
 
     def take_queued(self) -> list[Request]:
-        """Returns the reads that wait for a round, and forgets them."""
+        """Removes and returns the reads that wait for a read-index round to start."""
         released = [request for request in self._queue if not request.replied]
         self._queue = []
         self.needs_reroute = False
         return released
 
     def drop_replied(self) -> None:
-        """Forgets answered requests."""
+        """Forgets the waiting reads that have had their reply, such as a timeout."""
         for reads in (
             self._queue,
             *self._rounds.values(),
@@ -267,7 +297,7 @@ class PendingReads:
             reads[:] = [request for request in reads if not request.replied]
 
     def clear(self) -> None:
-        """Forgets all requests."""
+        """Forgets all reads without replying to them."""
         self._queue.clear()
         self._rounds.clear()
         self._confirmed.clear()

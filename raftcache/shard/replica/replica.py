@@ -1,11 +1,11 @@
-"""One replica: a Raft core, its log, its state machine, and the requests that wait on them.
+"""One replica of a shard: a Raft core, its log, its state machine, and the requests that wait on them.
 
-A replica is a synchronous object that the engine steps; it has no task, no lock and no clock of its own. Its life in one
-turn of the loop:
+A replica is a synchronous object that the engine steps. It has no task, no lock and no timer of its own. In one turn of
+the engine (one iteration of the event loop) it goes through:
 
-    offer() ... -> propose() + reads.ask() -> [engine: Ready, WAL, network] -> take() + apply() + serve_reads() -> replies
+    enqueue() ─► propose(), reads.start_round() ─► [engine: log, network] ─► on_ready(), apply(), serve_reads()
 
-The requests stand in `writes` and `reads`, each of which is a chapter of its own.
+`writes` and `reads` hold the waiting requests, and their modules explain them.
 
 Invariant: `machine.applied_index == raft.applied`, except inside `apply`.
 """
@@ -33,16 +33,20 @@ from raftcache.storage.wal.wal import ReplicaLog
 from raftcache.time_budget import WorkBudget
 
 UNAPPLIED_ENTRIES_MAX = 1024
-"""Four times what a leader has in flight to a follower, and about a tenth of a second of work."""
+"""A replica with more committed entries than this left to apply counts as replaying, and is given no leadership. It is
+four times what a leader has in flight to a follower, and about 0.1 s of work.
+"""
 STEPS_PER_TURN = 8
-"""The work of a turn is done in so many steps, and the clock is read between them."""
+"""The apply budget of one event-loop iteration is spent in this many steps, and the clock is read between them."""
 WORK_PER_LOG_BYTE = 128
 """An entry counts towards the next checkpoint with its size, or with its work divided by this if that is more. So the default of
 `storage.log_bytes_per_checkpoint` allows 8 GiB of work, and replaying it takes some seconds, however small the entries are."""
 
 
 class Replica:
-    """See the module. The engine owns it and is the only one that calls it."""
+    """This node's member of one shard's Raft group: the Raft core, the log, the state machine, and the queues of reads
+    and writes. It does no I/O by itself; the engine steps it.
+    """
 
     def __init__(
         self,
@@ -60,7 +64,9 @@ class Replica:
         self.log = log
         self.state = state
         self.machine = machine
-        """None until a first snapshot is installed (a replica that joins an existing group)."""
+        """The state machine. It is None until a snapshot is installed, if the replica has just joined its group or has
+        lost its state.
+        """
         self.stopped = ""
         """Why this replica stopped for good (a bug was caught in it); empty while it runs."""
         self.full = self.short = ""
@@ -74,9 +80,11 @@ class Replica:
         self.checkpoint_log_bytes = 0
         """Bytes of log entries applied since the newest checkpoint; see `WORK_PER_LOG_BYTE`."""
         self.unapplied: deque[LogEntry] = deque()
-        """Committed entries that the Raft core has handed out. The first one may be applied in part."""
+        """Committed entries that the Raft core has handed out and that are not applied yet. The first one may be
+        applied in part.
+        """
         self.unapplied_bytes = 0
-        """Bytes of the data of `unapplied`."""
+        """The total data bytes of the entries in `unapplied`."""
         self.flush_waits = False
         """Set by `Flusher` while a flush waits for the end of an entry. The turn then ends with that entry."""
         self._step_bytes = max(1, settings.apply_bytes_per_turn // STEPS_PER_TURN)
@@ -121,33 +129,43 @@ class Replica:
         self._pending = requests
 
     def inherit_counters(self, earlier: "Replica") -> None:
-        """Takes the place of an object that was given up: counters never go back while the process lives."""
+        """Copies the metrics' counters from the `Replica` object that this one replaces after a rebuild, so that they
+        never go down while the process runs.
+        """
         self.leader_changes, self.elections = earlier.leader_changes, earlier.elections
         self.commands_applied, self.writes.failed = earlier.commands_applied, earlier.writes.failed
         self.clock.last_leader_time, self.requests_received = earlier.clock.last_leader_time, earlier.requests_received
 
     @property
     def is_replaying(self) -> bool:
-        """Whether its state is far behind its log, after a crash or a move. As leader it would keep clients waiting."""
+        """Whether the state machine is far behind the commit index, as after a crash or a move. As leader, such a
+        replica would keep clients waiting.
+        """
         return self.raft.commit - self.raft.applied > UNAPPLIED_ENTRIES_MAX
 
     @property
     def is_leader(self) -> bool:
+        """Whether this replica is its group's leader and has not been stopped."""
         return self.raft.role is Role.LEADER and not self.stopped
 
     @property
     def is_clock_synced(self) -> bool:
-        """Whether it leads, and has settled the shard's time with the voters."""
+        """Whether this replica is the leader and has agreed the shard's time with the voters in this term. It proposes
+        no writes before that.
+        """
         return self.is_leader and self.clock.synced_term == self.raft.term
 
     # --- Sleep --------------------------------------------------------------------------------------------------------
 
     @property
     def is_quiesced(self) -> bool:
+        """Whether the replica is quiesced: its group is idle, so it gets no ticks and sends no heartbeats of its
+        own.
+        """
         return self.on_unquiesce is not None
 
     def unquiesce(self) -> None:
-        """It has something to do: its sleep ends, or is put off."""
+        """Makes a quiesced replica active again, and restarts the count of idle ticks after which it quiesces."""
         self.idle_ticks = 0
         on_wake = self.on_unquiesce
         if on_wake is not None:
@@ -155,7 +173,9 @@ class Replica:
             on_wake()
 
     def is_idle(self) -> bool:
-        """Whether it has no request, and no chore that goes on tick by tick."""
+        """Returns whether the replica may quiesce: it has no waiting request, and no background work that needs every
+        tick.
+        """
         machine = self.machine
         if machine is None or self.stopped or not self.raft.is_idle() or self.writes or self.reads:
             return False
@@ -173,7 +193,9 @@ class Replica:
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def enqueue(self, requests: list[Request]) -> None:
-        """Queues requests for the leader; the next `propose` and `reads.ask` take them up."""
+        """Queues writes and linearizable reads at this leader. The next `propose` and `reads.start_round` take them
+        up.
+        """
         self.requests_received += len(requests)
         for request in requests:
             request.replica = self.replica_id
@@ -183,37 +205,42 @@ class Replica:
                 self.reads.enqueue(request)
 
     def enqueue_stale(self, reads: list[Request]) -> None:
-        """Queues stale reads."""
+        """Queues stale reads, which the next `serve_reads` serves from the state as it is."""
         self.requests_received += len(reads)
         for request in reads:
             request.replica = self.replica_id
             self.reads.enqueue_stale(request)
 
     def propose(self, now_ns: int) -> None:
-        """Proposes the queued writes."""
+        """Proposes the queued writes to Raft, batched into as few log entries as possible."""
         assert self.machine is not None, f"replica {self.replica_id} leads without a state"
         self.writes.propose(self.machine, now_ns)
 
     def serve_reads(self, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
-        """Answers the reads that are ready, until `budget` is spent or they have used `share_bytes`. Raises:
-        `Corruption`, `StateLost`.
+        """Serves the reads that are ready, until `budget` is spent or they have used `share_bytes`.
+
+        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         if self.machine is not None:
             self.reads.serve(self.machine, now_ns, budget, share_bytes)
 
     def can_make_progress(self) -> bool:
-        """Whether the next turn has something to propose or to ask."""
+        """Returns whether the replica could now propose queued writes or start a read-index round for queued reads."""
         return self.writes.can_propose() or self.reads.can_start_round()
 
     @property
     def needs_reroute(self) -> bool:
-        """Whether the Raft core refuses the queued requests, because it knows no leader or hands over."""
+        """Whether the Raft core has refused the queued requests, because it knows no leader or is transferring
+        leadership. The router must then take them to the next leader.
+        """
         return self.writes.needs_reroute or self.reads.needs_reroute
 
     def take_queued(self) -> list[Request]:
-        """Returns the queued requests, for another leader."""
+        """Removes and returns the requests that are queued and not yet started, so that they can go to another
+        leader.
+        """
         if not (self.writes.has_queued or self.reads.has_queued or self.needs_reroute):
-            # Followers are asked in every turn.
+            # The fast path: the engine calls this whenever it steps a follower.
             return []
         released = self.writes.take_queued() + self.reads.take_queued()
         for request in released:
@@ -221,16 +248,21 @@ class Replica:
         return released
 
     def drop_replied(self) -> None:
-        """Forgets answered requests, so that queues do not grow while nothing moves."""
+        """Removes requests that have had their reply (a timeout, say) from the queues, which would otherwise grow while
+        the group is stuck.
+        """
         self.writes.drop_replied()
         self.reads.drop_replied()
 
     def fail_requests(self, refusal: RaftCacheError) -> None:
-        """Ends all requests of this replica: its state is gone or being replaced."""
+        """Fails all requests that wait at this replica with `refusal`, because its state is gone or being replaced.
+        Writes that were proposed already get an error with an unknown outcome.
+        """
         self.unquiesce()
         for request in self._pending.at_replica(self.replica_id):
             if request.started and self.stopped and not self.rebuilding:
-                # A bug stopped this replica, and this request may have caused it: tried again elsewhere, it could stop them all.
+                # A bug stopped this replica, and this request may have caused it. A retry elsewhere could stop every
+                # replica.
                 self._pending.fail(request, RaftCacheError(refusal.message), self.shard)
             else:
                 self._pending.fail(request, refusal, self.shard)
@@ -272,6 +304,9 @@ class Replica:
             self._on_applied()
 
     def _apply_step(self, machine: StateMachine, budget: WorkBudget) -> None:
+        """Applies the first entry of `unapplied`, or the next part of it if it is costly, and replies to the writes
+        that this completes.
+        """
         entry, before_bytes = self.unapplied[0], machine.table.work_bytes
         results: list[Result] = []
         span = self.traces.start_apply(entry.index) if self.traces is not None else None
@@ -312,14 +347,18 @@ class Replica:
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
 
     def _on_applied(self) -> None:
+        """Releases the reads whose read index is now applied, and updates the staleness."""
         self.reads.on_applied(self.raft.applied)
         self._update_staleness()
 
     def on_leader_commit(self, commit: Index, term: Term, now_ns: int) -> None:
-        """See `Staleness.on_leader_commit`."""
+        """Records the commit index that the leader of `term` has announced. Once it is applied, the replica counts as
+        caught up as of `now_ns`.
+        """
         self.staleness.on_leader_commit(commit, term, now_ns)
         self._update_staleness()
 
     def _update_staleness(self) -> None:
+        """Tells `staleness` which entry the state machine has applied last."""
         if self.machine is not None:
             self.staleness.on_applied(self.machine.applied_index, self.machine.applied_term)

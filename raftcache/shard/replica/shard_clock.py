@@ -1,10 +1,13 @@
-"""Shard time between log entries, as one replica estimates it: the time of the last entry, and the monotonic clock since.
+"""One replica's estimate of the *shard time*, the clock by which keys expire. Each log entry carries a shard time;
+between entries, the estimate is the last entry's time plus what the monotonic clock has counted since.
 
-A leader writes its estimate into each entry. A follower carries it on, for stale reads and for the day on which it leads.
+A leader writes its estimate into each entry. A follower keeps an estimate too, for stale reads and for when it becomes
+the leader.
 
-The one rule: *an estimate is never ahead of the log*. For every entry of this replica's log, the estimate minus the entry's time is
-at most what has really passed since it was proposed. So no key expires early, whoever leads next. A follower therefore begins anew
-with each entry that it appends, also where that sets its estimate back. The state machine's time never goes back.
+The one rule: *an estimate is never ahead of the log*. For every entry in this replica's log, the estimate minus the
+entry's time is at most the time that has really passed since it was proposed. So no key expires early, whoever leads
+next. A follower therefore restarts its estimate from each entry that it appends, even if that sets it back. The state
+machine's time never goes back.
 """
 
 from typing import Final
@@ -15,57 +18,77 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.codec import shard_time_of
 
 TRUSTED_PERCENT: Final = 90
-"""Of what this replica's clock has counted, so much has surely passed on another node's."""
+"""The share of an interval on this node's monotonic clock that is assumed to have passed on any other node's, to allow
+for drift.
+"""
 
 
 class ShardClock:
-    """See the module. One per replica."""
+    """One replica's estimate of its shard's time, by which keys expire: the time in the last log entry, advanced by the
+    monotonic clock.
+    """
 
     def __init__(self, clock_ms: int, now_ns: int) -> None:
-        """`clock_ms`: the state machine's."""
+        """`clock_ms` is the shard time that the state machine has reached."""
         self._base_ms, self._base_ns = clock_ms, now_ns
         self._base_term = Term(0)
-        """Whose leader's time the estimate continues; 0: unknown."""
+        """The term of the leader whose time the estimate continues, or 0 if that is unknown."""
         self.log_term = Term(0)
-        """Of the last entry that was appended since the start."""
+        """The term of the last entry that was appended since the replica was opened."""
         self.last_leader_time: tuple[int, int] | None = None
-        """The last time that a leader told in its own term, and the monotonic clock then. Old entries and snapshots leave it alone."""
+        """The last shard time (in ms) that a leader gave in its own term, and the monotonic clock (in ns) at that
+        moment; None if there was none. Entries of older terms and snapshots do not change it.
+        """
         self.synced_term = Term(0)
-        """The last term in which this replica has led, and settled the time with the voters (`clock_sync`)."""
+        """The last term in which this replica was the leader and agreed the shard time with the voters; see
+        `clock_sync`.
+        """
         self.day_offsets_ms = (0, 0)
-        """Of a leader: the earliest and the latest time of day, minus the monotonic clock."""
+        """On a leader, the offsets that turn the monotonic clock into the earliest and the latest possible wall-clock
+        time.
+        """
 
     @property
     def has_leader_time(self) -> bool:
-        """Whether a leader has told the time since the start. If not, the estimate lacks the time for which the node was down."""
+        """Whether a leader has given the shard time since the node started. If not, the estimate lacks the time for
+        which the node was down.
+        """
         return self.last_leader_time is not None
 
     def leader_time_ms(self, now_ns: int) -> int:
-        """`last_leader_time`, carried on; 0 without one. Unlike the estimate it may be ahead of the log."""
+        """Returns the last shard time that a leader gave plus the time since then, or 0 if none did. Unlike `now_ms`,
+        it may be ahead of the log.
+        """
         return (
             0 if self.last_leader_time is None else self.last_leader_time[0] + (now_ns - self.last_leader_time[1]) // MS
         )
 
     def now_ms(self, now_ns: int) -> int:
-        """The estimate."""
+        """Returns the estimated shard time at the monotonic time `now_ns`."""
         return self._base_ms + max(0, now_ns - self._base_ns) // MS
 
     def time_of_day(self, now_ns: int) -> tuple[int, int]:
-        """For a leader that has settled: the earliest and the latest that it can be, in ms since 1970."""
+        """Returns the earliest and the latest possible wall-clock time, in ms since 1970. It is valid only on a leader
+        that has synced its clock with the voters.
+        """
         earliest_ms, latest_ms = self.day_offsets_ms
         return max(1, now_ns // MS + earliest_ms), max(1, now_ns // MS + latest_ms)
 
     def reset(self, time_ms: int, now_ns: int, term: Term = Term(0)) -> None:
-        """Goes on from `time_ms`, as the leader of `term` counts."""
+        """Restarts the estimate from `time_ms`, a time given by the leader of `term` (0 if unknown)."""
         self._base_ms, self._base_ns, self._base_term = time_ms, now_ns, term
 
     def sync(self, time_ms: int, now_ns: int, term: Term) -> None:
-        """This replica leads `term`, from `time_ms` on."""
+        """Sets the shard time that this replica, as the new leader of `term`, has agreed with the voters. From then on
+        it may propose writes.
+        """
         self.reset(time_ms, now_ns, term)
         self.synced_term, self.last_leader_time = term, (time_ms, now_ns)
 
     def on_appended(self, entries: list[LogEntry], term: Term, now_ns: int) -> None:
-        """The replica appends `entries` in `term`, and their time is not one that it has settled."""
+        """Restarts the estimate from the newest of `entries` that carries a time. Call it for appended entries that
+        this replica did not stamp itself; `term` is its current term.
+        """
         self.log_term = entries[-1].term
         for entry in reversed(entries):
             if entry.kind is EntryKind.COMMANDS:
@@ -73,13 +96,15 @@ class ShardClock:
                 if entry.term == term:
                     self.last_leader_time = time_ms, now_ns
                 elif entry.term == self._base_term:
-                    # The last words of a leader that is gone, perhaps for hours. This replica has counted them.
+                    # A late entry of a former leader, perhaps hours old. Keep the time that has been counted since.
                     passed_ms = self.now_ms(now_ns) - self._base_ms
                     time_ms = max(time_ms, self._base_ms + passed_ms * TRUSTED_PERCENT // 100)
                 self.reset(time_ms, now_ns, entry.term)
                 return
 
     def on_applied(self, clock_ms: int, now_ns: int) -> None:
-        """The state machine has reached `clock_ms`. That is news after a restart, when the log is applied again."""
+        """Advances the estimate to the state machine's time `clock_ms` if that is later, as it is while the log is
+        replayed after a restart.
+        """
         if clock_ms > self.now_ms(now_ns):
             self.reset(clock_ms, now_ns)

@@ -1,17 +1,19 @@
-"""The age of a stale read: the time since this replica last knew that it was *level*, that is, lacked no acknowledged write.
+"""Computes the age of a stale read: the time since the replica last knew that it was *caught up*, which means that it
+had applied every acknowledged write.
 
-    heard()   a leader told its commit index         level once that and an entry of the leader's term are applied
-    tick()    the process was paused                 level once a newly asked read index is applied
+    on_leader_commit()   a leader sent its commit index   caught up once that and an entry of its term are applied
+    tick()               the process was paused           caught up once a newly requested read index is applied
 
 Rules of this file:
-- Raft §5.4.2: a leader knows what is committed only once an entry of its own term is. Before that, its commit index may cover
-  less than was acknowledged. A replica that has applied an entry of that term has all writes acknowledged before it;
-- a replica that has not been level since it was opened has an unknown age;
-- after a pause, messages sent before it count for nothing: they waited as long as the process did, and their leader may be
-  deposed. A leader that was paused tells no commit index until it knows better (`Engine._send`).
+- Raft §5.4.2: a leader knows what is committed only once an entry of its own term is. Before that, its commit index may
+  cover less than was acknowledged. A replica that has applied an entry of that term has all earlier writes;
+- a replica that has not been caught up since it was opened has an unknown age;
+- after a pause of the process, messages that were sent before it prove nothing: they waited as long as the process did,
+  and their leader may be deposed. A leader that was paused sends no commit index until it has confirmed its leadership
+  (`Engine._send`).
 
-Caveat: a leader that was replaced without noticing tells ages that are too small, by two election timeouts at most (check-quorum
-ends it then). So do followers that hear only this leader.
+Caveat: a leader that was replaced without noticing reports ages that are too small, by at most two election timeouts,
+after which its quorum check deposes it. So do followers that hear only this leader.
 """
 
 import contextlib
@@ -26,45 +28,59 @@ from raftcache.shard.request import AGE_UNKNOWN_MS
 from raftcache.shard.settings import MS
 
 STALENESS_CONTEXT: Final = 0
-"""The context of the read index that is asked for the age. Those of clients' reads begin at 1."""
+"""The context number of the read index that a replica requests after a pause, to learn whether it is caught up. The
+rounds of clients' reads are numbered from 1.
+"""
 
 
 class Staleness:
-    """See the module. One per replica."""
+    """Tracks how far one replica may be behind its leader, as the time since it last knew that it had applied every
+    acknowledged write (it was "caught up").
+    """
 
     def __init__(self, raft: Raft, pause_ns: int) -> None:
-        """`pause_ns`: a pause of this length lets the others elect another leader."""
+        """`pause_ns` is the shortest pause of the process during which the other replicas could elect a new leader."""
         self.caught_up_ns: int | None = None
-        """When the replica last knew that it was level; None: not since it was opened."""
+        """When the replica last knew that it had applied every acknowledged write, or None if it has not since it was
+        opened.
+        """
         self._raft = raft
         self._pause_ns = pause_ns
         self._target = (Index(0), Term(0), 0)
-        """The index and term that must be applied to be level, and the time for which that holds (0: nothing was heard)."""
+        """An index, a term and a time: once that index and an entry of that term are applied, the replica was caught up
+        at that time. A time of 0 means that no leader has been heard.
+        """
         self._running_ns = 0
         """When the process was last seen running."""
         self.unsure_after_pause = False
-        """The process was paused, and no read index that was asked for since has been confirmed."""
+        """Whether the process was paused and no read index has been confirmed since. Until one is, commit indexes in
+        messages may be out of date.
+        """
         self._paused_until_ns = 0
-        """When the last pause was noticed."""
+        """When the last pause of the process was noticed."""
         self._requested_ns = 0
-        """When a read index was asked for that has not come; 0: none was."""
+        """When the outstanding read index was requested, or 0 if none is outstanding."""
         self._quiesced_caught_up_ns: Callable[[], int] | None = None
-        """Stands for `caught_up_ns` while the replica sleeps."""
+        """While the replica is quiesced, a function that replaces `caught_up_ns`; otherwise None."""
 
     def on_leader_commit(self, commit: Index, term: Term, now_ns: int) -> None:
-        """A message brought the leader's own commit index."""
+        """Records the commit index that the leader of `term` has sent. Once it is applied, the replica counts as caught
+        up as of `now_ns`.
+        """
         self.detect_pause(now_ns)
         if not self.unsure_after_pause:
             self._target = (commit, term, now_ns)
 
     def on_applied(self, index: Index, term: Term) -> None:
-        """Everything up to this entry is applied."""
+        """Advances `caught_up_ns` if the last applied entry, given by `index` and `term`, reaches the leader's commit
+        index.
+        """
         commit, least_term, at_ns = self._target
         if at_ns and index >= commit and term >= least_term:
             self.caught_up_ns = max(self.caught_up_ns or 0, at_ns)
 
     def tick(self, now_ns: int) -> None:
-        """Asks for a read index if the process was paused."""
+        """Updates the staleness, and requests a read index if the process was paused and none is outstanding."""
         self._refresh(now_ns)
         if self.unsure_after_pause and not self._requested_ns:
             with contextlib.suppress(Unavailable, Overloaded):
@@ -72,29 +88,37 @@ class Staleness:
                 self._requested_ns = now_ns
 
     def on_read_index(self, index: Index) -> None:
-        """The read index has come. It covers all writes that were acknowledged when it was asked for."""
+        """Records the read index that was requested after a pause. It covers all writes that were acknowledged before
+        the request.
+        """
         self._target = (index, Term(0), self._requested_ns)
-        # If the answer has waited through another pause, the next tick asks again.
+        # If the process was paused again since the request, the next tick requests another read index.
         self.unsure_after_pause = self._requested_ns < self._paused_until_ns
         self._requested_ns = 0
 
     def on_read_index_dropped(self) -> None:
-        """The read index will not come."""
+        """Notes that Raft has dropped the outstanding read index, so that the next tick requests another."""
         self._requested_ns = 0
 
     def age_ms(self, now_ns: int) -> int:
-        """How long ago the replica last knew that it was level."""
+        """Returns the milliseconds since the replica last knew that it had every acknowledged write, or
+        `AGE_UNKNOWN_MS` if it never has since it was opened.
+        """
         if self._quiesced_caught_up_ns is not None:
             return (now_ns - self._quiesced_caught_up_ns()) // MS
         self._refresh(now_ns)
         return AGE_UNKNOWN_MS if self.caught_up_ns is None else (now_ns - self.caught_up_ns) // MS
 
     def quiesce(self, caught_up_ns: Callable[[], int]) -> None:
-        """The replica is level, and falls asleep. `caught_up_ns` tells until when it has stayed level."""
+        """Notes that the replica, which is caught up, quiesces. Until `unquiesce`, `caught_up_ns()` returns the latest
+        time at which it is known to be still caught up.
+        """
         self._quiesced_caught_up_ns = caught_up_ns
 
     def unquiesce(self, *, running_ns: int, now_ns: int) -> None:
-        """Its sleep ends. `running_ns`: when the process was last seen running; sleep itself is no pause."""
+        """Notes that the replica is active again. `running_ns` is when the process was last seen running, so that the
+        quiesced time is not mistaken for a pause.
+        """
         assert self._quiesced_caught_up_ns is not None, f"replica {self._raft.id} does not sleep"
         self.caught_up_ns, self._quiesced_caught_up_ns, self._running_ns = (
             self._quiesced_caught_up_ns(),
@@ -104,12 +128,15 @@ class Staleness:
         self.detect_pause(now_ns)
 
     def detect_pause(self, now_ns: int) -> None:
-        """Notices that the process was paused. Called before anything is sent or believed."""
+        """Sets `unsure_after_pause` if the process has not been seen running for an election timeout. Call it before
+        sending or trusting a commit index.
+        """
         if self._running_ns and now_ns - self._running_ns > self._pause_ns:
             self.unsure_after_pause, self._paused_until_ns = True, now_ns
         self._running_ns = now_ns
 
     def _refresh(self, now_ns: int) -> None:
+        """Checks for a pause, and marks a leader that has applied all its committed entries as caught up now."""
         self.detect_pause(now_ns)
         raft = self._raft
         if (
@@ -118,5 +145,4 @@ class Staleness:
             and raft.committed_in_own_term()
             and raft.applied >= raft.commit
         ):
-            # A leader that has applied all it has committed is level.
             self.caught_up_ns = now_ns

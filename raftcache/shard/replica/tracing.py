@@ -1,12 +1,13 @@
-"""The spans of requests and of the entries that carry them; built only when tracing is on.
+"""The OpenTelemetry spans of requests, and of the log entries that carry them. They exist only while tracing is on.
 
     gateway ──────────────────────────────────────────► reply        (one per request, `TracingSubmitter`)
        └─ propose ──────────────────────────────► applied            (child, one per write)
-                  replicate: append ──► commit    apply: ──►          (per entry, linked to its recorded requests)
+                  replicate: append ──► commit    apply: ──►          (per entry, linked to its sampled requests)
                   fsync: write + fdatasync                            (per batch of the node, linked likewise)
 
-The gateway span is a child of the caller's span, if the call names one. A recorded request that is forwarded gets a span `forwarded`
-at the other node, between gateway and propose. Spans of entries and batches serve many traces, so they are linked and have no parent.
+The gateway span is a child of the caller's span, if the call names one. A sampled request that is forwarded gets a span
+`forwarded` on the other node, between gateway and propose. The spans of entries and batches serve many traces, so they
+have links and no parent.
 """
 
 from collections.abc import Iterable, Sequence
@@ -20,16 +21,18 @@ from raftcache.telemetry.tracing import Span, Tracer
 
 
 class EntryTraces:
-    """The spans of one replica's own proposals, by log index."""
+    """The open tracing spans of the log entries that one replica has proposed, by log index."""
 
     def __init__(self, tracer: Tracer, shard: ShardId) -> None:
         self._tracer = tracer
         self._shard = shard
         self._open: dict[Index, tuple[Span, list[Span]]] = {}
-        """Index -> the entry's replicate span, and a propose span for each recorded request in it."""
+        """For each log index, the entry's `replicate` span and the `propose` span of each sampled request in it."""
 
     def on_proposed(self, index: Index, requests: Iterable[Request]) -> None:
-        """The requests were appended at `index`. Keeps nothing if none of them is recorded."""
+        """Starts the spans for `requests`, which were appended as the entry at `index`. It does nothing if none of them
+        is sampled.
+        """
         proposes = []
         for request in requests:
             if request.span is not None and request.span.recording:
@@ -44,11 +47,13 @@ class EntryTraces:
             self._open[index] = (replicate, proposes)
 
     def propose_spans(self, entries: Sequence[LogEntry]) -> list[Span]:
-        """The spans of the recorded requests in these entries."""
+        """Returns the `propose` spans of the sampled requests in `entries`."""
         return [span for entry in entries if entry.index in self._open for span in self._open[entry.index][1]]
 
     def start_apply(self, index: Index) -> Span | None:
-        """The entry is committed. Returns the span of its apply, if a request in it is recorded."""
+        """Ends the `replicate` span of the committed entry at `index`, and returns a new `apply` span. Returns None if
+        no request in the entry is sampled.
+        """
         found = self._open.get(index)
         if found is None:
             return None
@@ -60,7 +65,7 @@ class EntryTraces:
         return apply
 
     def finish(self, index: Index) -> None:
-        """The requests of the entry have their replies."""
+        """Ends all spans of the entry at `index`, whose requests now have their replies."""
         found = self._open.pop(index, None)
         if found is not None:
             for span in (found[0], *found[1]):
@@ -68,7 +73,9 @@ class EntryTraces:
 
 
 class TracingSubmitter:
-    """Puts a span around each request on its way to the node, as a child of its `traceparent`. Only in place when tracing is on."""
+    """A `Submitter` that wraps each request in a tracing span, as a child of its `traceparent`. It is used only while
+    tracing is on.
+    """
 
     def __init__(self, node: Submitter, tracer: Tracer, *, forwarded: bool = False) -> None:
         """Wraps `node`. With `forwarded`, the requests come from another node, and only those that carry a trace
@@ -79,7 +86,9 @@ class TracingSubmitter:
         self._tracer = tracer
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """See `shard.request.Submitter`."""
+        """Starts a span for each request and submits them to the node. A span ends when its reply is delivered to
+        `sink`.
+        """
         spans: dict[int, Span] = {}
         for request in requests:
             if self._forwarded and not request.traceparent:
@@ -92,6 +101,8 @@ class TracingSubmitter:
 
 
 class _TracedSink:
+    """A `ReplySink` that ends each request's span before it passes the replies on to `sink`."""
+
     def __init__(self, sink: ReplySink, spans: dict[int, Span]) -> None:
         self._sink = sink
         self._spans = spans

@@ -1,12 +1,12 @@
-"""The writes of a shard at its leader: how they become log entries, and how the results become answers.
+"""The write path of a shard's leader: how writes become log entries, and how their results become replies.
 
-    offer ──► queue ──propose──► one entry of many commands ──applied──► one answer each
+    enqueue ──► queue ──propose──► one entry of many commands ──on_applied──► one reply each
 
 Rules of this file:
-- no timer holds a batch back: while `batches_in_flight_max` are on their way, the queue fills the next one;
-- a write is answered when its entry is applied, and never earlier;
-- what was proposed in an older term waits for what is committed at its place in the log. Only if that is something else, it
-  certainly had no effect.
+- no timer holds a batch back. While `batches_in_flight_max` entries are on their way, the queue fills the next one;
+- a write gets its reply when its entry is applied, and never earlier;
+- a write that was proposed in an older term waits until some entry is committed at its index. Only if that is a
+  different entry has the write certainly had no effect.
 """
 
 from collections import deque
@@ -44,10 +44,13 @@ REPLY_BYTES_PER_ENTRY: Final = 128 << 20
 """Maximum reply bytes of one log entry: enough for 128 conditional writes with the default `limits.value_bytes_max`. It keeps costly
 entries short, because the next entry waits for them. Replies leave with each step of apply, so they do not exist all at once."""
 NOTHING_TIMED: Final = (Index(0), Term(0), 0)
+"""The value of `PendingWrites._timed_entry` while no entry's commit latency is being measured."""
 
 
 class PendingWrites:
-    """See the module. One per replica."""
+    """The writes that wait at one replica: those queued for the next log entry, and those proposed and not yet
+    applied.
+    """
 
     def __init__(
         self,
@@ -59,11 +62,13 @@ class PendingWrites:
         traces: EntryTraces | None,
     ) -> None:
         self.needs_reroute = False
-        """The Raft core refused a proposal because it does not lead or hands over. The queue belongs to the next leader."""
+        """Whether the Raft core has refused a proposal, because it is not the leader or is transferring leadership. The
+        queued writes must then go to the next leader.
+        """
         self.evictions_only = False
         """Eviction has fallen behind: all other writes wait."""
         self.failed = 0
-        """Writes that were refused when they were proposed, or whose entry was replaced. A metric."""
+        """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
         self._settings = env.settings
         self._observer = env.observer
         self._pending = requests
@@ -73,19 +78,23 @@ class PendingWrites:
         self._queue: deque[Request] = deque()
         self._latches = Latches(env.clock)
         self._proposed: dict[tuple[Index, Term], list[Request]] = {}
-        """Batches in flight, by the index and term of their entry."""
+        """The requests of each proposed entry that is not applied yet, by the entry's index and term."""
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
-        """Index, term and start of one entry in flight. Only one at a time is timed, so that the others cost nothing."""
+        """The index, term and proposal time of the entry whose commit latency is being measured. Only one is timed at a
+        time, so that the others cost nothing.
+        """
         self._shard_clock = time
 
     def __len__(self) -> int:
-        """Writes that have no answer yet, proposed or not."""
+        """Returns the number of writes that are queued or proposed."""
         return len(self._queue) + sum(map(len, self._proposed.values()))
 
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a write; the next `propose` takes it up. Evictions pass the others."""
+        """Queues a write for the next `propose`. Evictions go to the front, and writes that may overtake a latch go
+        right behind them.
+        """
         if type(request.operation) is Evict:
             self._queue.appendleft(request)
         elif self._latches.by_slot and self._latches.may_overtake(request):
@@ -98,7 +107,7 @@ class PendingWrites:
 
     @property
     def has_queued(self) -> bool:
-        """Whether there are writes to propose."""
+        """Whether any writes wait to be proposed."""
         return bool(self._queue)
 
     def can_propose(self) -> bool:
@@ -116,7 +125,9 @@ class PendingWrites:
         return bool(self._queue) and (not self.evictions_only or type(self._queue[0].operation) is Evict)
 
     def propose(self, machine: StateMachine, now_ns: int) -> None:
-        """Proposes the queue, with as many commands in each log entry as fit."""
+        """Proposes queued writes, with as many commands in each log entry as fit, until the queue is empty or must
+        wait.
+        """
         while self.can_propose():
             batch, commands = self._next_batch(machine)
             if not batch:
@@ -129,7 +140,7 @@ class PendingWrites:
                 self._refuse(batch, refusal)
                 continue
             except (NotLeader, Unavailable):
-                # Nothing was appended: all of it, in order, may go to the next leader.
+                # Nothing was appended, so the whole batch may go to the next leader, in order.
                 self._requeue(batch)
                 self.needs_reroute = True
                 return
@@ -143,7 +154,9 @@ class PendingWrites:
                 self._traces.on_proposed(index, batch)
 
     def _next_batch(self, machine: StateMachine) -> tuple[list[Request], list[Command | PutRun]]:
-        """Takes the requests and commands of one log entry from the queue."""
+        """Takes the writes for one log entry from the queue. Returns their requests and the commands to encode, in
+        which neighbouring plain puts are merged into one `PutMany`.
+        """
         settings = self._settings
         batch: list[Request] = []
         commands: list[Command | PutRun] = []
@@ -156,7 +169,7 @@ class PendingWrites:
             request = self._queue.popleft()
             if request.replied:
                 continue
-            # From here on: if a bug stops the replica now, this write may be the cause, and must not reach the next leader.
+            # If a bug stops the replica from here on, this write may be the cause, and must not reach the next leader.
             request.started = True
             operation = request.operation
             assert operation.writes(), "reads are never proposed"
@@ -175,7 +188,7 @@ class PendingWrites:
                 puts.keys.append(operation.key)
                 puts.values.append(operation.value)
             elif lone is not None and lone.ttl_ms == operation.ttl_ms and lone.namespace == operation.namespace:
-                # Puts next to each other are one command: everybody who applies it is spared the others.
+                # Neighbouring puts become one command, which is cheaper for every replica to apply.
                 puts = PutMany([lone.key, operation.key], [lone.value, operation.value], lone.ttl_ms, lone.namespace)
                 commands[-1] = Command(puts, SHARD_WIDE)
             else:
@@ -189,9 +202,10 @@ class PendingWrites:
         return batch, commands
 
     def _refuse_unencodable(self, batch: list[Request]) -> None:
-        """Refuses the command that cannot be encoded, and puts the others back, in order.
+        """Refuses the requests of `batch` whose commands cannot be encoded, and requeues the others in order.
 
-        The gateway checks what clients send. If it misses a number that fits no field, this costs one request, not the replica.
+        The gateway checks what clients send. If it misses a number that is too large for its field, that fails one
+        request and does not stop the replica.
         """
         good = []
         for request in batch:
@@ -206,7 +220,7 @@ class PendingWrites:
         self._requeue(good)
 
     def _requeue(self, batch: list[Request]) -> None:
-        """Queues requests of which nothing was appended, in front of the others and in order."""
+        """Puts requests that were not appended to the log back at the front of the queue, in order."""
         for request in batch:
             request.started = False
         self._queue.extendleft(reversed(batch))
@@ -214,24 +228,24 @@ class PendingWrites:
     # --- From the log to the answers ----------------------------------------------------------------------------------
 
     def batches_in(self, entries: list[LogEntry]) -> list[list[Request]]:
-        """The batches that these entries carry, of those proposed here."""
+        """Returns the list of requests of each of `entries` that this replica has proposed and not yet applied."""
         if not self._proposed:
             return []
         found = [self._proposed.get((entry.index, entry.term)) for entry in entries]
         return [batch for batch in found if batch is not None]
 
     def on_committed(self, through: Index, now_ns: int) -> None:
-        """The log is committed up to `through`. Measures how long the timed entry took."""
+        """Reports the commit latency of the timed entry, if the new commit index `through` covers it."""
         index, term, began_ns = self._timed_entry
         if term and through >= index:
-            # What is committed there in another term is not what was timed.
+            # After a change of term, another entry may have been committed at that index.
             if term == self._raft.term:
                 self._observer.replicated(now_ns - began_ns)
             self._timed_entry = NOTHING_TIMED
 
     def on_applied(self, entry: LogEntry, results: list[Result], *, complete: bool) -> None:
-        """Answers the pending writes whose `results` have just come from applying `entry`, or a part of it. `complete`
-        says that the entry is now fully applied.
+        """Replies to the writes whose `results` have just come from applying `entry`, or a part of it. `complete` says
+        that the entry is now fully applied.
 
         Writes that were proposed at the same index in another term fail with `NotLeader`.
         """
@@ -264,28 +278,32 @@ class PendingWrites:
     # --- What ends otherwise ------------------------------------------------------------------------------------------
 
     def take_queued(self) -> list[Request]:
-        """Returns the writes that were never proposed, and forgets them."""
+        """Removes and returns the queued writes, none of which has been proposed."""
         released = [request for request in self._queue if not request.replied]
         self._queue.clear()
         self.needs_reroute = False
         return released
 
     def fail_proposals(self, through: Index, why: str) -> None:
-        """Ends the proposals up to `through`: this replica will not see their outcome, or not soon."""
+        """Fails the proposed writes up to index `through` with an unknown outcome, because this replica will not apply
+        them soon. `why` is the error's message.
+        """
         for place in [place for place in self._proposed if place[0] <= through]:
             for request in self._proposed.pop(place):
                 self._pending.fail(request, Unavailable(why), self._shard)
 
     def drop_replied(self) -> None:
-        """Forgets answered requests."""
+        """Forgets queued writes that have had their reply, and proposals of older terms for which nobody waits any
+        more.
+        """
         self._queue = deque([request for request in self._queue if not request.replied])
         for place, batch in list(self._proposed.items()):
             if place[1] != self._raft.term and all(request.replied for request in batch):
-                # Its index may lie beyond the log's new end, and never come.
+                # Its index may lie beyond the log's new end, so that no entry is ever applied there.
                 del self._proposed[place]
 
     def clear(self) -> None:
-        """Forgets all requests."""
+        """Forgets all writes without replying to them."""
         self._queue.clear()
         self._proposed.clear()
 
@@ -293,7 +311,9 @@ class PendingWrites:
 def _close_sessions(
     machine: StateMachine, batch: list[Request], commands: list[Command | PutRun], *, opening: int
 ) -> None:
-    """Adds commands that close sessions, to make room for others (`SessionTable.to_close`). Nobody waits for their results."""
+    """Appends commands to the batch that close old sessions, so that there is space for `opening` new ones (see
+    `Sessions.to_close`). Nobody waits for their results.
+    """
     for session in machine.sessions_to_close(opening=opening):
         close = CloseSession(session)
         batch.append(Request(None, close, SHARD_WIDE, 0, replied=True))

@@ -1,1 +1,9 @@
-"""Takes each request to the replica that can serve it."""
+"""Takes each request to a replica that can serve it. Any node accepts any request, and forwards it at most one hop, to
+the leader of its shard.
+
+- `router`: admits requests, and queues, forwards or parks them until a leader is known.
+- `forwarding`: the wire format of forwarded requests and their replies.
+- `internal_proposals`: writes that a leader proposes on its own account, such as expiry and eviction.
+- `lock_waits`: requests that wait for a lock to change its holder.
+- `hot_keys`: samples requests to find the most used keys.
+"""

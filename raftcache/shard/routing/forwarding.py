@@ -1,12 +1,14 @@
-"""Requests on their way to another node, and the replies on their way back: one payload each, all of one shard.
+"""The wire format of client requests that one node forwards to another, and of their replies. A payload holds a list of
+requests, or of replies, that all belong to one shard.
 
 Rules of this file:
-- operations and results have the encoding of `statemachine.codec`: a forwarded write is encoded once, for the wire and for the log;
-- deadlines travel as the time that is left, never as a clock reading;
-- a payload of replies has a size limit, which only reads obey: the result of a write cannot be asked for again. A read that does not
-  fit is answered with `RETRY_READ`, and mostly not even done (`ResponseBudget`). At least one read fits, so asking again comes to an end;
-  but no read is done for a node that does not take its answers, and that node asks again with its next tick;
-- a payload must parse to its last byte, else `ValueError`; a newer format raises `UnsupportedVersion`.
+- operations and results are encoded by the state machine's codec, as they are in the log;
+- a deadline travels as the time that is left, never as a clock reading;
+- a payload of replies has a size limit that only reads obey, because a write's result cannot be requested again. A read
+  that does not fit is refused with `RETRY_READ`, and mostly not even done (`ResponseBudget`). At least one read always
+  fits, so the retries come to an end. But no read is done for a node that does not keep up with its responses; that
+  node retries at its next tick;
+- a payload must parse to its last byte, or `ValueError` is raised. A newer format raises `UnsupportedVersion`.
 """
 
 import struct
@@ -22,12 +24,15 @@ from raftcache.statemachine.operations import GetResult, Result, ScanResult, Ses
 
 FORMAT = 1
 REPLY_BYTES_MAX = 4 << 20
-"""What is read for one payload, but for the one read that is always let through."""
+"""The most bytes that are read for one payload of forwarded requests. Its first read is served even if it is larger."""
 WRITE_REPLY_BYTES_MAX = 64 << 20
-"""Beyond it the results of one payload are replaced by errors. A sender asks for half of it at most, but cannot know the size of the
-result that a session has kept for a repeated write."""
+"""Once the results of one payload exceed this size, further large ones are replaced by errors. A sender plans for at
+most half of it, but cannot know the size of the result that a session has kept for a repeated write.
+"""
 RETRY_READ = {"again": "payload"}
-"""Metadata of the refusal of a read whose reply did not fit; the sender asks again, at once where others did fit."""
+"""Error metadata that marks a forwarded read that was skipped because the response was full. The forwarding node sends
+it again, at once if other requests of the payload were served.
+"""
 _HEADER = struct.Struct("<BII")  # format, shard, count
 _REQUEST = struct.Struct("<BiII")  # flags, slot, milliseconds left, operation bytes
 _STAMP = struct.Struct("<QQQ")
@@ -43,7 +48,7 @@ _MS = 1_000_000
 
 
 def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> bytes:
-    """One payload with all `requests`, which all belong to `shard`."""
+    """Encodes `requests`, which all belong to `shard`, as one payload. Deadlines are encoded relative to `now_ns`."""
     parts = [_HEADER.pack(FORMAT, shard, len(requests))]
     for request in requests:
         body = encode_operation(request.operation)
@@ -67,16 +72,19 @@ def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> byt
 
 
 def response_full_error() -> Unavailable:
-    """The answer to a read for which there is no room."""
+    """Returns the error for a forwarded read that was skipped because the response is full. The forwarding node retries
+    it.
+    """
     return Unavailable("the replies did not fit into one message between nodes", metadata=RETRY_READ)
 
 
 def decode_requests(
     payload: bytes, now_ns: int, is_congested: Callable[[], bool] = lambda: False
 ) -> tuple[ShardId, list[Request]]:
-    """The requests, marked as forwarded; each `token` is its position in the list. `is_congested` as in `ResponseBudget`.
+    """Decodes a payload of forwarded requests, and returns their shard and the requests. Each is `local_only`, and its
+    `token` is its position in the list. All share one `ResponseBudget`, which gets `is_congested`.
 
-    Raises: `ValueError`, `UnsupportedVersion`.
+    Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
     """
     shard_number, count = _read_header(payload)
     shard = ShardId(shard_number)
@@ -124,7 +132,10 @@ def decode_requests(
 
 
 def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> bytes:
-    """The replies in the order of their tokens, which are the positions of the requests; see the module on `bytes_max`."""
+    """Encodes the replies to one payload of forwarded requests, in the order of the requests. If they exceed
+    `bytes_max`, results of reads are replaced from the end by an error that asks for a retry; the first read is always
+    kept.
+    """
     ordered = sorted(replies, key=_position)
     bodies = [encode_outcome(reply.result) for reply in ordered]
     size = sum(map(len, bodies))
@@ -144,7 +155,10 @@ def encode_replies(shard: ShardId, replies: list[Reply], *, bytes_max: int) -> b
 
 
 def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
-    """The replies to `requests`, each under its request's own token. Raises: `ValueError`, `UnsupportedVersion`."""
+    """Decodes the response to the forwarded `requests`, and returns one reply for each, with that request's token.
+
+    Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
+    """
     shard_number, count = _read_header(payload)
     if count != len(requests):
         raise ValueError(f"{count} replies to {len(requests)} requests")
@@ -165,18 +179,23 @@ def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
 
 
 def encode_refusals(payload: bytes, refusal: RaftCacheError) -> bytes:
-    """The replies of a node that takes none of them. Raises: `ValueError`, `UnsupportedVersion`."""
+    """Returns the encoded response that fails every forwarded request in `payload` with `refusal`.
+
+    Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
+    """
     shard, requests = decode_requests(payload, 0)
     return encode_replies(shard, [Reply(request.token, refusal) for request in requests], bytes_max=REPLY_BYTES_MAX)
 
 
 class ForwardedReplySink:
-    """Collects the replies to the requests of one payload, and answers it when the last reply is there."""
+    """Collects the replies to one payload of forwarded requests, and sends them as one response when all have come."""
 
     def __init__(
         self, shard: ShardId, expected: int, respond: Callable[[bytes], None], on_buffered: Callable[[int], None]
     ) -> None:
-        """`on_buffered` is told how many bytes are held here, and, with a minus, that they are not any more."""
+        """`on_buffered` is called with each change in the bytes of replies that are buffered here; it is negative when
+        they are sent.
+        """
         self._shard = shard
         self._expected = expected
         self._respond = respond
@@ -212,6 +231,10 @@ def _position(reply: Reply) -> int:
 
 
 def _read_header(payload: bytes) -> tuple[int, int]:
+    """Returns the shard and the number of items from a payload's header.
+
+    Raises: `ValueError` if the payload is too short; `UnsupportedVersion` if its format is newer.
+    """
     if len(payload) < _HEADER.size:
         raise ValueError(f"a forwarded list of {len(payload)} bytes is shorter than its head")
     version, shard, count = _HEADER.unpack_from(payload)

@@ -1,8 +1,9 @@
-"""Finds the keys that clients use most, by sampling requests on their way from the fronts into the node.
+"""Finds the keys that clients use most, by sampling requests on their way from the gateways into the node.
 
-The first operations of a window are all counted. Then the gaps between samples grow with the number of operations, and each sample
-counts for its gap. So a quiet node is exact, and time and memory grow with the logarithm of the load: about 4,500 samples for a million
-operations. Gaps are random: a fixed one would fall in step with a client's loop.
+The first operations of a window are all counted. After that the gaps between samples grow with the number of
+operations, and each sample counts for its gap. So a quiet node is exact, and time and memory grow with the logarithm of
+the load: a million operations take about 4,500 samples. The gaps are random, because a fixed one could fall in step
+with a client's loop.
 
 Caveats: a transaction counts for one of its keys. Scans, leases and locks count for no key.
 """
@@ -16,16 +17,20 @@ from raftcache.statemachine.operations import KeyOperation, Operation, PutMany, 
 from raftcache.statemachine.operations.optimistic_commit import OptimisticCommit
 
 RESOLUTION: Final = 256
-"""One sample counts for at most 1/256 of the operations before it."""
+"""The inverse of the sampling precision: one sample stands for at most 1/256 of the operations before it in the
+window.
+"""
 HOT_SHARE_MIN: Final = 0.01
-"""Takes three samples at least. Smaller shares are noise."""
+"""The smallest share of a window's operations at which a key counts as hot. It takes at least three samples; smaller
+shares are noise.
+"""
 
 NamespacedKey = tuple[int, bytes]
-"""The number of a namespace, and a key in it."""
+"""A key together with the number of its namespace, as `(namespace, key)`."""
 
 
 class KeySampler:
-    """See the module. Is a `Submitter`."""
+    """A `Submitter` that passes requests on to the node, and samples their keys to estimate which are used most."""
 
     def __init__(self, node: Submitter, random: Random) -> None:
         self._node = node
@@ -33,12 +38,14 @@ class KeySampler:
         self._counts: dict[NamespacedKey, int] = {}
         self._operations = 0
         self._last_sample = 0
-        """The number of the latest operation that was sampled, from 1."""
+        """The position in this window, counted from 1, of the last operation that was sampled."""
         self._next_sample = 1
-        """The number of the next one. Invariant: above `_operations` between calls."""
+        """The position in this window of the next operation to sample. Invariant: it is above `_operations` between
+        calls.
+        """
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """See `shard.request.Submitter`."""
+        """Counts and samples the requests, and then submits them to the node unchanged."""
         for request in requests:
             self._operations += request.operation.write_count()
             while self._next_sample <= self._operations:
@@ -46,7 +53,9 @@ class KeySampler:
         self._node.submit(requests, sink)
 
     def end_window(self) -> tuple[int, dict[NamespacedKey, int]]:
-        """The number of operations since the last call, and the estimated numbers for its hot keys."""
+        """Starts a new sampling window. Returns the number of operations in the old one, and the estimated number for
+        each of its hot keys.
+        """
         operations, counts = self._operations, self._counts
         self._operations, self._last_sample, self._next_sample, self._counts = 0, 0, 1, {}
         count_min = max(2, int(operations * HOT_SHARE_MIN))
@@ -60,6 +69,7 @@ class KeySampler:
         self._next_sample += 1 + int(self._random.random() * (self._next_sample // RESOLUTION))
 
     def _key_of(self, operation: Operation) -> NamespacedKey | None:
+        """Returns the key that a sample of `operation` counts for, or None if the operation has no key."""
         if isinstance(operation, KeyOperation):
             return operation.namespace, operation.key
         if isinstance(operation, PutMany):

@@ -1,11 +1,12 @@
-"""What a shard's leader proposes by itself: keys that expire or are evicted, a new owner of slots.
+"""Writes that a shard's leader proposes on its own account: removing expired or evicted keys, or changing the slots
+that it owns.
 
-Such a proposal is a request like a client's, with one answer and one rule for what that says (`requests`). But:
-- only the leader makes it: it is never forwarded, and waits for no other leader;
-- it ends with the term. What was not appended when leadership is lost never is: before the same replica leads again there is a
-  turn in which it does not, and which empties its queue;
-- it passes where clients' writes are refused for lack of space, since it may be what makes room;
-- there is a bound of its own, so that neither clients nor leaders can shut the others out.
+Such a proposal is a request like a client's, and gets exactly one reply (`pending_requests`). It differs in four ways:
+- only the leader makes it. It is never forwarded, and does not wait for another leader;
+- it ends with the term. If it is not appended when leadership is lost, it never is: before the same replica leads
+  again, the engine steps it as a follower, which empties its queue;
+- it passes while clients' writes are refused for lack of space, because it may be what frees space;
+- it has a limit of its own, so that clients and leaders cannot shut each other out.
 """
 
 from collections.abc import Callable
@@ -22,11 +23,13 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Operation, Result
 
 IN_FLIGHT_MAX: Final = 4096
-"""Of all leaders on this node: four for each of 1,024 shards. Whoever has more to do waits for results."""
+"""The most internal proposals that all leaders on this node may have in flight: four for each of 1,024 shards."""
 
 
 class InternalProposals:
-    """See the module. One per node; everything runs on the loop."""
+    """Proposes writes that the leaders on this node make on their own account, such as expiry and eviction. There is
+    one per node, used only on the event loop.
+    """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, requests: PendingRequests) -> None:
         self._clock = env.clock
@@ -37,10 +40,11 @@ class InternalProposals:
         self._in_flight = 0
 
     def propose(self, shard: ShardId, operation: Operation, done: Callable[[Result | RaftCacheError], None]) -> None:
-        """Proposes `operation` if `shard` is led here. `done` is called once, at the end of a turn, with the result or an error.
+        """Proposes `operation` to `shard`, whose leader must be on this node. `done` is called once, later, with the
+        result or an error.
 
-        `NotLeader`, `Overloaded` (`IN_FLIGHT_MAX`): nothing was proposed. `OutcomeUnknown`: look at the state before trying again.
-        A node that is shutting down proposes nothing, and calls nobody.
+        After `NotLeader` or `Overloaded`, nothing was proposed. After `OutcomeUnknown`, check the state before
+        retrying. A node that is shutting down proposes nothing, and never calls `done`.
         """
         if self._pending.closed:
             return

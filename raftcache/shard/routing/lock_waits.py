@@ -1,7 +1,9 @@
-"""Requests that wait for a lock to pass on. They wait at the node that took them, and cost the leader nothing meanwhile.
+"""Long polls for a lock: `ObserveLock` requests that wait until the lock changes its holder. They wait on the node that
+received them, and cost the leader nothing meanwhile.
 
-This node's replica only says *when* to ask. The answer is an ordinary linearizable read, so a replica that lags, is cut off or is
-replaced delays it by `WAIT_MS_MAX` at most, and never makes it wrong. A release wakes the next waiter, and no other.
+This node's replica only decides *when* a wait ends. The reply then comes from an ordinary linearizable read. So a
+replica that lags, is cut off or is replaced delays the reply by at most `WAIT_MS_MAX`, and never makes it wrong.
+Releasing a lock wakes the next waiter and no other.
 """
 
 from dataclasses import dataclass
@@ -20,19 +22,25 @@ from raftcache.statemachine.operations import ObserveLock
 from raftcache.statemachine.tables.leases import token_of
 
 WAIT_MS_MAX: Final = 1000
-"""Callers ask again. About an election timeout: silence for longer would hide a node that is cut off."""
+"""The longest time for which one request waits for a lock; the caller then sends another. It is about an election
+timeout, because a longer silence would hide a node that is cut off.
+"""
 
 
 @dataclass(slots=True)
 class LockWaiter:
-    """One request."""
+    """One `ObserveLock` request that waits for its lock to change, until `until_ns` at the latest."""
 
     request: Request
     observe: ObserveLock
     until_ns: int
 
     def is_over(self, holder: int, revision: int) -> bool:
-        """Whether the wait is over, by a state that has this holder at this revision."""
+        """Returns whether the wait is over, given that the lease `holder` (0 for none) holds the lock at `revision`.
+
+        A request with a lease waits until no older lease holds the lock. One without waits until the fencing token
+        differs from the one that it knows.
+        """
         lease, known = self.observe.lease, self.observe.known_token
         if lease:
             return revision >= token_of(lease) and not 0 < holder < lease
@@ -40,23 +48,29 @@ class LockWaiter:
 
 
 class LockWaits:
-    """See the module. One per node. `PendingRequests` bounds their number."""
+    """Holds `ObserveLock` requests until this node's replica sees the lock change or their time is up, and then passes
+    them to the router. There is one per node; `PendingRequests` bounds the number of waiters.
+    """
 
     def __init__(self, registry: ReplicaRegistry, ready_queue: ReadyQueue) -> None:
         self._registry = registry
         self._ready_queue = ready_queue
         self._waiters: dict[bytes, list[LockWaiter]] = {}
-        """By the name of the lock."""
+        """The waiting requests, by the name of their lock."""
         self.unchecked: dict[ShardId, dict[bytes, None]] = {}
-        """The names at which `check` is to look."""
+        """For each shard, the names of the locks that the next `check` must read, because they have changed or have a
+        new waiter.
+        """
         self.finished: list[Request] = []
-        """The router takes these to the leader."""
+        """The requests whose wait has ended. The router takes them from here to the leader."""
 
     def __len__(self) -> int:
         return sum(map(len, self._waiters.values()))
 
     def add(self, request: Request, observe: ObserveLock, now_ns: int) -> None:
-        """Without a replica on this node it waits for the next tick. Half of the time to its deadline is left for the read."""
+        """Lets `request` wait for a change of its lock, for at most half of the time to its deadline; the other half is
+        left for the read. If this node has no replica of the shard, the wait ends at the next tick.
+        """
         waiting = LockWaiter(request, observe, now_ns)
         self._waiters.setdefault(observe.name, []).append(waiting)
         replica = self._registry.local(self._registry.owner(request.slot))
@@ -66,7 +80,10 @@ class LockWaits:
             self._ready_queue.add(replica)
 
     def on_applied(self, replica: Replica) -> None:
-        """The replica has applied entries. Raises: as `check`."""
+        """Checks the locks that the entries just applied by `replica` have changed, and ends the waits that are over.
+
+        Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
+        """
         machine = replica.machine
         if machine is not None and machine.changed_locks:
             self.unchecked.setdefault(replica.shard, {}).update(
@@ -75,12 +92,15 @@ class LockWaits:
             machine.changed_locks.clear()
             self.check(machine)
             if replica.is_leader:
-                # Waiters at followers would else hear of it with the next heartbeat.
+                # Otherwise waiters at followers would learn of the change only with the next heartbeat.
                 replica.raft.push_commit()
                 self._ready_queue.add(replica)
 
     def check(self, machine: StateMachine) -> None:
-        """Ends the waits for which this state has news. Raises: `Corruption`, `StateLost`."""
+        """Reads the shard's `unchecked` locks from `machine`, and ends the waits that are over.
+
+        Raises: `Corruption` or `StateLost` if the state is damaged or gone.
+        """
         for name in self.unchecked.pop(machine.shard, {}):
             found = machine.read(ObserveLock(name), slot_of(name))
             if isinstance(found, LockResult):
@@ -90,11 +110,12 @@ class LockWaits:
                 self._finish_due(name, 0)
 
     def tick(self, now_ns: int) -> None:
-        """Ends the waits whose time is over."""
+        """Ends the waits whose time is up."""
         for name in list(self._waiters):
             self._finish_due(name, now_ns)
 
     def _finish_due(self, name: bytes, through_ns: int) -> None:
+        """Moves the waiters for lock `name` whose `until_ns` is at most `through_ns` to `finished`."""
         for waiting in self._waiters.pop(name, []):
             if waiting.until_ns > through_ns:
                 self._waiters.setdefault(name, []).append(waiting)

@@ -1,17 +1,17 @@
-"""Sends each request to where it can be served, and keeps it while there is no such place.
+"""Sends each request to a replica that can serve it, and keeps it waiting while there is none.
 
-    led here                 this node's replica            (`Replica.enqueue`)
-    led by another node      that node, one hop             (`forwarding`)
-    no leader is known       parked
-    stale read               the nearest replica; the leader where that one cannot answer
+    the leader is on this node       queued at that replica (`Replica.enqueue`)
+    the leader is on another node    forwarded to that node, one hop (`forwarding`)
+    no leader is known               *parked*: kept here and retried
+    a stale read                     served by any replica, or by the leader if that replica is too far behind
 
 Rules of this file:
-- a request is forwarded to a known leader only, never to a guess, and at most once. A forwarded request whose shard is not led
-  here is refused with `NotLeader` and a hint;
-- the parked requests of a shard are tried with each tick, and once more between two ticks when there is news of its leader;
-- parked requests keep their order, and later requests of their shard wait behind them, so that a stream stays in order. A request
-  that was refused elsewhere goes to the end; if its order counts (`Request.ordered`), it is not tried again;
-- each try looks up the shard of the request's slot: the slot may have moved.
+- a request is forwarded only to a known leader, never to a guess, and never by a second node. A node that does not lead
+  the shard refuses a forwarded request with `NotLeader` and a hint;
+- a shard's parked requests are retried at each tick, and once between two ticks if there is news of its leader;
+- parked requests keep their order, and later requests of their shard wait behind them, so that a stream stays in order.
+  A request that was refused elsewhere goes to the end, or is not retried if it is `Request.ordered`;
+- each attempt looks up the owner of the request's slot again, because the slot may have moved.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -60,17 +60,22 @@ from raftcache.statemachine.operations import (
 )
 
 FORWARD_OPERATIONS_MAX = 1000
-"""Operations in one forwarded payload; with `FORWARD_BYTES_MAX` keeps a frame far below the transport's bound."""
+"""The most requests in one forwarded payload. Together with `FORWARD_BYTES_MAX` it keeps a frame far below the
+transport's limit.
+"""
 FORWARD_BYTES_MAX = 4 << 20
 FORWARD_REPLY_BYTES_MAX = 32 << 20
-"""What the writes of one payload may return: as much as one transaction may."""
+"""The most reply bytes that the writes of one forwarded payload may cause. It equals the limit for one transaction."""
 RESPONSE_BYTES_WAITING_MAX = 16 << 20
-"""Per node: beyond these bytes of answers that it has not taken, or that are incomplete, no reads are done for it. Results of writes come
-on top; the transport drops answers beyond 128 MiB."""
+"""While more bytes than this of unsent or incomplete responses wait for one node, none of its forwarded reads are
+served. The results of writes come on top; the transport drops responses beyond 128 MiB.
+"""
 
 
 class Router:
-    """See the module. One per node; everything runs on the loop."""
+    """Takes each request to a replica that can serve it: on this node, or by forwarding it to the leader's node. It
+    parks and retries requests whose shard has no known leader. There is one per node, used only on the event loop.
+    """
 
     def __init__(
         self,
@@ -91,25 +96,35 @@ class Router:
         self._space_guard = space_guard
         self._pending = requests
         self._parked: dict[ShardId, list[Request]] = {}
-        """Requests that wait for a leader, by the shard that was tried last."""
+        """Requests that wait for a leader, by the shard at which they were tried last."""
         self._due: set[ShardId] = set()
-        """Shards whose parked requests the next turn tries again: there is news of their leader."""
+        """The shards whose parked requests the next turn of the engine retries, because there is news of their
+        leader.
+        """
         self._tried: set[ShardId] = set()
-        """Shards that had their extra try since the last tick. Only one each: nodes with wrong hints could else send requests in a circle."""
+        """The shards that have had their one extra retry since the last tick. Without this limit, nodes with wrong
+        leader hints could retry in a busy loop.
+        """
         self._deferred_reads: list[Request] = []
-        """Reads for which another node had no room at all: asked again with the next tick."""
+        """Forwarded reads of which the other node served none, because its responses were congested. The next tick
+        sends them again.
+        """
         self._incomplete_response_bytes: dict[NodeId, int] = {}
-        """Bytes of replies that wait for the other replies to the same payload."""
+        """For each node that has forwarded requests, the bytes of replies that are buffered until the rest of their
+        payload has replies.
+        """
         self.lock_waits = LockWaits(registry, ready_queue)
         self.overloaded = 0
-        """Requests refused because a limit was reached."""
+        """The number of requests that were refused because too many were in flight."""
         self.forwarded = 0
-        """Requests sent on to another node since the start."""
+        """The number of requests that were forwarded to another node since the start."""
 
     # --- In -----------------------------------------------------------------------------------------------------------
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
-        """Takes requests of any shards; each gets exactly one reply through `sink`, in this turn or a later one."""
+        """Admits requests for any shards and routes them. Each gets exactly one reply through `sink`, which is
+        `Overloaded` if too many are in flight.
+        """
         registry, settings, value_bytes_max = self._pending, self._settings, self._value_bytes_max
         requests_max, bytes_max = settings.in_flight_requests_max, settings.in_flight_bytes_max
         feature_level = self._registry.metadata.feature_level
@@ -122,7 +137,7 @@ class Router:
             operation = request.operation
             request.cost_bytes = operation.request_bytes()
             if operation.writes():
-                # Replies to reads are not counted: what does not fit is not read, and asked for again (`forwarding.RETRY_READ`).
+                # Replies to reads are not counted: a read that does not fit is skipped and retried (`RETRY_READ`).
                 request.reply_cost_bytes = min(
                     operation.reply_bytes_max(value_bytes_max), TRANSACTION_REPLY_BYTES_CEILING
                 )
@@ -131,7 +146,7 @@ class Router:
             if len(registry) > requests_max or registry.bytes > bytes_max or registry.closed:
                 registry.reply(request, self._admission_error())
             elif behind and operation.feature_level() > feature_level and request.response_budget is None:
-                # The node that forwards has asked this already, and may have heard of a new level first.
+                # A forwarding node has checked this already, and may have heard of a new feature level first.
                 registry.reply(request, _too_new_error(operation, feature_level))
             elif restoring and not _serves_restore(request):
                 registry.reply(request, Unavailable(RESTORING_MESSAGE))
@@ -143,7 +158,9 @@ class Router:
         self._ready_queue.schedule_turn()
 
     def _admission_error(self) -> RaftCacheError:
-        """Why a new request is refused."""
+        """Returns the error for a request that cannot be admitted, because the node is shutting down or has too many in
+        flight.
+        """
         if self._pending.closed:
             return Unavailable("the node is shutting down")
         self.overloaded += 1
@@ -157,7 +174,7 @@ class Router:
     # --- To a replica -------------------------------------------------------------------------------------------------
 
     def _route(self, requests: Iterable[Request], now_ns: int) -> None:
-        """Sends each request to where its shard is served."""
+        """Sends each request to its shard's leader, or to any replica if it is a stale read."""
         linearizable = Consistency.LINEARIZABLE
         for shard, waiting in self._by_shard(requests).items():
             stale = [request for request in waiting if request.consistency is not linearizable]
@@ -168,7 +185,9 @@ class Router:
                 self._route_to_leader(shard, waiting, now_ns)
 
     def _by_shard(self, requests: Iterable[Request]) -> dict[ShardId, list[Request]]:
-        """The requests by their shards, as the directory has them; -1 if nobody owns the slot."""
+        """Groups requests by the shard that owns their slot according to the cluster metadata. Slots without an owner
+        give shard -1.
+        """
         owner = self._registry.owner
         found: dict[ShardId, list[Request]] = {}
         for request in requests:
@@ -181,11 +200,14 @@ class Router:
         return found
 
     def _route_to_leader(self, shard: ShardId, waiting: list[Request], now_ns: int) -> None:
+        """Queues the requests at this node's replica if it leads the shard, forwards them if another leader is known,
+        and parks them otherwise.
+        """
         replica = self._registry.local(shard)
         leads = replica is not None and replica.is_leader
         if not leads:
             if replica is not None:
-                # It may have lost leadership in this turn: what waits there came first.
+                # It may have lost leadership in this turn, and the requests queued there came first.
                 self.reroute_queued(replica)
             waiting = self._refuse_local_only(shard, waiting)
         if self._parked.get(shard):
@@ -196,14 +218,17 @@ class Router:
         elif waiting:
             leader = self._registry.remote_leader(shard)
             if leader is None or self._network.is_backing_off(leader):
-                # A node that is down is the leader that is known until another is elected: nothing is encoded for it at every tick.
+                # A dead node remains the known leader until the next election. Do not encode requests for it at every
+                # tick.
                 self._park(shard, waiting, now_ns)
                 self._registry.update_leader_hint(shard, None, self.retry_soon)
             else:
                 self._forward(shard, leader, waiting, now_ns, to_leader=True)
 
     def _refuse_local_only(self, shard: ShardId, waiting: list[Request]) -> list[Request]:
-        """Refuses requests that must not leave this node, with a hint who leads. Returns the others."""
+        """Refuses the requests that must not be forwarded with `NotLeader` and a leader hint, and returns the
+        others.
+        """
         others = [request for request in waiting if not request.local_only]
         if len(others) < len(waiting):
             hint = self._registry.not_leader_error(shard)
@@ -213,11 +238,12 @@ class Router:
         return others
 
     def _refuse_if_full(self, replica: Replica, waiting: list[Request]) -> list[Request]:
-        """Refuses writes for which there is no room. Returns the others.
+        """Refuses the writes for which there is no disk space or memory with `StorageFull`, and returns the other
+        requests.
 
-        Reads go on, and so does the directory: taking a replica away is a way out of a full disk. So do deletes, while a full
-        disk has room for them in its log: they are the way out of a full state, and the sessions that clients make them in are
-        bounded.
+        Reads pass. So do changes of the cluster metadata, because moving a replica away frees a full disk. Deletes pass
+        while the log has space for them, because they free a full state, and so do the sessions that they need, whose
+        number is bounded.
         """
         refusal = self._space_guard.write_refusal or replica.full or replica.short
         if not refusal:
@@ -233,6 +259,9 @@ class Router:
         return kept
 
     def _route_stale(self, shard: ShardId, reads: list[Request], now_ns: int) -> None:
+        """Queues stale reads at this node's replica of the shard, or forwards them to a voter's node if there is no
+        usable replica here.
+        """
         replica = self._registry.local(shard)
         if replica is not None and replica.machine is not None and not replica.stopped:
             replica.enqueue_stale(reads)
@@ -252,7 +281,9 @@ class Router:
     # --- One hop ------------------------------------------------------------------------------------------------------
 
     def _forward(self, shard: ShardId, node: NodeId, waiting: list[Request], now_ns: int, *, to_leader: bool) -> None:
-        """Sends requests in payloads that fit into frames, as do their answers. A request that is too large goes alone."""
+        """Forwards requests to `node`, split into payloads so that each, and its response, fits into a frame. An
+        oversized request gets a payload of its own.
+        """
         part: list[Request] = []
         size = returned = 0
         for request in waiting:
@@ -272,6 +303,9 @@ class Router:
     def _forward_payload(
         self, shard: ShardId, node: NodeId, part: list[Request], now_ns: int, *, to_leader: bool
     ) -> None:
+        """Forwards the requests in `part` to `node` in one RPC. `to_leader` says that the node is believed to lead the
+        shard, so that the outcome updates the leader hint.
+        """
         def on_reply(response: bytes | RaftCacheError) -> None:
             if self._pending.closed:
                 return
@@ -290,6 +324,9 @@ class Router:
     def _on_response(
         self, shard: ShardId, node: NodeId, part: list[Request], response: bytes, *, to_leader: bool
     ) -> None:
+        """Handles the response to forwarded requests: passes on their replies, retries those that were refused or did
+        not fit, and updates the leader hint.
+        """
         try:
             replies = decode_replies(response, part)
         except (ValueError, UnsupportedVersion) as error:
@@ -313,7 +350,7 @@ class Router:
         if to_leader:
             self._registry.update_leader_hint(shard, leader, self.retry_soon)
         if len(again) < len(part):
-            # Each round brings some of them, so there is an end to it.
+            # Each attempt serves at least one request, so the retries come to an end.
             self._route(_unreplied(again), self._clock.monotonic_ns())
         else:
             self._deferred_reads += again
@@ -321,6 +358,9 @@ class Router:
     def _on_forward_failed(
         self, shard: ShardId, part: list[Request], error: RaftCacheError, *, to_leader: bool
     ) -> None:
+        """Handles forwarded requests that got no usable response. They are retried, except for writes that may have
+        arrived, which get `OutcomeUnknown`.
+        """
         dropped = error.metadata == RESPONSE_DROPPED
         if to_leader and not dropped:
             self._registry.update_leader_hint(shard, None, self.retry_soon)
@@ -329,13 +369,16 @@ class Router:
         )
         for request in part:
             if error.definite:
-                # It was surely not received.
+                # The other node has certainly not received it.
                 self._pending.refuse(request, error, shard)
             else:
                 self._pending.fail(request, reason, shard)
 
     def on_forwarded(self, node: NodeId, payload: bytes, respond: Callable[[bytes], None]) -> None:
-        """A list of requests from another node. Raises: `ValueError`, `UnsupportedVersion` for a payload it cannot read."""
+        """Serves the requests that `node` has forwarded in `payload`, and calls `respond` once, with all their replies.
+
+        Raises: `ValueError` or `UnsupportedVersion` if the payload cannot be decoded.
+        """
 
         def is_congested() -> bool:
             waiting = self._network.response_bytes_waiting(node) + self._incomplete_response_bytes.get(node, 0)
@@ -356,7 +399,9 @@ class Router:
     # --- Waiting for a leader -----------------------------------------------------------------------------------------
 
     def _park(self, shard: ShardId, waiting: Iterable[Request], now_ns: int) -> None:
-        """Keeps requests until the shard has a leader, in order, and refuses those that have waited for too long."""
+        """Keeps requests, in order, until the shard has a leader. Those that have waited for too long are refused
+        instead.
+        """
         parked = self._parked.setdefault(shard, [])
         for request in waiting:
             if request.retry_until_ns > now_ns:
@@ -365,22 +410,28 @@ class Router:
                 self._pending.refuse(request, _no_leader_error(shard), shard)
 
     def reroute_queued(self, replica: Replica) -> None:
-        """Parks the requests that the replica cannot propose, because it does not lead or hands over."""
+        """Takes the queued requests from a replica that is not the leader or is transferring leadership, and parks them
+        for the next leader.
+        """
         released = replica.take_queued()
         if released and (released := self._refuse_local_only(replica.shard, released)):
-            # What is parked came later, and waits behind.
+            # The requests that are parked already arrived later, so they go behind.
             self._parked[replica.shard] = released + self._parked.get(replica.shard, [])
             self.retry_soon(replica.shard)
 
     def retry_soon(self, shard: ShardId) -> None:
-        """There is news of the shard's leader: its parked requests are tried in the next turn, once between two ticks."""
+        """Schedules a retry of the shard's parked requests, because there is news of its leader. It does so at most
+        once between two ticks.
+        """
         if shard not in self._tried and self._parked.get(shard):
             self._tried.add(shard)
             self._due.add(shard)
             self._ready_queue.schedule_turn()
 
     def retry_due(self) -> None:
-        """Tries parked requests again if there is news. Called at the beginning of a turn."""
+        """Routes the requests that are due for another attempt: refused ones, finished lock waits, and parked ones with
+        news of their leader. The engine calls it at the start of each turn.
+        """
         if self._pending.to_retry:
             returned, self._pending.to_retry = self._pending.to_retry, []
             for shard, request in returned:
@@ -395,14 +446,16 @@ class Router:
                 self.unpark(shard)
 
     def unpark(self, shard: ShardId) -> None:
-        """The shard has a leader, perhaps: try its parked requests, in order."""
+        """Routes the requests that wait for a leader of the shard again, in order. They are parked again if there is
+        still none.
+        """
         waiting = _unreplied(self._parked.pop(shard, ()))
         now_ns = self._clock.monotonic_ns()
         for owner, group in self._by_shard(waiting).items():
             self._route_to_leader(owner, group, now_ns)
 
     def tick(self, now_ns: int) -> None:
-        """Tries all waiting requests again."""
+        """Retries all parked requests and deferred reads, and ends the lock waits whose time is up."""
         self._tried.clear()
         self.lock_waits.tick(now_ns)
         unread, self._deferred_reads = self._deferred_reads, []
@@ -416,6 +469,9 @@ def _unreplied(requests: Iterable[Request]) -> list[Request]:
 
 
 def _serves_restore(request: Request) -> bool:
+    """Returns whether the request is allowed while a backup is being restored: it is for the catalog, or is part of the
+    restore.
+    """
     return request.shard == CATALOG_SHARD or isinstance(request.operation, (Restore, SetNamespaces))
 
 
