@@ -60,7 +60,7 @@ class JobRunner:
         self._metadata = metadata
         self._leaderships = leaderships
         self._balancer = balancer
-        self._ticks = 0
+        self._timers = env.timers
         self._reported = registry.metadata
         """The version of the cluster metadata up to which job events have been logged, by this node or by an earlier
         leader.
@@ -85,7 +85,6 @@ class JobRunner:
         """Logs the jobs that began or ended, and writes the next step of every open job to the catalog, if this node
         leads it.
         """
-        self._ticks += 1
         catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
         before, self._reported = self._reported, metadata
         if catalog is None or not catalog.is_leader:
@@ -94,7 +93,7 @@ class JobRunner:
         if metadata is not before:
             for job in metadata.jobs.values():
                 self._log_events(before.jobs.get(job.id), job)
-        if self._ticks % STEP_EVERY_TICKS or self._writing:
+        if not self._timers.is_due(STEP_EVERY_TICKS) or self._writing:
             return
         conditions = self._gather_conditions(metadata)
         if self._idle_inputs == (metadata.epoch, conditions):

@@ -215,7 +215,7 @@ class NodeReplacement:
         self._network = env.network
         self._registry = registry
         self._metadata = metadata
-        self._ticks = 0
+        self._timers = env.timers
         self._reported: set[NodeId] = set()
         """The members for which an `address_taken` event has been logged, because another node answers at their
         address.
@@ -223,9 +223,8 @@ class NodeReplacement:
 
     def tick(self) -> None:
         """Asks each unknown node that answers at a member's address who it is, if this node leads the catalog."""
-        self._ticks += 1
         catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
-        if self._ticks % STEP_EVERY_TICKS or catalog is None or not catalog.is_leader:
+        if not self._timers.is_due(STEP_EVERY_TICKS) or catalog is None or not catalog.is_leader:
             return
         self._reported = {
             node for node in self._reported if node in metadata.nodes and self._network.is_address_taken(node)

@@ -82,7 +82,8 @@ class QuotaAllocator:
         self._in_flight: set[ShardId] = set()
         """The shards for which a `SetNamespaces` proposal has not completed yet."""
         self._round: UsageRound | None = None
-        self._ticks_left = 0
+        self._timers = env.timers
+        self._next_round_tick = 0
         self._seen_epoch = 0
         """The epoch of the cluster metadata at the last tick."""
         self._idle = False
@@ -95,11 +96,10 @@ class QuotaAllocator:
         if term != self._term:
             self._term, self._sent, self._round, self._seen_epoch = term, {}, None, 0
         if metadata.epoch != self._seen_epoch:
-            self._seen_epoch, self._ticks_left, self._idle = metadata.epoch, 0, not metadata.namespaces.epoch
-        self._ticks_left -= 1
-        if term and not self._idle and self._round is None and self._ticks_left <= 0:
+            self._seen_epoch, self._next_round_tick, self._idle = metadata.epoch, 0, not metadata.namespaces.epoch
+        if term and not self._idle and self._round is None and self._timers.now >= self._next_round_tick:
             holdings = len(metadata.shards) * len(metadata.namespaces.by_name)
-            self._ticks_left = ROUND_TICKS + holdings // HOLDINGS_PER_TICK
+            self._next_round_tick = self._timers.now + ROUND_TICKS + holdings // HOLDINGS_PER_TICK
             self._begin_round()
 
     def _begin_round(self) -> None:

@@ -196,7 +196,6 @@ class Engine:
         self._unapplied_bytes = 0
         """The sum of `Replica.unapplied_bytes` over the replicas with work. It is valid only while they are stepped."""
         self._closed = False
-        self._ticks = 0
 
     def _answers(self) -> dict[int, OnRequest]:
         return {
@@ -238,6 +237,7 @@ class Engine:
             # The catalog's metadata may be newer than the saved copy.
             self.replicated_metadata.on_applied(catalog)
         self.lifecycle.match_metadata_soon()
+        self._start_timers()
 
     def close(self) -> None:
         """Fails all waiting requests, flushes each replica's state and marks it as cleanly closed, and closes the log.
@@ -538,12 +538,51 @@ class Engine:
         """
         if self._closed:
             return
-        self._ticks += 1
+        self._env.timers.tick()
+        self.ready_queue.schedule_turn()
+
+    def _start_timers(self) -> None:
+        """Registers all periodic work of the node. Within a tick it runs in this order."""
+        every = self._env.timers.every
+        every(1, self._tick_replicas)
+        every(1, self.flusher.tick)
+        every(1, self.clock_sync.tick)
+        every(1, self.expiry.tick)
+        every(1, self.evictions.tick)
+        every(1, self.router.tick)
+        every(1, self.space_guard.check_memory)
+        every(1, self.log.tick)
+        # From the first tick on: a stale copy of a data directory should be told so before it has voted.
+        every(HOUSEKEEPING_TICKS, self._connect_to_peers, offset_ticks=1)
+        every(HOUSEKEEPING_TICKS, self.space_guard.check_disk)
+        every(HOUSEKEEPING_TICKS, self._report_log_regressions)
+        every(HOUSEKEEPING_TICKS, self.log.housekeep)
+        every(HOUSEKEEPING_TICKS, self.watches.histories.drop_stale)
+        every(HOUSEKEEPING_TICKS, self.metadata_cache.retry_save)
+        every(1, self.log_repair.tick)
+        every(1, self.log_refill.tick)
+        self.lifecycle.start_timers()
+        every(1, self.checkpointer.tick)
+        every(1, self.consistency_check.tick)
+        every(1, self.scrub.tick)
+        self.leader_transfers.start_timers()
+        every(1, self.watches.tick)
+        self.reconciler.start_timers()
+        every(1, self.job_runner.tick)
+        every(1, self.node_replacement.tick)
+        every(1, self.quota_allocator.tick)
+        every(1, self.load_reporter.tick)
+        every(1, self.balancer.tick)
+        every(1, self.namespace_gc.tick)
+        every(1, self.backups.tick)
+        every(1, self.replicated_metadata.tick)
+
+    def _tick_replicas(self) -> None:
+        """Fails the requests whose deadline has passed, and ticks every replica that is not quiesced."""
         now_ns = self._clock.monotonic_ns()
         log_hangs = self.log.latency.is_hanging()
         late = self.pending.expire(now_ns)
         self.quiescer.tick(now_ns, log_hangs=log_hangs)
-        self.registry.ticks = self._ticks
         for replica in list(self.registry.active.values()):
             if replica.stopped:
                 continue
@@ -561,40 +600,9 @@ class Engine:
                     self.ready_queue.now[replica.replica_id] = replica
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self.lifecycle.on_error(replica, error)
-        self.flusher.tick()
-        self.clock_sync.tick()
-        self.expiry.tick()
-        self.evictions.tick()
-        self.router.tick(now_ns)
-        self.space_guard.check_memory()
-        self.log.tick()
-        # From the first tick on: an old copy of a data directory should hear of it before it has voted.
-        if self._ticks % HOUSEKEEPING_TICKS == 1:
-            self.network.connect_to(node for node in self.metadata.nodes if node != self.registry.node)
-        if self._ticks % HOUSEKEEPING_TICKS == 0:
-            self.space_guard.check_disk()
-            self._report_log_regressions()
-            self.log.housekeep()
-            self.watches.histories.drop_stale()
-            self.metadata_cache.retry_save()
-        self.log_repair.tick()
-        self.log_refill.tick()
-        self.lifecycle.tick()
-        self.checkpointer.tick()
-        self.consistency_check.tick()
-        self.scrub.tick()
-        self.leader_transfers.tick()
-        self.watches.tick()
-        self.reconciler.tick()
-        self.job_runner.tick()
-        self.node_replacement.tick()
-        self.quota_allocator.tick()
-        self.load_reporter.tick()
-        self.balancer.tick()
-        self.namespace_gc.tick()
-        self.backups.tick()
-        self.replicated_metadata.tick()
-        self.ready_queue.schedule_turn()
+
+    def _connect_to_peers(self) -> None:
+        self.network.connect_to(node for node in self.metadata.nodes if node != self.registry.node)
 
     def _report_log_regressions(self) -> None:
         """Reports followers that have lost acknowledged entries, through a disk that ignores fsync or a stale copy of a

@@ -18,6 +18,7 @@ Subpackages:
 Modules:
 - `request`: `Request` and `Reply`, the interface between a gateway and its node.
 - `env`: `Env`, the clock, network, scheduler and disk that a node runs on.
+- `timers`: the node's count of ticks, and the periodic work that runs by it.
 - `settings`: the engine's limits and intervals.
 - `observer`: the interface through which events and timings are reported.
 - `rpc`: the RPCs between nodes.

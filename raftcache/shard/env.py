@@ -8,7 +8,7 @@ the other components that it works with, so its constructor shows what it depend
 
 import random as random_module
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NoReturn, Protocol
 
 from raftcache.clock import Clock
@@ -17,6 +17,7 @@ from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.shard.observer import Observer
 from raftcache.shard.settings import EngineSettings
+from raftcache.shard.timers import Timers
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.state.store import OutgoingCheckpoint, StateStore
@@ -35,8 +36,10 @@ class Network(Protocol):
 
     def send(self, node: NodeId, shard: ShardId, message: Message) -> None:
         """Queues a Raft message of `shard` for `node`. It is sent by the next `flush`."""
+
     def flush(self) -> None:
         """Sends all queued Raft messages, in one frame per node."""
+
     def send_snapshot(
         self,
         node: NodeId,
@@ -49,12 +52,14 @@ class Network(Protocol):
         """Streams the checkpoint `source` to `node` in the background, then calls `on_done` with whether it arrived.
         `pace` returns the current limit in bytes per second, or 0 for none.
         """
+
     def request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None: ...
     def request_address(
         self, address: tuple[str, int], kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int
     ) -> None: ...
     def connected(self, node: NodeId) -> bool:
         """Returns whether this node has a working connection to `node`."""
+
     def drops_connections(self, node: NodeId) -> bool:
         """Returns whether new connections to `node` fail, as the one for a recent snapshot did. A firewall may still
         let an older connection pass.
@@ -107,6 +112,7 @@ class Scheduler(Protocol):
 
     def call_soon(self, function: Callable[[], None]) -> None:
         """Runs `function` on the event loop, after the current callback has returned."""
+
     def run_blocking(self, work: Callable[[], None], done: Callable[[], None]) -> None:
         """Runs `work` in a thread, and then `done` on the event loop."""
         ...
@@ -139,6 +145,8 @@ class Env:
     fatal: Callable[[str], NoReturn]
     """Ends the process at once, with the given reason. It is called when going on could lose or invent data."""
     observer: Observer
+    timers: Timers = field(default_factory=Timers)
+    """The count of ticks, and the periodic work. The engine advances it."""
     cores: int = 1
     """The number of CPU cores that this process may run on."""
     tracer: Tracer = NO_TRACER

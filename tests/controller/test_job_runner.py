@@ -287,7 +287,7 @@ def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int,
 def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
     """The two that would stay are no majority without the dead one, and a configuration counts as soon as it is appended."""
     nodes = cluster()
-    with patch.object(nodes[FIRST].engine.reconciler, "tick"):
+    with patch.object(nodes[FIRST].engine.reconciler, "_reconcile_shards", return_value=False):
         file(nodes, ReplicaChangeSpec(SHARD, "remove", NodeId(2)))
         nodes.until(lambda: nodes[2].engine.metadata.shards[SHARD].change is not None, "the removal to begin")
         nodes[3].crash()

@@ -142,7 +142,9 @@ def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(told: dict[st
     questions, news = Questions(), list[bool]()
     places = ReplicaRegistry(directory().nodes[HERE], directory(), surroundings(questions))
     places.replicas[ReplicaId(5)] = replica(5, commit=9)
-    departures = ReplicaGc(surroundings(questions), places, on_left=lambda: news.append(True))
+    env = surroundings(questions)
+    departures = ReplicaGc(env, places, on_left=lambda: news.append(True))
+    departures.start_timers()
     unlisted = {ReplicaId(5): SHARD}
     assert [] == departures.collectable(unlisted)
     assert [(2, KIND_STATUS), (3, KIND_STATUS)] == [(asked.node, asked.kind) for asked in questions.asked]
@@ -154,5 +156,5 @@ def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(told: dict[st
     assert (departures.collectable(unlisted), news) == (([5], [True]) if left else ([], []))
     questions.asked.clear()
     for _ in range(POLL_EVERY_TICKS):
-        departures.tick()
+        env.timers.tick()
     assert left == (not questions.asked), "nobody is asked again about what is settled"

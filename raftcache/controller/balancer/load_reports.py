@@ -119,7 +119,7 @@ class LoadReporter:
         if self._idle_ns:
             self._lost_ns += max(0, idle_ns - self._idle_ns - env.settings.tick_ns)
         self._idle_ns = idle_ns
-        if self._registry.ticks % STOPPED_EVERY_TICKS == 0:
+        if env.timers.is_due(STOPPED_EVERY_TICKS):
             passed_ms = STOPPED_EVERY_TICKS * env.settings.tick_ns // MS
             stopped = [replica.replica_id for replica in self._registry.replicas.values() if replica.stopped]
             self._stopped_ms = {

@@ -78,7 +78,7 @@ class LeaderTransfers:
         self._latency = log.latency
         self._space_guard = space_guard
         self._health_monitor = PeerHealthMonitor(env, registry, ready_queue, space_guard)
-        self._ticks = 0
+        self._timers = env.timers
         self._disk_slow = False
         self._outpaced_ticks = 0
         self._checking_preferred = False
@@ -114,14 +114,13 @@ class LeaderTransfers:
         listed = self._registry.metadata.nodes
         return node is not None and node in listed and listed[node].state is not NodeState.ACTIVE
 
-    def tick(self) -> None:
-        """Polls the health of the other nodes, and starts the leader transfers that are due."""
-        self._ticks += 1
-        self._health_monitor.tick()
-        self._compare_latency()
-        self._shed_leaderships()
-        if self._ticks % TO_PREFERRED_EVERY_TICKS == 0 and not self.draining:
-            self._transfer_one_to_preferred()
+    def start_timers(self) -> None:
+        """Starts to poll the health of the other nodes, and to transfer leaderships by what they report."""
+        self._health_monitor.start_timers()
+        self._timers.every(1, self._compare_latency)
+        self._timers.every(1, self._report_disk_speed)
+        self._timers.every(SHED_EVERY_TICKS, self._shed_leaderships)
+        self._timers.every(TO_PREFERRED_EVERY_TICKS, self._transfer_one_to_preferred)
 
     def transfer(self, replica: Replica, to: ReplicaId = NO_REPLICA, *, reason: str = "") -> ReplicaId:
         """Starts to transfer `replica`'s leadership to `to`, or else to the most up-to-date connected voter. Returns
@@ -210,12 +209,12 @@ class LeaderTransfers:
         target must be caught up, so that no client waits. Its node is asked first, because one that is shutting down or
         full would send the leadership back again and again.
         """
-        if self._checking_preferred:
+        if self._checking_preferred or self.draining:
             return
         registry = self._registry
-        self._unwilling = {node: until for node, until in self._unwilling.items() if until > self._ticks}
+        self._unwilling = {node: until for node, until in self._unwilling.items() if until > self._timers.now}
         in_turn = registry.round_robin(
-            self._ticks // TO_PREFERRED_EVERY_TICKS, VISIT_QUIESCED_EVERY_TICKS // TO_PREFERRED_EVERY_TICKS
+            self._timers.now // TO_PREFERRED_EVERY_TICKS, VISIT_QUIESCED_EVERY_TICKS // TO_PREFERRED_EVERY_TICKS
         )
         for replica in sorted([*registry.active.values(), *in_turn], key=lambda each: each.shard):
             shard = registry.metadata.shards.get(replica.shard)
@@ -258,7 +257,7 @@ class LeaderTransfers:
         if not there.accepts_leadership or not may_return_to_preferred(
             here=self._latency.report(), preferred=there.latency
         ):
-            self._unwilling[node] = self._ticks + UNWILLING_TICKS
+            self._unwilling[node] = self._timers.now + UNWILLING_TICKS
             return
         shard, replica = registry.metadata.shards.get(shard_id), registry.local(shard_id)
         # Anything may have changed while the RPC was in flight.
@@ -282,6 +281,13 @@ class LeaderTransfers:
         self._outpaced_ticks = self._outpaced_ticks + 1 if outpaced else 0
         self._latency.outpaced = self._outpaced_ticks >= OUTPACED_TICKS
 
+    def _report_disk_speed(self) -> None:
+        """Emits `disk_slow` or `disk_fast` if the log has become slow, or fast again."""
+        slow = self._latency.is_slow()
+        if slow is not self._disk_slow:
+            self._disk_slow = slow
+            self._env.observer.event("disk_slow" if slow else "disk_fast", took_ms=self._latency.current_ns() // MS)
+
     def _shed_leaderships(self) -> None:
         """Offers every leadership to a voter on a better node, while this node's disk is full or slow or the node is
         drained.
@@ -289,12 +295,8 @@ class LeaderTransfers:
         Nodes whose last report was no better are not asked, because that may last for hours and there may be a thousand
         shards.
         """
-        slow = self._latency.is_slow()
-        if slow is not self._disk_slow:
-            self._disk_slow = slow
-            self._env.observer.event("disk_slow" if slow else "disk_fast", took_ms=self._latency.current_ns() // MS)
-        drained = self._ticks % DRAINED_EVERY_TICKS == 0 and self._is_drained(self._registry.node)
-        if not (slow or self._space_guard.write_refusal or drained) or self._ticks % SHED_EVERY_TICKS:
+        drained = self._timers.is_due(DRAINED_EVERY_TICKS) and self._is_drained(self._registry.node)
+        if not (self._disk_slow or self._space_guard.write_refusal or drained):
             return
         others = [node for node in self._registry.metadata.nodes if node != self._registry.node]
         if not any(self._is_better_node(self._health_monitor.peers.get(node, ASSUMED_HEALTH)) for node in others):

@@ -81,7 +81,7 @@ class ReplicaLifecycle:
         self._log = log
         self._wal = log.wal
         self._pending = requests
-        self._ticks = 0
+        self._timers = env.timers
         self._state_losses: dict[ReplicaId, tuple[Index, int]] = {}
         """For each replica that has lost its state: the highest applied index at which that happened, and how often in
         a row it has happened without progress.
@@ -102,21 +102,27 @@ class ReplicaLifecycle:
             self._try_open(replica_id, self._wal.shard(replica_id), attempts=0)
             yield
 
-    def tick(self) -> None:
+    def start_timers(self) -> None:
+        """Starts to retry what has failed: opening, rebuilding, creating and destroying replicas."""
+        self._timers.every(1, self._retry_due)
+        self._replica_gc.start_timers()
+        self._timers.every(BACKOFF_TICKS_MIN, self._retry_failed_match)
+
+    def _retry_due(self) -> None:
         """Retries the opens and rebuilds whose backoff has ended."""
-        self._ticks += 1
         for replica_id, absent in list(self.absent.items()):
-            if absent.due_tick <= self._ticks:
+            if absent.due_tick <= self._timers.now:
                 absent.due_tick = NEVER
                 self._log.between_syncs(f"open {replica_id}", lambda r=replica_id: self._retry_open(r))  # type: ignore[misc]
         for replica_id, due_tick in list(self._rebuild_ticks.items()):
-            if due_tick <= self._ticks:
+            if due_tick <= self._timers.now:
                 del self._rebuild_ticks[replica_id]
                 replica = self._registry.replicas.get(replica_id)
                 if replica is not None:
                     self._reopen_soon(replica)
-        self._replica_gc.tick()
-        if self._match_failed and self._ticks % BACKOFF_TICKS_MIN == 0:
+
+    def _retry_failed_match(self) -> None:
+        if self._match_failed:
             self.match_metadata_soon()
 
     def not_serving(self) -> list[tuple[ShardId, str]]:
@@ -172,7 +178,7 @@ class ReplicaLifecycle:
 
     def _set_absent(self, replica_id: ReplicaId, absent: AbsentReplica) -> None:
         if absent.due_tick != NEVER:
-            absent.due_tick = self._ticks + _backoff_ticks(absent.attempts + 1)
+            absent.due_tick = self._timers.now + _backoff_ticks(absent.attempts + 1)
         self.absent[replica_id] = absent
         self._observer.event("replica_stopped", shard=absent.shard, replica=replica_id, reason=absent.reason)
 
@@ -403,7 +409,7 @@ class ReplicaLifecycle:
         repeats = 0 if replica.raft.applied > applied else repeats + 1
         self._state_losses[replica.replica_id] = (max(applied, replica.raft.applied), repeats)
         if repeats:
-            self._rebuild_ticks[replica.replica_id] = self._ticks + _backoff_ticks(repeats)
+            self._rebuild_ticks[replica.replica_id] = self._timers.now + _backoff_ticks(repeats)
         else:
             self._reopen_soon(replica)
 
@@ -434,7 +440,7 @@ class ReplicaLifecycle:
             replica.stopped = f"{type(error).__name__}: {error}"
             applied, repeats = self._state_losses[replica.replica_id]
             self._state_losses[replica.replica_id] = (applied, repeats + 1)
-            self._rebuild_ticks[replica.replica_id] = self._ticks + _backoff_ticks(repeats + 1)
+            self._rebuild_ticks[replica.replica_id] = self._timers.now + _backoff_ticks(repeats + 1)
             self._observer.event(
                 "replica_stopped", shard=replica.shard, replica=replica.replica_id, reason=replica.stopped
             )

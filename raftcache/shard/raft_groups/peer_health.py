@@ -93,19 +93,19 @@ class PeerHealthMonitor:
         self._clock = env.clock
         self._registry = registry
         self._ready_queue = ready_queue
-        self._ticks = 0
+        self._timers = env.timers
         self.peers: dict[NodeId, PeerHealth] = {}
         """The last health that each other node has reported. Every node polls, so that a new leader knows it
         already.
         """
 
-    def tick(self) -> None:
-        """Decides by the last reports whether each leader accepts writes, and polls the other nodes again. It acts once
-        a second.
-        """
-        self._ticks += 1
-        if self._ticks % POLL_EVERY_TICKS:
-            return
+    def start_timers(self) -> None:
+        """Starts to decide, once a second, whether each leader accepts writes, and to poll the other nodes."""
+        self._timers.every(POLL_EVERY_TICKS, self._check_leaders)
+        self._timers.every(POLL_EVERY_TICKS, self._poll_peers)
+
+    def _check_leaders(self) -> None:
+        """Decides by the other nodes' last reports whether each leader on this node accepts writes."""
         registry = self._registry
         before, self._probes = self._probes, {}
         for replica in registry.replicas.values():
@@ -114,6 +114,9 @@ class PeerHealthMonitor:
             else:
                 # Otherwise it would refuse writes for an old reason when it leads again.
                 replica.short, replica.jammed = "", False
+
+    def _poll_peers(self) -> None:
+        registry = self._registry
         deadline_ns = self._clock.monotonic_ns() + POLL_TIMEOUT_NS
         for node in sorted(registry.metadata.nodes):
             if node != registry.node and self._network.connected(node):

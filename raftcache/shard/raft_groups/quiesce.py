@@ -44,7 +44,7 @@ class Quiescer:
         self._sent: dict[NodeId, QuiescedLeaders] = {}
         self._received: dict[NodeId, QuiescedFollowers] = {}
         self._metadata = registry.metadata
-        self._ticks = 0
+        self._timers = env.timers
         self._running_ns = self._clock.monotonic_ns()
         """When the process was last seen running."""
 
@@ -52,15 +52,15 @@ class Quiescer:
         """Unquiesces the replicas that need ticks again, quiesces idle leaders, and sends the coalesced heartbeats. The
         engine calls it before it ticks the replicas.
         """
-        self._ticks += 1
         self._unquiesce_after_pause(now_ns)
         self._unquiesce_after_silence()
         self._unquiesce_after_metadata_change()
         if log_hangs:
             # Only its tick tells a replica that it must not campaign while the disk hangs.
             _unquiesce_all(self._registry.replicas)
-        beats = self._ticks % self._settings.heartbeat_ticks == 0
-        for replica in self._registry.to_visit():
+        beats = self._timers.is_due(self._settings.heartbeat_ticks)
+        # The last tick's visits may have left work at a quiesced replica.
+        for replica in self._registry.to_visit(ticks_ago=1):
             if not self._is_idle(replica):
                 replica.unquiesce()
             elif not replica.is_quiesced:

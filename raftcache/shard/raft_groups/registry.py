@@ -55,8 +55,7 @@ class ReplicaRegistry:
         """All replicas that run on this node, by id."""
         self.active: dict[ReplicaId, Replica] = {}
         """The replicas on this node that are not quiesced, and so get ticks; see `quiesce`."""
-        self.ticks = 0
-        """Counted by the engine."""
+        self._timers = env.timers
         self._shards_end = 0
         self._network = env.network
         self._clock = env.clock
@@ -137,14 +136,12 @@ class ReplicaRegistry:
         found = [self._by_shard.get(ShardId(shard)) for shard in range(-tick % every, self._shards_end, every)]
         return [replica for replica in found if replica is not None]
 
-    def to_visit(self) -> list[Replica]:
+    def to_visit(self, *, ticks_ago: int = 0) -> list[Replica]:
         """Returns the replicas that periodic work should look at in this tick: all active ones, and a rotating 25th of
-        the quiesced ones.
+        the quiesced ones. `ticks_ago` selects the 25th of an earlier tick.
         """
-        return [
-            *self.active.values(),
-            *[each for each in self.round_robin(self.ticks, VISIT_QUIESCED_EVERY_TICKS) if each.is_quiesced],
-        ]
+        due = self.round_robin(self._timers.now - ticks_ago, VISIT_QUIESCED_EVERY_TICKS)
+        return [*self.active.values(), *[replica for replica in due if replica.is_quiesced]]
 
     def nodes(self) -> list[NodeId]:
         """Returns all known nodes, sorted: those in the cluster metadata and, in case that was lost, those that Raft

@@ -43,18 +43,16 @@ class ReplicaGc:
         self._clock = env.clock
         self._registry = registry
         self._on_left = on_left
-        self._ticks = 0
+        self._timers = env.timers
         self.unconfirmed: dict[ReplicaId, ShardId] = {}
         """The local replicas that the cluster metadata does not list and whose removal no leader has confirmed yet,
         each with its shard.
         """
         self._left: set[ReplicaId] = set()
 
-    def tick(self) -> None:
-        """Polls the groups again, once a second, while a removal is unconfirmed."""
-        self._ticks += 1
-        if self.unconfirmed and self._ticks % POLL_EVERY_TICKS == 0:
-            self._poll_groups()
+    def start_timers(self) -> None:
+        """Starts to poll the groups once a second. Nothing is sent while no removal is unconfirmed."""
+        self._timers.every(POLL_EVERY_TICKS, self._poll_groups)
 
     def collectable(self, unlisted: dict[ReplicaId, ShardId]) -> list[ReplicaId]:
         """Returns those of the `unlisted` replicas that are confirmed to have left their groups, and may be destroyed.

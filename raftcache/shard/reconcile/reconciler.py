@@ -70,7 +70,7 @@ class Reconciler:
         self._lifecycle = lifecycle
         self._leaderships = leaderships
         self._metadata = directory
-        self._ticks = 0
+        self._timers = env.timers
         self._metadata_updates: dict[ShardId, Callable[[ClusterMetadata], ClusterMetadata]] = {}
         """For each shard led here, the update of the cluster metadata that the last pass found to be due."""
         self._seen: dict[ShardId, tuple[ShardMetadata, int]] = {}
@@ -84,16 +84,16 @@ class Reconciler:
         """Why the last read of the metadata from the catalog failed; empty if it succeeded."""
         self._correcting = False
 
-    def tick(self) -> None:
-        """Checks whether any shard led here has a step to take. If so, it reads the metadata from the catalog, and
-        takes the steps when that read returns.
-        """
-        self._ticks += 1
-        if self._ticks % STEP_EVERY_TICKS == 0 and self._reconcile_shards(act=False) and not self._confirming:
+    def start_timers(self) -> None:
+        """Starts to reconcile the shards that this node leads, and this node's own entry in the cluster metadata."""
+        self._timers.every(STEP_EVERY_TICKS, self._begin_step)
+        self._timers.every(OWN_ENTRY_EVERY_TICKS, self._correct_own_entry)
+
+    def _begin_step(self) -> None:
+        """Reads the newest cluster metadata from the catalog if a shard seems to need a step, and then takes it."""
+        if self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
             self._metadata.update(lambda directory: directory, self._on_confirmed)
-        if self._ticks % OWN_ENTRY_EVERY_TICKS == 0:
-            self._correct_own_entry()
 
     def _on_confirmed(self, outcome: ClusterMetadata | RaftCacheError) -> None:
         """Takes the due steps, if the metadata that was just read from the catalog is still this node's newest."""

@@ -126,7 +126,7 @@ class ReplicatedDocument(Generic[D]):
         self._env = env
         self._registry = registry
         self._submit_to = submit
-        self._ticks = 0
+        self._timers = env.timers
         self._pushed_epoch = 0
         self._store = DocumentStore(kind.key)
         self._has_base = False
@@ -308,12 +308,11 @@ class ReplicatedDocument(Generic[D]):
         """On the catalog's leader, pushes a changed document to all nodes. On other nodes, pulls from a random node now
         and then.
         """
-        self._ticks += 1
         catalog = self._registry.local(CATALOG_SHARD)
         if catalog is not None and catalog.is_leader:
             if self._pushed_epoch < self._cache.newest.epoch:
                 self._push()
-        elif self._ticks % PULL_EVERY_TICKS == 0:
+        elif self._timers.is_due(PULL_EVERY_TICKS):
             self._pull()
 
     def on_applied(self, catalog: Replica) -> None:

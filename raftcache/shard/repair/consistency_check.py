@@ -80,7 +80,7 @@ class ConsistencyCheck:
         self._registry = registry
         self._lifecycle = lifecycle
         self._checkpointer = checkpointer
-        self._ticks = 0
+        self._timers = env.timers
         self.slot_diff = SlotDiff(env, registry)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
         """For each shard led here whose replicas differ without a majority for any state, the replicas that
@@ -103,8 +103,7 @@ class ConsistencyCheck:
 
     def tick(self) -> None:
         """Begins a check for the shards led here that are due."""
-        self._ticks += 1
-        for replica in self._registry.round_robin(self._ticks, COMPARE_EVERY_TICKS):
+        for replica in self._registry.round_robin(self._timers.now, COMPARE_EVERY_TICKS):
             if replica.is_leader:
                 self._begin_round(replica)
             else:

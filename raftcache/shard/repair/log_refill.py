@@ -78,13 +78,12 @@ class LogRefill:
         self._wal = log.wal
         self._lifecycle = lifecycle
         self._refills: dict[ReplicaId, _Refill] = {}
-        self._ticks = 0
+        self._timers = env.timers
 
     def tick(self) -> None:
         """Takes the next step for each replica that has lost entries. It also saves a replica's floor, the log position
         that it must regain, when that has changed.
         """
-        self._ticks += 1
         for replica in self._registry.to_visit():
             replica_id = replica.replica_id
             if replica.raft.vote_floor != self._wal.floor(replica_id):
@@ -124,9 +123,9 @@ class LogRefill:
         elif refill.in_limbo and not raft.log_incomplete:
             observer.event("limbo_left", shard=replica.shard, last_index=raft.last_index)
         refill.in_limbo = raft.log_incomplete
-        if raft.vote_floor is None and not (self._ticks < refill.helps_until_tick and raft.may_repair_log()):
+        if raft.vote_floor is None and not (self._timers.now < refill.helps_until_tick and raft.may_repair_log()):
             return False
-        if self._ticks % QUERY_EVERY_TICKS == 1:
+        if self._timers.is_due(QUERY_EVERY_TICKS, offset_ticks=1):
             question = {
                 "end": [raft.log.last_term, raft.last_index],
                 "commit": raft.commit,
@@ -228,7 +227,7 @@ class LogRefill:
             replica.raft.report_log_end(question["from"], (Term(term), Index(index)))
             holdings["leads_to"] = [replica.raft.term, replica.raft.last_index]
         elif question["limbo"]:
-            self._refill_of(replica).helps_until_tick = self._ticks + HELP_TICKS
+            self._refill_of(replica).helps_until_tick = self._timers.now + HELP_TICKS
         return holdings
 
     def on_entries_asked(self, payload: bytes) -> bytes:

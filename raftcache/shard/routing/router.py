@@ -306,6 +306,7 @@ class Router:
         """Forwards the requests in `part` to `node` in one RPC. `to_leader` says that the node is believed to lead the
         shard, so that the outcome updates the leader hint.
         """
+
         def on_reply(response: bytes | RaftCacheError) -> None:
             if self._pending.closed:
                 return
@@ -454,8 +455,9 @@ class Router:
         for owner, group in self._by_shard(waiting).items():
             self._route_to_leader(owner, group, now_ns)
 
-    def tick(self, now_ns: int) -> None:
+    def tick(self) -> None:
         """Retries all parked requests and deferred reads, and ends the lock waits whose time is up."""
+        now_ns = self._clock.monotonic_ns()
         self._tried.clear()
         self.lock_waits.tick(now_ns)
         unread, self._deferred_reads = self._deferred_reads, []

@@ -81,7 +81,8 @@ class Checkpointer:
         pause ends.
         """
         self._not_before: dict[ReplicaId, int] = {}
-        self._ticks = self._began_tick = self._paused_until_tick = 0
+        self._timers = env.timers
+        self._began_tick = self._paused_until_tick = 0
         self._bloated: set[ReplicaId] = set()
         """The replicas whose LMDB file has grown past twice the size of its records, and is to be rebuilt."""
         self.checkpoints = 0
@@ -95,13 +96,12 @@ class Checkpointer:
 
     def tick(self) -> None:
         """Starts the most urgent checkpoint, if any is due and none is in progress."""
-        self._ticks += 1
         pinning = self._oldest_segment_owner()
         if pinning is not None:
             self._compact(pinning)
         if self.running:
             return
-        if self._bloated and self._ticks % REPLACE_EVERY_TICKS == 0:
+        if self._bloated and self._timers.is_due(REPLACE_EVERY_TICKS):
             self._rebuild_bloated()
         replica = self._most_urgent()
         if replica is not None:
@@ -151,10 +151,10 @@ class Checkpointer:
         if longest is None or longest.checkpoint_log_bytes < self._due_bytes(longest):
             return None
         self._last_due = longest.replica_id
-        return longest if self._ticks >= self._paused_until_tick else None
+        return longest if self._timers.now >= self._paused_until_tick else None
 
     def _may_begin(self, replica: Replica) -> bool:
-        due = self._not_before.get(replica.replica_id, 0) <= self._ticks
+        due = self._not_before.get(replica.replica_id, 0) <= self._timers.now
         return due and replica.machine is not None and not replica.stopped
 
     def _log_exceeds_limit(self) -> bool:
@@ -188,7 +188,7 @@ class Checkpointer:
         """Begins a checkpoint of the replica by flushing its state. It does nothing if the disk is nearly full."""
         if is_disk_starved(self._env):
             return
-        self._began_tick = self._ticks
+        self._began_tick = self._timers.now
         self._set_running(replica.replica_id)
         self._flusher.flush(replica, lambda: self._on_flushed(replica))
 
@@ -216,7 +216,7 @@ class Checkpointer:
         damage, and retries later if it failed.
         """
         self._set_running(NO_REPLICA)
-        self._paused_until_tick = self._ticks + PAUSE_FACTOR * (self._ticks - self._began_tick)
+        self._paused_until_tick = self._timers.now + PAUSE_FACTOR * (self._timers.now - self._began_tick)
         if self._replicas.get(replica.replica_id) is not replica or replica.stopped:
             return
         match result:
@@ -234,7 +234,7 @@ class Checkpointer:
             case CheckpointDamaged():
                 self._lifecycle.rebuild(replica, f"the checkpoint of the live state does not add up: {result.found}")
             case CheckpointFailed():
-                self._not_before[replica.replica_id] = self._ticks + RETRY_TICKS
+                self._not_before[replica.replica_id] = self._timers.now + RETRY_TICKS
                 self._observer.event(
                     "checkpoint_failed", shard=replica.shard, index=result.meta.index, error=str(result.error)
                 )

@@ -77,7 +77,7 @@ class Flusher:
         self._replicas = registry.replicas
         self._active = registry.active
         self._lifecycle = lifecycle
-        self._ticks = 0
+        self._timers = env.timers
         self._unstored_bytes = 0
         """The total size of all memtables on this node."""
         self._owed_bytes = 0
@@ -92,10 +92,9 @@ class Flusher:
         """Checks the free space of states, builds a bit more of their in-memory indexes, and continues writing. It
         takes a few milliseconds at most, however many shards there are.
         """
-        self._ticks += 1
         fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
         unstored_bytes = 0
-        replicas = self._active if self._ticks % RECOUNT_EVERY_TICKS else self._replicas
+        replicas = self._replicas if self._timers.is_due(RECOUNT_EVERY_TICKS) else self._active
         whole = len(replicas) == len(self._replicas)
         for replica in list(replicas.values()):
             machine = replica.machine
@@ -103,7 +102,7 @@ class Flusher:
                 continue
             unstored_bytes += machine.unstored_bytes
             try:
-                if self._ticks % CHECK_SPACE_EVERY_TICKS == 0 and not replica.is_quiesced:
+                if self._timers.is_due(CHECK_SPACE_EVERY_TICKS) and not replica.is_quiesced:
                     self._check_space(replica)
                 if fingerprints_left and not machine.checks_all_misses:
                     fingerprints_left -= 1

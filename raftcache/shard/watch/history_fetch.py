@@ -76,7 +76,7 @@ class HistoryFetcher:
         self._settings, self._network, self._clock = env.settings, env.network, env.clock
         self._registry = registry
         self._histories = histories
-        self._ticks = 0
+        self._timers = env.timers
         self._waiting: dict[ShardId, list[tuple[bytes, Respond]]] = {}
         """The requests of other nodes that wait for new changes, by shard."""
         self._failed_at_tick: dict[NodeId, int] = {}
@@ -90,11 +90,10 @@ class HistoryFetcher:
         """Responds to the requests that wait for changes, and stops announcing commits for followers that no longer ask
         for it.
         """
-        self._ticks += 1
         for shard in list(self._waiting):
             self.respond_to_waiting(shard)
         for shard, until in list(self._push_until_tick.items()):
-            if until < self._ticks:
+            if until < self._timers.now:
                 del self._push_until_tick[shard]
                 self._push_commits(shard, self._settings.push_commits)
 
@@ -130,7 +129,7 @@ class HistoryFetcher:
 
     def _on_piece(self, fetch: _PageFetch, answer: bytes | RaftCacheError) -> None:
         if isinstance(answer, RaftCacheError) or len(answer) < _ANSWER.size:
-            self._failed_at_tick[fetch.nodes.pop(0)] = self._ticks
+            self._failed_at_tick[fetch.nodes.pop(0)] = self._timers.now
             if isinstance(answer, bytes) and len(answer) == _GONE.size:
                 fetch.compacted, fetch.newest_revision = True, max(fetch.newest_revision, _GONE.unpack(answer)[0])
             fetch.through, fetch.data = 0, b""
@@ -178,15 +177,15 @@ class HistoryFetcher:
         """
         leader = self._registry.remote_leader(shard)
         told, at = self._push_requested.get(shard, (None, 0))
-        if leader is not None and (leader != told or self._ticks - at >= PUSH_COMMITS_TICKS // 3):
-            self._push_requested[shard] = leader, self._ticks
+        if leader is not None and (leader != told or self._timers.now - at >= PUSH_COMMITS_TICKS // 3):
+            self._push_requested[shard] = leader, self._timers.now
             deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
             self._network.request(leader, KIND_WATCHED, _SHARD.pack(shard), lambda answer: None, deadline_ns)
 
     def on_watched(self, payload: bytes) -> bytes:
         """Answers `KIND_WATCHED`. Raises: `struct.error`."""
         (shard,) = _SHARD.unpack(payload)
-        self._push_until_tick[shard] = self._ticks + PUSH_COMMITS_TICKS
+        self._push_until_tick[shard] = self._timers.now + PUSH_COMMITS_TICKS
         self._push_commits(shard, True)
         return b""
 

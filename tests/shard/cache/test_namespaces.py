@@ -121,7 +121,7 @@ def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace
     cluster, large = Cluster(), bytes(600_000)
     puts = [{"key": b"{t}k", "value": large}, {"key": b"{t}other", "value": large}, {"key": b"{t}k", "value": b"last"}]
     with monkeypatch.context() as patch:
-        patch.setattr(QuotaAllocator, "tick", lambda self: None)
+        patch.setattr(QuotaAllocator, "_begin_round", lambda self: None)
         administer(cluster.nodes, cluster.node.administration.namespaces.create("late", NamespaceChange()))
     for _ in range(2):
         if puts:

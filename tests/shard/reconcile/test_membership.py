@@ -338,12 +338,12 @@ def test_cancelling_before_anything_was_done_leaves_no_trace() -> None:
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
     # The leader does not look at changes for now.
-    step, leader.engine.reconciler.tick = leader.engine.reconciler.tick, lambda: None  # type: ignore[method-assign]
+    leader.engine.reconciler._reconcile_shards = lambda act: False  # type: ignore[method-assign]
     change(nodes, leader, "add", nodes[4])
     incoming = leader.engine.metadata.shards[SHARD].change
     assert incoming is not None
     change(nodes, leader, "remove", nodes[4])
-    leader.engine.reconciler.tick = step  # type: ignore[method-assign]
+    del leader.engine.reconciler._reconcile_shards
     nodes.until(lambda: done(nodes), "the change to be given up")
     directory = leader.engine.metadata
     assert {1, 2, 3} == {placed.node for placed in directory.shards[SHARD].replicas}
@@ -380,18 +380,18 @@ def test_leader_with_an_old_directory_begins_nothing() -> None:
     old, successor = nodes[4], nodes[5]
     assert {3, 4, 5} == voters(nodes.make_leader(old, shard), shard)
     for node in (old, successor):
-        node.engine.reconciler.tick = lambda: None  # type: ignore[method-assign]
+        node.engine.reconciler._reconcile_shards = lambda act: False  # type: ignore[method-assign]
     change(nodes, nodes[1], "move", nodes[3], nodes[6], shard)
     nodes.until(lambda: old.engine.metadata.shards[shard].change is not None, "the order")
     nodes.hold_calls = lambda call: call.target == old.node or (call.origin is old and call.kind == KIND_DIRECTORY)
     change(nodes, nodes[1], "remove", nodes[6], shard=shard)
-    del successor.engine.reconciler.tick
+    del successor.engine.reconciler._reconcile_shards
     nodes.make_leader(successor, shard)
     nodes.until(lambda: settled(nodes, nodes[1], shard), "the cancel")
     nodes.make_leader(old, shard)
     assert old.engine.metadata.shards[shard].change is not None, "it knows nothing of that"
     index = old.replica(shard).raft.configuration_index
-    del old.engine.reconciler.tick
+    del old.engine.reconciler._reconcile_shards
     nodes.tick(10)
     assert old.leads(shard)
     assert index == old.replica(shard).raft.configuration_index
