@@ -43,12 +43,12 @@ class AsyncDriver:
         """Performs the steps of a flow until it ends, and returns its result or raises its error. Cancelling it leaves
         the outcome of a write unknown.
         """
-        answer: Any = None
+        outcome: Any = None
         call = self.transport.call
         try:
             while True:
-                step = flow.send(answer)
-                answer = await (
+                step = flow.send(outcome)
+                outcome = await (
                     call(step) if type(step) is ClientCall and step.recheck is None else self._run_step(step)
                 )
         except StopIteration as stop:

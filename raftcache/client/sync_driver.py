@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.flows.sessions import WriteSessions
-from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, WaitFor
+from raftcache.client.flows.steps import ClientCall, Flow, ParallelCalls, Pause, RunFlow, WaitFor
 from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
@@ -22,9 +22,6 @@ from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 
 T = TypeVar("T")
-
-RunFlow = Callable[[Flow[bool]], bool]
-"""A function that runs the flow made by a call's `recheck`, and returns whether the call should keep waiting."""
 
 
 def new_core(options: ClientOptions, new_waiter: Callable[[], Any], cluster: str) -> ClientCore:
@@ -147,12 +144,12 @@ class SyncDriver:
 
     def run(self, flow: Flow[T]) -> T:
         """Performs the steps of a flow until it ends, and returns its result or raises its error."""
-        answer: Any = None
+        outcome: Any = None
         call = self.transport.call
         try:
             while True:
-                step = flow.send(answer)
-                answer = call(step, self.run) if type(step) is ClientCall else self._run_step(step)
+                step = flow.send(outcome)
+                outcome = call(step, self.run) if type(step) is ClientCall else self._run_step(step)
         except StopIteration as stop:
             result: T = stop.value
             return result

@@ -1,7 +1,7 @@
 """The circuit breaker of `@cached`: once a call has timed out, the following calls do not wait for the cluster.
 
 There is one circuit for each shard and one for the whole cluster. A call needs those of its shards and that of the cluster. An open
-circuit refuses calls for a while. Then it lets one call through as a probe, with a short timeout, and closes if that is answered.
+circuit refuses calls for a while. Then it lets one call through as a probe, with a short timeout, and closes if that succeeds.
 
 A shard's first timeout opens both its own circuit and the cluster's, because nobody knows yet how much is down. The cluster's circuit
 lets a probe through sooner, so a call to a healthy shard closes it, and one lost shard does not disable the whole cache.

@@ -33,8 +33,8 @@ def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: Cli
             now_ns, report.response if report and report.is_recent(now_ns) else None
         )
         request = shard_map_pb2.ShardMapRequest()
-        answer = yield ClientCall(call.endpoint, SHARD_MAP, request, REQUEST_SECONDS, call.cluster, repeatable=True)
-        report.response = None if type(answer) is CallFailure else answer
+        outcome = yield ClientCall(call.endpoint, SHARD_MAP, request, REQUEST_SECONDS, call.cluster, repeatable=True)
+        report.response = None if type(outcome) is CallFailure else outcome
     response = report.response
     if response is None:
         return True  # The transport detects a silent endpoint by itself.

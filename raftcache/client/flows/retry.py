@@ -22,7 +22,6 @@ from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.sessions import WriteSessions
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
 from raftcache.client.model.options import ClientOptions
-from raftcache.client.transport.http2.reconnect import CONNECT_SECONDS
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import (
     DeadlineExpired,
@@ -47,6 +46,8 @@ ATTEMPT_SECONDS_MAX = 2.0
 """The timeout of one attempt of a read, so that a node that is cut off does not use up the whole call. It is longer
 than an election, which nodes wait for by themselves.
 """
+SHORT_ATTEMPT_SECONDS = 1.0
+"""An attempt with a shorter timeout may have had no time to connect. This is half of the transports' connect timeout."""
 RETRY_AFTER_SECONDS_MAX = 1.0
 """If a node asks for a longer delay than this before a retry, and the call has no time for it, the caller gets the
 node's error instead of `DeadlineExceeded`.
@@ -271,7 +272,7 @@ class RetryState:
         """Returns the error to report for `failure`. If the attempt had too little time to connect, that is the
         endpoint's previous error, which says more.
         """
-        if failure.timed_out and failure.definite and self.attempt_timeout < CONNECT_SECONDS / 2:
+        if failure.timed_out and failure.definite and self.attempt_timeout < SHORT_ATTEMPT_SECONDS:
             return self._causes.get(self.endpoint, failure.error)
         return failure.error
 

@@ -94,3 +94,7 @@ class WaitFor:
 Step = ClientCall | ParallelCalls | Pause | WaitFor
 Flow = Generator[Step, Any, T]
 """A generator that yields I/O steps to a driver, receives their results, and returns the result of a client call."""
+
+
+RunFlow = Callable[[Flow[bool]], bool]
+"""A function that runs the flow made by a call's `recheck`, and returns whether the call should keep waiting."""

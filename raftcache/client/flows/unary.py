@@ -106,14 +106,14 @@ def send_with_retries(
                 if ticket is not None:
                     stamp(message, ticket)
                 retry.attempts += 1
-                answer = yield route_attempt(core, retry, method, message, shard, writes=writes, stale=stale)
-                if type(answer) is not CallFailure:
+                outcome = yield route_attempt(core, retry, method, message, shard, writes=writes, stale=stale)
+                if type(outcome) is not CallFailure:
                     if slot != NO_SLOT:
-                        routes.learn_leader(answer.header, retry.endpoint, stale=stale)
+                        routes.learn_leader(outcome.header, retry.endpoint, stale=stale)
                     elif method is not SHARD_MAP:
                         routes.on_response(retry.endpoint)
-                    return answer
-                failure = answer
+                    return outcome
+                failure = outcome
                 _raise_if_closed(core, retry, failure, writes=writes, unknown=unknown)
                 decision = decide_retry(failure, writes=writes, stamped=ticket is not None, unknown=unknown)
                 if decision is RetryDecision.AMBIGUOUS:
@@ -203,15 +203,15 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
     routes = core.routes
     # Other calls use the old map meanwhile, if there is one.
     routes.needs_refresh = routes.table is None
-    answer = yield route_attempt(core, retry, SHARD_MAP, shard_map_pb2.ShardMapRequest(), NO_SHARD, writes=False)
+    outcome = yield route_attempt(core, retry, SHARD_MAP, shard_map_pb2.ShardMapRequest(), NO_SHARD, writes=False)
     if core.closed:
         raise retry.annotate(ClientClosed("the client was closed meanwhile"))
-    if type(answer) is not CallFailure:
-        return (yield from apply_shard_map(core, retry, answer))
-    answer.definite = True
+    if type(outcome) is not CallFailure:
+        return (yield from apply_shard_map(core, retry, outcome))
+    outcome.definite = True
     if routes.table is None:
-        return answer
-    retry.record_failure(answer)
+        return outcome
+    retry.record_failure(outcome)
     return None
 
 
@@ -252,14 +252,14 @@ def _check_same_cluster(
         return None
     seconds = min(CLUSTER_CHECK_SECONDS, max(0.0, retry.remaining()))
     request = shard_map_pb2.ShardMapRequest()
-    answers = yield ParallelCalls(
+    outcomes = yield ParallelCalls(
         [ClientCall(endpoint, SHARD_MAP, request, seconds, can_fail_over=True) for endpoint in others]
     )
-    for endpoint, answer in zip(others, answers, strict=True):
-        if type(answer) is not CallFailure and answer.cluster not in (0, response.cluster):
+    for endpoint, outcome in zip(others, outcomes, strict=True):
+        if type(outcome) is not CallFailure and outcome.cluster not in (0, response.cluster):
             error = IdentityMismatch(
                 f"the endpoints lead to two clusters, {retry.endpoint} to {response.cluster} and {endpoint} to "
-                f"{answer.cluster}: name those of one"
+                f"{outcome.cluster}: name those of one"
             )
             return CallFailure(error, definite=True, retryable=False)
     return None
@@ -304,13 +304,13 @@ def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, 
     session_id = 0
     try:
         request = kv_pb2.OpenSessionRequest(shard=shard)
-        answer = yield route_attempt(core, retry, OPEN_SESSION, request, shard, writes=False)
-        if type(answer) is CallFailure:
+        outcome = yield route_attempt(core, retry, OPEN_SESSION, request, shard, writes=False)
+        if type(outcome) is CallFailure:
             # The session may have been opened, but nobody will use it.
-            answer.definite = True
-            return answer
-        core.routes.learn_leader(answer.header, retry.endpoint, stale=False)
-        session_id = answer.session
+            outcome.definite = True
+            return outcome
+        core.routes.learn_leader(outcome.header, retry.endpoint, stale=False)
+        session_id = outcome.session
         return None
     finally:
         if session_id:
@@ -327,6 +327,6 @@ def close_sessions(core: ClientCore, idle: list[WriteSession]) -> Flow[None]:
     retry = RetryState(core, CLOSE_SECONDS)
     for session in idle:
         request = kv_pb2.CloseSessionRequest(shard=session.shard, session=session.id)
-        answer = yield route_attempt(core, retry, CLOSE_SESSION, request, session.shard, writes=False)
-        if type(answer) is CallFailure or retry.remaining() <= 0:
+        outcome = yield route_attempt(core, retry, CLOSE_SESSION, request, session.shard, writes=False)
+        if type(outcome) is CallFailure or retry.remaining() <= 0:
             return

@@ -20,9 +20,6 @@ from raftcache.client.model.ops import Request, Response, StreamMethod
 from raftcache.client.model.options import Tls
 from raftcache.client.transport.http2.exchange import PendingCall
 
-GRACEFUL_CLOSE_SECONDS = 1.0
-"""How long a closing client waits for its connections to shut down in an orderly way, before it aborts them."""
-
 
 class AsyncChannels(Protocol):
     """The connections of one client to all nodes, on one event loop."""

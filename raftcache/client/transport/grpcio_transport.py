@@ -19,10 +19,9 @@ import grpc
 import grpc.aio
 
 from raftcache.client.flows.failure import CallFailure, attempt_timed_out, client_closed
-from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall
+from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS, RECHECK_EVERY_SECONDS, ClientCall, RunFlow
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.options import ClientOptions, Tls, request_metadata
-from raftcache.client.sync_driver import RunFlow
 from raftcache.client.transport.async_transport import AsyncTransport
 from raftcache.client.transport.grpcio_pool import ChannelPool, ChannelReservation
 from raftcache.client.transport.http2.exchange import CallOutcome, PendingCall, parse_response

@@ -30,7 +30,7 @@ from raftcache.client.pipelines import AsyncPipeline
 from raftcache.client.transport.async_transport import AsyncTransport, TaskCall
 from raftcache.client.transport.channels import AsyncMessageStream
 from raftcache.client.transport.grpcio_transport import GrpcioAsyncTransport
-from raftcache.client.transport.http2 import asyncio_channel, connection_state, exchange, reconnect
+from raftcache.client.transport.http2 import connection_state, deadlines, exchange, reconnect
 from raftcache.client.transport.http2.asyncio_channel import CONNECTIONS_MAX
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.clock import SystemClock
@@ -469,7 +469,7 @@ async def test_a_call_given_up_before_it_is_written_may_have_an_effect() -> None
         assert pair.transport._channels is not None
         started = TaskCall(call(pair.node.endpoint), asyncio.get_running_loop().create_future())
         pair.transport._channels.start(started)
-        asyncio_channel._expire(started)
+        deadlines._expire(started)
         assert WHO_KNOWS == outcome(await started.future)
 
 

@@ -8,9 +8,10 @@ For threads:
 
 For asyncio:
 
-- `asyncio_channel`: the connections to each endpoint, and the deadlines of calls.
+- `asyncio_channel`: the connections to each endpoint.
 - `asyncio_connection`: one connection on an event loop.
 - `asyncio_stream`: a bidirectional stream that tasks await.
+- `deadlines`: times out calls.
 
 Shared by both:
 

@@ -10,7 +10,7 @@ Rules of this file:
   dropped them all;
 - one connection carries as many calls as the node allows (1,000). More calls open more connections, up to
   `CONNECTIONS_MAX`, and then wait;
-- one timer serves all deadlines. Calls are kept in buckets of a few milliseconds, and are removed when they end.
+- one `DeadlineTimer` serves the timeouts of all calls.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from typing import Final
 
 from raftcache.client.flows.failure import attempt_timed_out, client_closed, never_sent
 from raftcache.client.model.options import Tls
-from raftcache.client.transport.channels import GRACEFUL_CLOSE_SECONDS
 from raftcache.client.transport.http2 import reconnect
 from raftcache.client.transport.http2.asyncio_connection import AsyncioConnection
 from raftcache.client.transport.http2.asyncio_stream import Http2ByteStream
+from raftcache.client.transport.http2.deadlines import DeadlineTimer
 from raftcache.client.transport.http2.exchange import Exchange
 from raftcache.client.transport.http2.tls import ReloadableTls, client_context
-from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock, SystemClock
+from raftcache.clock import Clock, SystemClock
 from raftcache.net.dial import dial
 from raftcache.net.tls_alerts import sending_alert
 
@@ -37,78 +37,10 @@ CONNECTIONS_MAX: Final = 4
 """The maximum number of connections to one endpoint. By default a node takes 20,000 calls at a time, from all clients
 together.
 """
+GRACEFUL_CLOSE_SECONDS: Final = 1.0
+"""How long a closing client waits for its connections to shut down in an orderly way, before it aborts them."""
 TURNS_TO_ABORT: Final = 3
 """The number of event-loop iterations that asyncio needs to close the socket of an aborted transport."""
-BUCKET_NS: Final = 8 * NS_PER_MS
-"""The width of one bucket of deadlines. A call may time out this much late."""
-
-
-class DeadlineTimer:
-    """Times out the calls of one client with a single event-loop timer, by grouping their deadlines into buckets."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
-        self._loop = loop
-        self._clock = clock
-        self._buckets: dict[int, set[Exchange]] = {}
-        """The calls by their deadline, counted in units of `BUCKET_NS`. Invariant: while there are buckets, the timer
-        is set for the earliest.
-        """
-        self._timer: asyncio.TimerHandle | None = None
-        self._first = 0
-
-    def add(self, call: Exchange) -> None:
-        """Starts a call's timeout, counted from now. A call without a timeout is ignored."""
-        if call.timeout is None:
-            return
-        now_ns = self._clock.monotonic_ns()
-        call.deadline_bucket = bucket_index = int(now_ns + call.timeout * NS_PER_SECOND) // BUCKET_NS + 1
-        bucket = self._buckets.get(bucket_index)
-        if bucket is not None:
-            bucket.add(call)
-            return
-        self._buckets[bucket_index] = {call}
-        if self._timer is None or bucket_index < self._first:
-            self._set_timer(bucket_index, now_ns)
-
-    def discard(self, call: Exchange) -> None:
-        """Cancels the timeout of a call that has ended."""
-        bucket = self._buckets.get(call.deadline_bucket)
-        if bucket is not None:
-            bucket.discard(call)
-
-    def stop(self) -> None:
-        """Cancels the timer and the timeouts of all calls."""
-        self._buckets.clear()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _set_timer(self, bucket_index: int, now_ns: int) -> None:
-        """Sets the event-loop timer to fire at the deadline of the given bucket."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self._first = bucket_index
-        self._timer = self._loop.call_later(max(bucket_index * BUCKET_NS - now_ns, 0) / NS_PER_SECOND, self._on_timer)
-
-    def _on_timer(self) -> None:
-        """Fails the calls whose deadlines have passed, and sets the timer for the next bucket."""
-        self._timer = None
-        now_ns = self._clock.monotonic_ns()
-        for bucket_index in sorted(
-            bucket_index for bucket_index in self._buckets if bucket_index * BUCKET_NS <= now_ns
-        ):
-            for call in self._buckets.pop(bucket_index):
-                if not call.done:
-                    _expire(call)
-        if self._buckets and self._timer is None:
-            self._set_timer(min(self._buckets), now_ns)
-
-
-def _expire(call: Exchange) -> None:
-    """Fails a call as timed out."""
-    # A call that has a connection counts as sent, even if it still waits to be written. It will be written, followed by
-    # its reset, and the node may execute it before it sees the reset.
-    call.give_up(attempt_timed_out(call.endpoint, sent=call.connection is not None))
 
 
 class Http2Channel:

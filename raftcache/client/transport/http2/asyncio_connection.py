@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from raftcache.client.model.options import PING_AFTER_SECONDS
 from raftcache.client.transport.http2.connection_state import ConnectionState
+from raftcache.client.transport.http2.deadlines import DeadlineTimer
 from raftcache.client.transport.http2.exchange import Exchange
 from raftcache.client.transport.http2.tls import describe_connection_error
-from raftcache.clock import NS_PER_SECOND
-
-if TYPE_CHECKING:
-    from raftcache.client.transport.http2.asyncio_channel import Http2Channel
+from raftcache.clock import NS_PER_SECOND, Clock
 
 KEEPALIVE_SECONDS: Final = 20.0
 """An idle connection is pinged after this time. NAT and load balancers drop idle connections silently after some minutes, or less."""
@@ -34,12 +32,42 @@ through hundreds of calls. At 64 outstanding reads that cost more than a third o
 """
 
 
+class ConnectionOwner(Protocol):
+    """The channel that created a connection: it has the endpoint's settings, and is told of the connection's state."""
+
+    scheme: str
+    authority: str
+    loop: asyncio.AbstractEventLoop
+    clock: Clock
+    deadlines: DeadlineTimer
+
+    def on_open(self, connection: AsyncioConnection) -> None:
+        """Reports that the connection's socket is open. The connection is not ready for calls yet."""
+        ...
+
+    def dispatch_waiting(self, connection: AsyncioConnection) -> None:
+        """Starts waiting calls on the connection, which may have a free HTTP/2 stream now."""
+        ...
+
+    def on_draining(self, connection: AsyncioConnection) -> None:
+        """Reports that the connection accepts no more calls."""
+        ...
+
+    def on_silent(self, connection: AsyncioConnection) -> None:
+        """Reports that the node has not acknowledged a PING on the connection in time."""
+        ...
+
+    def on_closed(self, connection: AsyncioConnection) -> None:
+        """Reports that the connection's socket has closed."""
+        ...
+
+
 class AsyncioConnection(ConnectionState, asyncio.Protocol):
     """One HTTP/2 connection to a node, as an asyncio protocol. It reports changes of its state to the channel that
     created it.
     """
 
-    def __init__(self, channel: Http2Channel) -> None:
+    def __init__(self, channel: ConnectionOwner) -> None:
         super().__init__(channel.scheme, channel.authority, channel.clock)
         self.channel = channel
         self._loop = channel.loop

@@ -28,7 +28,7 @@ from raftcache.clock import NS_PER_SECOND, SystemClock
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftcache.client.sync_driver import RunFlow
+    from raftcache.client.flows.steps import RunFlow
 
 WAITING_CHECK_SECONDS: Final = 0.1
 """How often a call without a connection checks whether it has waited too long for one."""

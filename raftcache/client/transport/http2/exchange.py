@@ -11,7 +11,7 @@ Rules of this file:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from google.protobuf.message import DecodeError
 
@@ -33,7 +33,7 @@ from raftcache.version import VERSION
 
 if TYPE_CHECKING:
     from raftcache.client.flows.steps import ClientCall
-    from raftcache.client.transport.http2.connection_state import ConnectionState
+    from raftcache.net.http2.client import Http2ClientConnection
     from raftcache.net.http2.hpack import HeaderList
     from raftcache.net.http2.stream import Http2Stream
 
@@ -52,6 +52,28 @@ _OK: Final = object()
 
 CallOutcome = bytes | CallFailure
 """The outcome of a call: the bytes of its response message, or its failure."""
+
+
+class CallConnection(Protocol):
+    """The part of a connection that a call uses. `ConnectionState` implements it."""
+
+    http2: Http2ClientConnection
+
+    def request_headers(self, path: str, seconds: float | None, cluster: str) -> RequestTemplate:
+        """Returns the encoded headers of a request for the gRPC method `path`."""
+        ...
+
+    def schedule_write(self) -> None:
+        """Arranges for newly queued bytes to be written to the socket."""
+        ...
+
+    def detach(self, call: Exchange) -> None:
+        """Marks a call as ended and detaches it from its HTTP/2 stream, which has closed."""
+        ...
+
+    def abandon(self, call: Exchange) -> None:
+        """Resets the stream of a call for which nobody waits any more."""
+        ...
 
 
 class Exchange:
@@ -86,13 +108,13 @@ class Exchange:
         """Whether the call has its outcome or was abandoned."""
         self.deadline_bucket = 0
         """The bucket of the `DeadlineTimer` in which the call's deadline falls."""
-        self.connection: ConnectionState | None = None
+        self.connection: CallConnection | None = None
         self.stream: Http2Stream | None = None
         """The call's HTTP/2 stream, or None if no byte of the call was written."""
         self.head: ResponseHead | None = None
         self.reader: MessageReader | None = None
 
-    def send(self, connection: ConnectionState, stream: Http2Stream) -> None:
+    def send(self, connection: CallConnection, stream: Http2Stream) -> None:
         """Queues the call's request on the HTTP/2 stream that was opened for it."""
         raise NotImplementedError
 
@@ -187,7 +209,7 @@ class PendingCall(Exchange):
         self.traceparent = call.traceparent
         self.request: bytes = call.message.SerializeToString()
 
-    def send(self, connection: ConnectionState, stream: Http2Stream) -> None:
+    def send(self, connection: CallConnection, stream: Http2Stream) -> None:
         shape = connection.request_headers(self.path, self.timeout, self.cluster)
         if self.traceparent:
             shape = RequestTemplate((*shape.head, (TRACEPARENT_FIELD, self.traceparent.encode())))

@@ -15,7 +15,7 @@ from raftcache.client.transport.http2.exchange import STREAM_WINDOW, CallOutcome
 from raftcache.net.http2.grpc_wire import WireError, frame_message
 
 if TYPE_CHECKING:
-    from raftcache.client.transport.http2.connection_state import ConnectionState
+    from raftcache.client.transport.http2.exchange import CallConnection
     from raftcache.net.http2.hpack import HeaderList
     from raftcache.net.http2.stream import HeadersReceived, Http2Stream
 
@@ -107,7 +107,7 @@ class StreamState(Exchange):
 
     # --- Called by the connection -------------------------------------------------------------------------------------
 
-    def send(self, connection: ConnectionState, stream: Http2Stream) -> None:
+    def send(self, connection: CallConnection, stream: Http2Stream) -> None:
         sender = connection.http2.sender
         sender.send_headers(stream, connection.request_headers(self.path, self.timeout, self.cluster).head)
         early, self._queued_before_connect = self._queued_before_connect, []
