@@ -146,34 +146,41 @@ class NodeSection:
     setting.
     """
 
-    name: str = _text("", description="Shown in lists and logs. Empty: the host's name.")
+    name: str = _text("", description="The node's name in lists and logs. If empty, the machine's host name is used.")
     data_dir: str = _text(
         "raftcache-data",
-        description="Everything the node keeps on disk; on a local file system.\n"
-        "Relative paths start at the working directory. Under systemd and in the container image the default is\n"
+        description="The directory for all of the node's data. It must be on a local file system. A relative path "
+        "starts at the working directory. Under systemd and in the container image the default is "
         "$STATE_DIRECTORY, which is /var/lib/raftcache.",
     )
     processes: str = _count_or_auto(
         "1",
         1,
         PROCESSES_MAX,
-        description="Nodes that this host runs, each in a process of its own. They share data_dir and limits.memory_bytes_max. `auto`: one\n"
-        "for each core that the host or container may use. Their `host` is `name`, unless it is set.",
+        description="The number of nodes that this host runs, each in its own process. They share data_dir and "
+        "limits.memory_bytes_max. `auto` runs one for each core that the host or container may use. Their "
+        "`host` label defaults to `name`.",
     )
     zone: str = _text(
-        "", description="A shard's replicas are spread over zones. Empty: as `raftcache node label` says."
+        "",
+        description="The node's zone. A shard's replicas are spread over zones. If empty, the value of `raftcache "
+        "node label` applies.",
     )
     rack: str = _text(
-        "", description="Within a zone they are spread over racks. Empty: as `raftcache node label` says."
+        "",
+        description="The node's rack. Within a zone, replicas are spread over racks. If empty, the value of "
+        "`raftcache node label` applies.",
     )
     host: str = _text(
         "",
-        description="Two replicas of a shard never share a host. Empty: as `raftcache node label` says; else the node is a host of its own.",
+        description="The node's machine. Two replicas of a shard never share a host. If empty, the value of "
+        "`raftcache node label` applies; without that, the node counts as a host of its own.",
     )
     realm: str = _text(
         "",
-        description="Nodes and clients talk only to nodes of their own realm. Set it on every copy of a cluster that runs elsewhere\n"
-        "(staging), before its first start, so that the copy never joins the original.",
+        description="A name that keeps copies of a cluster apart: nodes and clients talk only to nodes of their own "
+        "realm. Set it on every copy that runs elsewhere, such as staging, before its first start, so "
+        "that the copy never joins the original.",
     )
 
 
@@ -181,25 +188,39 @@ class NodeSection:
 class ListenSection:
     """The addresses on which the node listens, and those that it advertises to others."""
 
-    client: str = _address("127.0.0.1:7400", description="gRPC, for clients. Port 0 takes any free port.")
-    peer: str = _address("127.0.0.1:7401", description="The other nodes.")
+    client: str = _address("127.0.0.1:7400", description="The address for gRPC clients. Port 0 takes any free port.")
+    peer: str = _address("127.0.0.1:7401", description="The address for the other nodes.")
     admin: str = _address(
         "127.0.0.1:7402",
-        description="Plain HTTP, read only: /metrics /livez /readyz /version, and the console. Shows no values.",
+        description="The address for /metrics, /livez, /readyz, /version and the console. It is plain HTTP, read "
+        "only, and shows no values.",
     )
-    redis: str = _address("", description="Redis' protocol, spoken as one server that has all keys. Empty: off.")
-    redis_cluster: str = _address("", description="Redis' protocol, spoken as a node of a Redis Cluster. Empty: off.")
+    redis: str = _address(
+        "",
+        description="The address for Redis clients, where the node acts as a single Redis server with all keys. Empty "
+        "turns it off.",
+    )
+    redis_cluster: str = _address(
+        "",
+        description="The address for Redis Cluster clients, where the node acts as a node of a Redis Cluster. Empty "
+        "turns it off.",
+    )
     advertise_client: str = _address(
         "",
-        description="What clients should dial. Empty: the same as `client`; needed where that is a wildcard (0.0.0.0).",
+        description="The address that clients are told to dial. It defaults to `client`, and is required if that is a "
+        "wildcard (0.0.0.0).",
     )
-    advertise_peer: str = _address("", description="What the other nodes should dial. Empty: the same as `peer`.")
-    advertise_admin: str = _address("", description="What operators' tools should dial. Empty: the same as `admin`.")
+    advertise_peer: str = _address(
+        "", description="The address that the other nodes are told to dial. It defaults to `peer`."
+    )
+    advertise_admin: str = _address(
+        "", description="The address that operators' tools are told to dial. It defaults to `admin`."
+    )
     advertise_redis_cluster: str = _address(
-        "", description="What Redis Cluster clients should dial. Empty: the same as `redis_cluster`."
+        "", description="The address that Redis Cluster clients are told to dial. It defaults to `redis_cluster`."
     )
     port_step: int = _count(
-        10, 1, 10_000, description="With node.processes, the own ports of node n are the ports above plus n times this."
+        10, 1, 10_000, description="With node.processes, node n listens on the ports above plus n times this step."
     )
 
     @property
@@ -217,19 +238,26 @@ class ListenSection:
 class TlsSection:
     """The TLS certificates, as paths of PEM files. Without them a node listens on loopback addresses only."""
 
-    client_cert: str = _text("", description="The client port's certificate chain.")
-    client_key: str = _text("", description="Its private key.")
+    client_cert: str = _text("", description="The certificate chain of the client ports.")
+    client_key: str = _text("", description="The private key of client_cert.")
     client_ca: str = _text(
-        "", description="Authorities whose certificates clients must show. Empty: clients need none."
+        "",
+        description="The authorities that must have signed a client's certificate. If empty, clients need no "
+        "certificate.",
     )
-    peer_cert: str = _text("", description="The peer port's certificate chain, used both to listen and to dial.")
-    peer_key: str = _text("", description="Its private key.")
+    peer_cert: str = _text(
+        "", description="The certificate chain for connections between nodes, used both to listen and to dial."
+    )
+    peer_key: str = _text("", description="The private key of peer_cert.")
     peer_ca: str = _text(
-        "", description="Authorities of the other nodes' certificates; the peer port is always mutual TLS."
+        "",
+        description="The authorities that must have signed the other nodes' certificates. TLS between nodes is always "
+        "mutual.",
     )
     insecure: bool = _flag(
         False,
-        description="Listen on other than loopback addresses without TLS. Whoever reaches the ports then owns the data.",
+        description="Allows listening beyond loopback addresses without TLS. Anybody who reaches the ports can then "
+        "read and change all data.",
     )
 
 
@@ -241,77 +269,81 @@ class StorageSection:
         32 * MIB,
         1 * MIB,
         1 * GIB,
-        description="Size of one log segment, filled with zeros before use (etcd: 64 MB, preallocated). Smaller ones free disk\n"
-        "sooner, larger ones roll more rarely.",
+        description="The size of one log segment, which is filled with zeros before use (etcd: 64 MB, preallocated). "
+        "Smaller segments free disk space sooner; larger ones are replaced less often.",
     )
     log_bytes_per_checkpoint: int = _size(
         64 * MIB,
         64 * KIB,
         64 * GIB,
-        description="A shard writes a checkpoint after this much log. It bounds what a restart replays: 64 MiB hold about half a million\n"
-        "commands of 130 bytes, some 5 s. With states of gigabytes checkpoints are rarer, so that they take at most a third of a\n"
-        "node's time; the log may then grow to log_bytes_max. With many shards they are more frequent: each shard has its share\n"
-        "of half of log_bytes_max.",
+        description="A shard writes a checkpoint after this many bytes of log. This bounds what a restart replays: 64 "
+        "MiB hold about half a million commands of 130 bytes, which take about 5 s. With a state of "
+        "gigabytes checkpoints are rarer, so that they take at most a third of a node's time; the log may "
+        "then grow to log_bytes_max. With many shards they are more frequent, because the shards share "
+        "half of log_bytes_max.",
     )
     scrub_bytes_per_second: int = _size(
         2 * MIB,
         0,
         GIB,
-        description="How fast the node rereads its records, checkpoints and log to find damage; 0 turns that off.\n"
-        "A record counts as 1.5 KiB at least, and a pass as 64 MiB.",
+        description="The rate at which the node rereads its records, checkpoints and log to find corruption. 0 turns "
+        "that off. A record counts as at least 1.5 KiB, and a whole pass as at least 64 MiB.",
     )
     trailing_log_bytes: int = _size(
         16 * MIB,
         0,
         64 * GIB,
-        description="Log kept below a checkpoint, so that a follower which was away for a moment needs no snapshot\n"
-        "(etcd: 5,000 entries). With many shards each keeps its share of a quarter of log_bytes_max.",
+        description="The bytes of log that a shard keeps below its checkpoint, so that a follower that was briefly "
+        "away needs no snapshot (etcd: 5,000 entries). With many shards each keeps less, because they "
+        "share a quarter of log_bytes_max.",
     )
     log_bytes_max: int = _size(
         1 * GIB,
         4 * MIB,
         1 * TIB,
-        description="Log of all shards together. Beyond it the shard with the oldest segment drops the log below its checkpoint; if that\n"
-        "is not enough, it writes a new checkpoint. While a replica catches up the log may grow to eight times this, as long as\n"
-        "twice disk_free_bytes_min is free.",
+        description="The maximum size of the log of all shards together. Beyond it, the shard with the oldest segment "
+        "drops the log below its checkpoint; if that is not enough, it writes a new checkpoint. While a "
+        "replica catches up, the log may grow to eight times this size, as long as twice "
+        "disk_free_bytes_min is free.",
     )
     map_bytes: int = _size(
         16 * GIB,
         16 * MIB,
         16 * TIB,
-        description="Maximum size of one shard's live state (LMDB's map). It reserves addresses, not disk, and cannot grow while in use,\n"
-        "so it is large from the start. At 90 % the shard refuses writes and goes on with reads and deletes; the last 10 % is for\n"
-        "writes in flight.",
+        description="The maximum size of one shard's live state (LMDB's map size). It reserves address space, not "
+        "disk, and cannot grow while in use, so it is large from the start. At 90 % the shard refuses "
+        "writes and still serves reads and deletes; the last 10 % is for writes in flight.",
     )
     watch_history_bytes: int = _size(
         16 * MIB,
         64 * KIB,
         64 * GIB,
-        description="Memory for the recent changes of all shards, from which watchers resume. A change takes its key, its old and its new "
-        "value, and 270 bytes. A watcher that is further behind gets COMPACTED.",
+        description="The memory for the recent changes of all shards, from which watchers resume. A change takes its "
+        "key, its old and its new value, and 270 bytes. A watcher that is further behind gets COMPACTED.",
     )
     memtable_bytes: int = _size(
         32 * MIB,
         64 * KIB,
         64 * GIB,
-        description="Memory for recent writes of all shards together. They reach LMDB in the order of their keys, which takes a quarter\n"
-        "of the CPU time; more memory helps while the keys that are written often fit into it. A restart does not depend on it:\n"
-        "the log has all of them. At most a quarter of the node's memory.",
+        description="The memory for the recent writes of all shards together. They are flushed to LMDB in key order, "
+        "which takes a quarter of the CPU time. More memory helps if the frequently written keys then fit "
+        "into it. A restart does not depend on it, because the log has all writes. It may be at most a "
+        "quarter of the node's memory.",
     )
     sync_inline_below_us: int = _duration_us(
         1_000,
         0,
         100_000,
-        description="An fdatasync that takes less than this on average runs on the event loop, because a thread adds 50 us on an idle\n"
-        "node and 500 us on a busy one. While a checkpoint is written, or other requests wait, it runs in a thread in any case.\n"
-        "0: always in a thread.",
+        description="If an fdatasync takes less than this on average, it runs on the event loop, because a thread "
+        "adds 50 us on an idle node and 500 us on a busy one. It always runs in a thread while a "
+        "checkpoint is written or other requests wait, or if this is 0.",
     )
     disk_free_bytes_min: int = _size(
         256 * MIB,
         0,
         1 * TIB,
-        description="With less free space the node refuses writes, hands its leaderships over and keeps voting. Room for several\n"
-        "segments, so that the log never meets a full disk.",
+        description="With less free disk space the node refuses writes and transfers its leaderships, but keeps "
+        "voting. The default holds several segments, so that the log never meets a full disk.",
     )
 
 
@@ -319,90 +351,113 @@ class StorageSection:
 class RaftSection:
     """The timing and the limits of Raft. The timing must be the same on all nodes."""
 
-    tick_ms: int = _duration_ms(100, 5, 1_000, description="Length of a tick, the unit of the two settings below.")
+    tick_ms: int = _duration_ms(
+        100, 5, 1_000, description="The length of a tick, which is the unit of the settings that end in _ticks."
+    )
     heartbeat_ticks: int = _count(
         2,
         1,
         10,
-        description="A leader's heartbeat interval. At 200 ms 64 idle shards take two thirds of the CPU time that they take at 100 ms\n"
-        "(etcd's interval). Five heartbeats must be lost before an election begins.",
+        description="The interval of a leader's heartbeats. At 200 ms, 64 idle shards take two thirds of the CPU time "
+        "that they take at 100 ms (etcd's interval). Five heartbeats must be lost before an election "
+        "begins.",
     )
-    sleep_after_ticks: int = _count(
+    quiesce_after_ticks: int = _count(
         20,
         0,
         36_000,
-        description="A shard that was idle for so long sleeps: one message between two nodes replaces the heartbeats of all such shards.\n"
-        "A request wakes it at once, and failover takes no longer. 0: replicas on this node never sleep.",
+        description="A shard quiesces after it was idle for this long: one coalesced heartbeat between two nodes then "
+        "replaces the heartbeats of all quiesced shards. A request ends that at once, and failover takes "
+        "no longer. 0 means that this node's replicas never quiesce.",
     )
     election_timeout_ticks: int = _count(
         10,
         5,
         100,
-        description="T: a follower that hears no leader for T to 2T-1 ticks starts an election (etcd: 1 s). At least five heartbeats,\n"
-        "so that one lost message starts none. However short T is, no node votes within 500 ms of hearing a leader.",
+        description="The election timeout T. A follower that hears no leader for T to 2T-1 ticks starts an election "
+        "(etcd: 1 s). It must be at least five heartbeats, so that one lost message starts none. However "
+        "short T is, no node votes within 500 ms of hearing a leader.",
     )
     entry_bytes_max: int = _size(
         1 * MIB,
         4 * KIB,
         64 * MIB,
-        description="A log entry takes commands until it has this many bytes; one larger command goes alone.",
+        description="Commands are batched into one log entry until it has this many bytes. A larger command gets an "
+        "entry of its own.",
     )
     entry_commands_max: int = _count(
-        4_096, 1, 65_536, description="... or this many commands: bounds one apply to some tens of milliseconds."
+        4_096,
+        1,
+        65_536,
+        description="The maximum number of commands in one log entry. It limits applying one entry to some tens of "
+        "milliseconds.",
     )
     batches_in_flight_max: int = _count(
         2,
         1,
         64,
-        description="Log entries of one shard that are being written. The next entry fills while the last one is synced, so batches grow\n"
-        "with the load. More in flight is slower: the entries get smaller.",
+        description="The maximum number of log entries of one shard that are being written. The next entry fills "
+        "while the last one is synced, so batches grow with the load. A higher limit is slower, because "
+        "the entries get smaller.",
     )
     append_bytes_max: int = _size(
-        1 * MIB, 4 * KIB, 64 * MIB, description="Entries in one append message, at least one entry (etcd: 1 MiB)."
+        1 * MIB,
+        4 * KIB,
+        64 * MIB,
+        description="The maximum bytes of entries in one append message. A message has at least one entry (etcd: 1 "
+        "MiB).",
     )
     inflight_messages_max: int = _count(
-        256, 1, 65_536, description="Append messages on their way to one follower (etcd: 512; TiKV: 256)."
+        256,
+        1,
+        65_536,
+        description="The maximum number of unacknowledged append messages to one follower (etcd: 512; TiKV: 256).",
     )
     inflight_bytes_max: int = _size(
         8 * MIB,
         64 * KIB,
         1 * GIB,
-        description="... and their bytes: a gigabit link at 50 ms round trip holds 6 MiB.",
+        description="The maximum bytes of unacknowledged append messages to one follower. A gigabit link with a round "
+        "trip of 50 ms holds 6 MiB.",
     )
     uncommitted_bytes_max: int = _size(
         64 * MIB,
         1 * MIB,
         4 * GIB,
-        description="A leader that cannot commit refuses proposals beyond this; CockroachDB's is twice its 16 MiB log limit,\n"
-        "this is one checkpoint's worth of log.",
+        description="A leader refuses proposals while it has this many bytes of uncommitted entries. The default is "
+        "one checkpoint's worth of log (CockroachDB: twice its log limit of 16 MiB).",
     )
     committed_bytes_max_per_ready: int = _size(
         4 * MIB,
         64 * KIB,
         256 * MIB,
-        description="Applied at one go. At about 100 MiB/s of applying this holds the event loop for at most 40 ms.",
+        description="The maximum bytes of committed entries that a replica applies in one step. At about 100 MiB/s "
+        "the default blocks the event loop for at most 40 ms.",
     )
     reads_pending_max: int = _count(
         1_024,
         1,
         65_536,
-        description="Rounds of linearizable reads of one shard that wait; one round carries many reads.",
+        description="The maximum number of pending read-index rounds of one shard. One round serves many linearizable "
+        "reads.",
     )
     learner_lag_entries_max: int = _count(
         64,
         1,
         1_000_000,
-        description="A learner this close to its leader has caught up and may be made a voter (thesis section 4.2.1).",
+        description="A learner that is at most this many entries behind its leader has caught up, and may become a "
+        "voter (Raft thesis, section 4.2.1).",
     )
     snapshots_out_max: int = _count(
-        2, 1, 64, description="Snapshots that the node sends at once. Each slows other traffic."
+        2, 1, 64, description="The maximum number of snapshots that the node sends at once. Each slows other traffic."
     )
     snapshot_bytes_per_second: int = _size(
         256 * MIB,
         0,
         1 * TIB,
-        description="Pace of each snapshot: two of them take less than half of 10 Gbit/s. A slower network or disk sets its own pace; lower\n"
-        "this there if clients should keep more of it. 0: no limit.",
+        description="The rate limit for sending one snapshot; 0 means no limit. At the default, two snapshots take "
+        "less than half of 10 Gbit/s. Lower it on a slower network or disk to leave more bandwidth to "
+        "clients.",
     )
 
 
@@ -414,121 +469,139 @@ class LimitsSection:
         400,
         1,
         KEY_BYTES_CEILING,
-        description="Longest key. The engine's own limit is 511 bytes, of which the record format takes some; 400 leaves room for\n"
-        "what later formats add.",
+        description="The maximum length of a key. LMDB's own limit is 511 bytes, of which the record format takes "
+        "some; 400 leaves a margin for later formats.",
     )
     value_bytes_max: int = _size(
-        1 * MIB, 1, VALUE_BYTES_CEILING, description="Largest value (memcached: 1 MiB; etcd: 1.5 MiB per request)."
+        1 * MIB,
+        1,
+        VALUE_BYTES_CEILING,
+        description="The maximum size of a value (memcached: 1 MiB; etcd: 1.5 MiB per request).",
     )
     batch_operations_max: int = _count(
         1_000,
         1,
         100_000,
-        description="Operations in one batch: about 10 ms of work for one shard, measured at 7.5 us each.",
+        description="The maximum number of operations in one batch. At a measured 7.5 us each, the default is about "
+        "10 ms of work for one shard.",
     )
     batch_bytes_max: int = _size(
         4 * MIB,
         4 * KIB,
         32 * MIB,
-        description="Bytes of one request, be it a single put, a batch or a transaction (gRPC's default for received messages).",
+        description="The maximum size of one request, be it a single put, a batch or a transaction. The default is "
+        "gRPC's for received messages.",
     )
     batch_reply_bytes_max: int = _size(
         32 * MIB,
         1 * MIB,
         1 * GIB,
-        description="Values in the reply to one batch or transaction. Reads beyond it are refused and can be repeated; a write is done, and what it would\n"
-        "have returned is reported as unknown. It bounds the memory that one caller can take.",
+        description="The maximum bytes of values in the response to one batch or transaction, which bounds the memory "
+        "that one caller can take. Reads beyond it are refused and can be repeated. A write beyond it is "
+        "applied, but its result is reported as unknown.",
     )
     transaction_operations_max: int = _count(
         128,
         1,
         TRANSACTION_OPERATIONS_CEILING,
-        description="Per branch of a transaction, and for its conditions (etcd: 128).",
+        description="The maximum number of operations in each branch of a transaction, and of its conditions (etcd: "
+        "128).",
     )
     transaction_bytes_max: int = _size(
         4 * MIB,
         4 * KIB,
         TRANSACTION_BYTES_CEILING,
-        description="Keys and values of one transaction, both branches and the conditions together.",
+        description="The maximum bytes of keys and values in one transaction, counting both branches and the "
+        "conditions.",
     )
     scan_entries_max: int = _count(
         4_096,
         1,
         1 << 20,
-        description="Records in one page of a scan. At about 1.2 us each a page holds the event loop for 5 ms.",
+        description="The maximum number of records in one page of a scan. At about 1.2 us each, a page blocks the "
+        "event loop for 5 ms.",
     )
     scan_bytes_max: int = _size(
         4 * MIB,
         4 * KIB,
         64 * MIB,
-        description="... and the bytes of their keys and values; a page has at least one record.",
+        description="The maximum bytes of keys and values in one page of a scan. A page has at least one record.",
     )
     frame_bytes_max: int = _size(
         8 * MIB,
         128 * KIB,
         128 * MIB,
-        description="One frame between nodes. Holds a full append message, a request of batch_bytes_max, and headers.",
+        description="The maximum size of one frame between nodes. It must hold a full append message, a request of "
+        "batch_bytes_max, and headers.",
     )
     in_flight_requests_max: int = _count(
         20_000,
         1,
         1_000_000,
-        description="Operations in flight: about 80 connections with 256 each. The plain puts of a batch count as one for each shard. The\n"
-        "same limit holds for calls and open streams of all client ports together.",
+        description="The maximum number of operations in flight: about 80 connections with 256 each. The plain puts "
+        "of a batch count as one for each shard. The same limit applies to the calls and open streams of "
+        "all client ports together.",
     )
     in_flight_bytes_max: int = _size(
         256 * MIB,
         1 * MIB,
         64 * GIB,
-        description="... and their bytes: four times raft.uncommitted_bytes_max. The same limit holds for requests that have arrived in\n"
-        "part and answers that clients do not read, of all connections; beyond it the one that holds most is closed.",
+        description="The maximum bytes of operations in flight: four times raft.uncommitted_bytes_max. The same limit "
+        "applies to the partial requests and unsent responses of all connections together; beyond it, the "
+        "connection that buffers most is closed.",
     )
     memory_bytes_max: int = _size(
         0,
         0,
         16 * TIB,
-        description="Memory of the node, without the page cache; at least 256 MiB. The limit of its cgroup and the size of the machine hold\n"
-        "too; 0: only those. Below 4 GiB the defaults of buffers shrink to fit. Near the limit the node refuses writes and hands\n"
-        "its leaderships over. With node.processes it is divided among the nodes.",
+        description="The node's memory limit without the page cache; at least 256 MiB. The limit of its cgroup and "
+        "the size of the machine apply too, and 0 means only those. Below 4 GiB the default sizes of "
+        "buffers shrink to fit. Near the limit the node refuses writes and transfers its leaderships. "
+        "With node.processes the limit is divided among the nodes.",
     )
-    patience_ms: int = _duration_ms(
+    leader_timeout_ms: int = _duration_ms(
         5_000,
         10,
         600_000,
-        description="How long a request waits for its shard to have a leader, or until its own deadline if that is earlier. Enough for\n"
-        "two elections.",
+        description="How long a request waits for its shard to have a leader, unless its own deadline is earlier. The "
+        "default is enough for two elections.",
     )
     connections_max: int = _count(
         10_000,
         1,
         1_000_000,
-        description="Client connections of all ports (Redis: 10,000). They get at least half of the files that the process may open\n"
-        "(LimitNOFILE); the rest is for the log, the states, probes and other nodes.",
+        description="The maximum number of client connections on all ports together (Redis: 10,000). Clients get at "
+        "least half of the process's file descriptors (LimitNOFILE); the rest is for the log, the states, "
+        "probes and other nodes.",
     )
     sessions_max: int = _count(
         10_000,
         1,
         1 << 24,
-        description="Client sessions of one shard, of about 1 KiB each. Beyond it idle sessions are closed. This and the other limits of\n"
-        "sessions are stored in a shard when it is created: a change applies to later shards.",
+        description="The maximum number of client sessions in one shard, of about 1 KiB each. Beyond it, idle "
+        "sessions are closed. This and the other session limits are stored in a shard when it is created, "
+        "so a change applies only to later shards.",
     )
     session_window: int = _count(
         1_024,
         1,
         65_536,
-        description="Sequence numbers from the first unacknowledged one that a session may have in flight.",
+        description="How many sequence numbers a session may have in flight, counted from its first unacknowledged "
+        "one.",
     )
     session_reply_bytes_max: int = _size(
         1 * MIB,
         1,
         SESSION_REPLY_BYTES_CEILING,
-        description="Replies kept for one session's retries; beyond, its new commands are refused.",
+        description="The maximum bytes of responses that a shard saves for the retries of one session. Beyond it, the "
+        "session's new commands are refused.",
     )
     session_reply_bytes_total_max: int = _size(
         32 * MIB,
         1,
         4 * GIB,
-        description="Replies kept for all sessions of a shard; beyond, those that keep the most go first.",
+        description="The maximum bytes of responses that a shard saves for all sessions. Beyond it, the sessions with "
+        "the most bytes are closed first.",
     )
 
 
@@ -560,38 +633,46 @@ class RedisSection:
         4_000,
         100,
         600_000,
-        description="How long a command is retried before it is answered with TRYAGAIN (no effect) or UNCERTAIN. Keep it above the\n"
-        "time of an election, and below the clients' socket timeout: a client that times out may send a write twice.",
+        description="How long a command is retried before it fails with TRYAGAIN (no effect) or UNCERTAIN. Keep it "
+        "above the time of an election, and below the clients' socket timeout: a client that times out "
+        "may send a write twice.",
     )
     database_bytes_max: int = _size(
         GIB,
         0,
         16 * TIB,
-        description="A database that this node creates evicts its least recently used keys beyond this size; 0: no limit, no eviction.\n"
-        "`raftcache namespace set redis-0` changes a database that exists.",
+        description="The size limit of each database that this node creates. Beyond it, the least recently used keys "
+        "are evicted. 0 means no limit and no eviction. `raftcache namespace set redis-0` changes an "
+        "existing database.",
     )
     keyspace_events: str = _text(
         "AKE",
-        description="Redis' notify-keyspace-events. K, E: on keyspace, keyevent channels; $ set, g del, x expired, e evicted, A all four.\n"
-        "Events cost nothing while nobody subscribes to them.",
+        description="Redis' notify-keyspace-events. K and E select the keyspace and keyevent channels. $ selects set, "
+        "g del, x expired, e evicted, and A all four. Events cost nothing while nobody subscribes to "
+        "them.",
     )
     strict_multi: bool = _flag(
         False,
-        description="Refuse a MULTI whose keys lie in several slots. Otherwise it runs, and is atomic in each slot.",
+        description="Refuses a MULTI whose keys are in several slots. Otherwise it runs, and is atomic within each "
+        "slot.",
     )
     script_cpu_ms: int = _duration_ms(
         250,
         20,
         500,
-        description="CPU time after which a Lua script is stopped, without effect. The node's other scripts wait meanwhile.",
+        description="The CPU time after which a Lua script is stopped, without effect. The node's other scripts wait "
+        "while one runs.",
     )
     script_memory_bytes: int = _size(
-        64 << 20, 16 << 20, 1 << 30, description="Memory of the Lua interpreter, uncollected garbage included."
+        64 << 20,
+        16 << 20,
+        1 << 30,
+        description="The memory limit of the Lua interpreter, including uncollected garbage.",
     )
     strict_order: bool = _flag(
         False,
-        description="Run the commands of a connection one after the other, at a round trip each. Otherwise a pipeline keeps its order\n"
-        "within each slot, and different slots run side by side.",
+        description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "
+        "pipeline keeps its order within each slot, and different slots run concurrently.",
     )
 
 
@@ -604,17 +685,19 @@ class TelemetrySection:
         "off",
         "otlp",
         "console",
-        description="Where spans go. `otlp` needs the package's extra of the same name.",
+        description="Where the node sends trace spans. `otlp` needs the package's extra of the same name.",
     )
     trace_sample_ratio: float = _ratio(
-        0.01, description="Share of requests that are traced, unless their caller decided."
+        0.01,
+        description="The fraction of requests that are traced, among those whose caller made no sampling decision.",
     )
-    otlp_endpoint: str = _text("http://127.0.0.1:4317", description="The OpenTelemetry collector, gRPC.")
+    otlp_endpoint: str = _text("http://127.0.0.1:4317", description="The gRPC address of the OpenTelemetry collector.")
     shard_metrics_max: int = _count(
         256,
         0,
         100_000,
-        description="A node with more shards than this reports no metrics per shard, only their sums: 12 series each add up.",
+        description="A node with more shards than this exports only sums, and no metrics per shard. Each shard has 12 "
+        "series.",
     )
 
 
@@ -623,12 +706,14 @@ class ConsoleSection:
     """The web console and its JSON API at `listen.admin`. Anybody who can reach that port can read them."""
 
     enabled: bool = _flag(
-        True, description="Serve the console here. Consoles of other nodes show this node in any case."
+        True,
+        description="Whether this node serves the console. The consoles of other nodes show this node in any case.",
     )
     hosts: str = _text(
         "",
-        description="Further DNS names under which people open the console, separated by commas. IP addresses, localhost, the host's\n"
-        "name and the advertised names always work. Other names are refused, against DNS rebinding.",
+        description="Further DNS names under which people open the console, separated by commas. IP addresses, "
+        "localhost, the host's name and the advertised names always work. Other names are refused, to "
+        "prevent DNS rebinding.",
     )
     key_names: str = _choice(
         "auto",
@@ -636,8 +721,9 @@ class ConsoleSection:
         "never",
         "local",
         "always",
-        description="Who sees the names of the cluster's hot keys here. `local`: callers on this machine, SSH tunnels included.\n"
-        "`auto` is `never` if the client port has TLS, and else `local`.",
+        description="Who may see the names of the cluster's hot keys in this console. `local` means callers on this "
+        "machine, including SSH tunnels. `auto` is `never` if the client port has TLS, and otherwise "
+        "`local`.",
     )
 
 
@@ -646,14 +732,15 @@ class LogSection:
     """The level and format of the log messages that the node writes to standard error."""
 
     level: str = _choice(
-        "info", "debug", "info", "warning", "error", description="The least severe events that are written."
+        "info", "debug", "info", "warning", "error", description="The least severe level of events that are logged."
     )
     format: str = _choice(
         "auto",
         "auto",
         "json",
         "console",
-        description="`auto` is `console` on a terminal and `json` (one object a line) elsewhere.",
+        description="The format of log lines. `auto` is `console` on a terminal, and otherwise `json` (one object per "
+        "line).",
     )
 
 

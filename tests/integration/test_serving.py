@@ -36,7 +36,7 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes, one shard, and little patience with requests that nobody can serve."""
     root = tmp_path_factory.mktemp("serving")
-    with running(root, nodes=3, shards=1, settings={"limits.patience_ms": 1000}) as cluster:
+    with running(root, nodes=3, shards=1, settings={"limits.leader_timeout_ms": 1000}) as cluster:
         yield cluster
 
 
