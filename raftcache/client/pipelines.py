@@ -171,7 +171,7 @@ class Pipeline(PipelineMethods):
                 return self._stream.read(state.response_timeout if seconds is None else seconds)
             except TimeoutError:
                 if seconds is not None:
-                    self._stream.cancel("no answer in time")
+                    self._stream.cancel("no response in time")
 
     def _settle(self, state: "PipelineState[Future[Any]]", settled: "list[OperationOutcome[Future[Any]]]") -> None:
         """Completes the futures of finished operations, and then wakes the callers that wait for space in the
@@ -325,7 +325,7 @@ class _StreamPump(Generic[F]):
                             return
             stream.end()
             return
-        stream.cancel("no answer in time")
+        stream.cancel("no response in time")
 
     async def _wait_for_work(self) -> None:
         """Waits until the pipeline has something to send or is finished. Raises: `TimeoutError` if a response is

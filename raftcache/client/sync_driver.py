@@ -127,7 +127,7 @@ class SyncMessageStream(Generic[Request, Response]):
             try:
                 return self._method.parse(data)
             except DecodeError:
-                self._stream.cancel(f"a response is no message of {self._method.path}")
+                self._stream.cancel(f"a response is not a valid message of {self._method.path}")
         return None
 
 

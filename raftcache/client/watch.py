@@ -65,7 +65,7 @@ def watch_request(
     Raises: `TypeError`, `InvalidRequest`.
     """
     if not isinstance(position, str | bytes | None):
-        raise TypeError(f"position is the text of `watch.position`, and not {position!r}")
+        raise TypeError(f"position must be a string from `watch.position`, not {position!r}")
     create = watch_pb2.WatchCreate(position=position or "", previous=previous, progress_ms=PROGRESS_MS)
     if key is None:
         create.lo, create.hi = range_bounds(*bounds)
@@ -77,7 +77,7 @@ def watch_request(
     create.kinds.extend(number for number, kind in _KINDS.items() if kind in wanted)
     if len(create.kinds) != len(wanted):
         known = ", ".join(_KINDS.values())
-        raise InvalidRequest(f"kinds is a list out of {known}, and not {kinds!r}", metadata={"field": "kinds"})
+        raise InvalidRequest(f"kinds must be a list with some of {known}, not {kinds!r}", metadata={"field": "kinds"})
     return create
 
 

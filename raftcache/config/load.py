@@ -201,7 +201,7 @@ def _require_section(section: str, *, where: str) -> None:
         hint = _suggest_similar(section, names)
         if not hint:
             # Somebody wrote `tick_ms = 100` above the first section, or in the wrong one.
-            hint = _suggest_section(section) or f"; there are {', '.join(names)}"
+            hint = _suggest_section(section) or f"; the valid names are {', '.join(names)}"
         raise _error(section, where, f"there is no such section{hint}")
 
 
@@ -213,7 +213,7 @@ def _require_key(section: str, key: str, *, where: str) -> None:
     if key in known:
         return
     path = f"{section}.{key}"
-    hint = _suggest_section(key) or _suggest_similar(key, known) or f"; there are {', '.join(known)}"
+    hint = _suggest_section(key) or _suggest_similar(key, known) or f"; the valid names are {', '.join(known)}"
     raise _error(path, where, f"there is no such setting{hint}")
 
 
@@ -319,7 +319,7 @@ def _check_range(setting: Setting, number: int) -> int:
     """Returns `number` if the setting allows it. Raises: `ValueError` otherwise."""
     if not setting.lo <= number <= setting.hi:
         lo, hi = format_value(setting, int(setting.lo)), format_value(setting, int(setting.hi))
-        raise ValueError(f"is out of range; allowed are {lo} to {hi}")
+        raise ValueError(f"is out of range; the range is {lo} to {hi}")
     return number
 
 
@@ -332,7 +332,7 @@ def _parse_ratio(setting: Setting, raw: object) -> float:
         raise ValueError("is not a number; write 0.01") from None
     # Also refuses NaN, which compares false with everything.
     if not setting.lo <= number <= setting.hi:
-        raise ValueError(f"is out of range; allowed are {setting.lo:g} to {setting.hi:g}")
+        raise ValueError(f"is out of range; the range is {setting.lo:g} to {setting.hi:g}")
     return number
 
 

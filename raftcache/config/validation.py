@@ -49,9 +49,9 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
     yield from _check_processes(config)
     for label in LABELS:
         if (value := getattr(config.node, label)) and not is_valid_label(value):
-            yield ConfigViolation(f"node.{label}", f"takes {LABEL_RULE}")
+            yield ConfigViolation(f"node.{label}", f"must be {LABEL_RULE}")
     if config.redis.keyspace_events.strip("KEA$gxe"):
-        yield ConfigViolation("redis.keyspace_events", "takes only the letters K, E, A, $, g, x and e")
+        yield ConfigViolation("redis.keyspace_events", "may contain only the letters K, E, A, $, g, x and e")
 
 
 def _check_timing(config: Config) -> Iterator[ConfigViolation]:
@@ -62,7 +62,7 @@ def _check_timing(config: Config) -> Iterator[ConfigViolation]:
         yield ConfigViolation(
             "raft.election_timeout_ticks",
             f"{raft.election_timeout_ticks} is less than {HEARTBEATS_PER_ELECTION_MIN} heartbeats of "
-            f"{raft.heartbeat_ticks} ticks: with it set raft.heartbeat_ticks to "
+            f"{raft.heartbeat_ticks} ticks; raise it, or set raft.heartbeat_ticks to "
             f"{raft.election_timeout_ticks // HEARTBEATS_PER_ELECTION_MIN} at most",
         )
 
@@ -135,7 +135,7 @@ def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
             "limits.in_flight_bytes_max",
             limits.in_flight_bytes_max,
             2 * max(limits.batch_reply_bytes_max, limits.scan_bytes_max),
-            "two answers of limits.batch_reply_bytes_max (or scan_bytes_max)",
+            "two responses of limits.batch_reply_bytes_max (or scan_bytes_max)",
         ),
     )
 
@@ -155,7 +155,7 @@ def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
             memtables,
             f"a storage.memtable_bytes of {format_size(storage.memtable_bytes)}",
         ),
-        ("storage.segment_bytes", storage.segment_bytes, limits.frame_bytes_max, "all that one frame brings"),
+        ("storage.segment_bytes", storage.segment_bytes, limits.frame_bytes_max, "one frame of limits.frame_bytes_max"),
         ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
         ("storage.log_bytes_max", storage.log_bytes_max, storage.log_bytes_per_checkpoint, "log_bytes_per_checkpoint"),
         (
@@ -218,11 +218,11 @@ def _check_addresses(config: Config) -> Iterator[ConfigViolation]:
         if is_wildcard(host) and port.advertised == "":
             yield ConfigViolation(
                 f"listen.advertise_{port.name}",
-                f"is needed, because listen.{port.name} is the wildcard {port.address}, which nobody can dial",
+                f"must be set, because listen.{port.name} is the wildcard {port.address}, which cannot be dialled",
             )
         if port.advertised and is_wildcard(parse_address(port.advertised)[0]):
             yield ConfigViolation(
-                f"listen.advertise_{port.name}", f"{port.advertised} is a wildcard, which nobody can dial"
+                f"listen.advertise_{port.name}", f"{port.advertised} is a wildcard, which cannot be dialled"
             )
         if number and (host, number) in taken:
             yield ConfigViolation(f"listen.{port.name}", f"{port.address} is taken by listen.{taken[host, number]}")
@@ -256,17 +256,21 @@ def _check_tls(config: Config) -> Iterator[ConfigViolation]:
     """
     tls = config.tls
     if bool(tls.client_cert) != bool(tls.client_key):
-        yield ConfigViolation("tls.client_cert", "client_cert and client_key go together; only one of them is set")
+        yield ConfigViolation(
+            "tls.client_cert", "client_cert and client_key must be set together, but only one of them is"
+        )
     if tls.client_ca and not tls.client_cert:
         yield ConfigViolation("tls.client_ca", "is set, but client_cert and client_key are not")
     if len({bool(tls.peer_cert), bool(tls.peer_key), bool(tls.peer_ca)}) > 1:
-        yield ConfigViolation("tls.peer_cert", "peer_cert, peer_key and peer_ca go together; only some of them are set")
+        yield ConfigViolation(
+            "tls.peer_cert", "peer_cert, peer_key and peer_ca must be set together, but only some of them are"
+        )
     for port in _ports(config):
         if not port.address or port.certificate or tls.insecure or is_loopback(parse_address(port.address)[0]):
             continue
         yield ConfigViolation(
             f"listen.{port.name}",
-            f"{port.address} is not a loopback address, and anybody there could use the port; "
+            f"{port.address} is not a loopback address, so anybody on the network could use the port; "
             f"set tls.{port.certificate_setting} (with its key and CA), or tls.insecure = true",
         )
 

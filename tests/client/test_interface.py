@@ -246,7 +246,7 @@ def test_an_odd_timeout_is_refused_at_once_wherever_it_is_given(timeout: Any) ->
             lambda: rc.ping(timeout=timeout),
         ]
         for call in calls:
-            with pytest.raises(InvalidRequest, match="timeout is a number of seconds"):
+            with pytest.raises(InvalidRequest, match="timeout must be a number of seconds"):
                 call()
 
 
@@ -273,7 +273,7 @@ def test_an_odd_timeout_is_refused_at_once_wherever_it_is_given(timeout: Any) ->
 )
 def test_what_a_call_cannot_use_is_refused_by_name(name: str, call: Callable[[Any], object]) -> None:
     """Not by an error of a library further down, nor by an answer that misleads."""
-    with Client("127.0.0.1:1") as rc, pytest.raises((InvalidRequest, TypeError), match=rf"^{name} is a "):
+    with Client("127.0.0.1:1") as rc, pytest.raises((InvalidRequest, TypeError), match=rf"^{name} must be a"):
         call(rc)
 
 
@@ -293,11 +293,11 @@ def test_keys_may_be_text_and_values_may_not() -> None:
     assert "schlüssel".encode() == encode_key("schlüssel") == encode_key(bytearray("schlüssel".encode()))  # type: ignore[arg-type]
     assert b"\0\xff" == encode_value(memoryview(b"\0\xff"))  # type: ignore[arg-type]
     for bad in (5, None):
-        with pytest.raises(TypeError, match="a key is str or bytes"):
+        with pytest.raises(TypeError, match="a key must be str or bytes"):
             encode_key(bad)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match=r"value\.encode\(\)"):
         encode_value("text")  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="a value is bytes, not int"):
+    with pytest.raises(TypeError, match="a value must be bytes, not int"):
         ops.put("k", 5)  # type: ignore[arg-type]
     with pytest.raises(InvalidRequest):
         encode_key("")

@@ -240,7 +240,7 @@ def test_signals_for_reading_files_again_do_that_and_nothing_else(cluster: Clust
             {"tls.peer_cert": "absent.crt", "tls.peer_key": "absent.key", "tls.peer_ca": "absent.crt"},
             ("absent.crt", "raftcache certs"),
         ),
-        ({"tls.client_cert": "only.crt"}, ("client_cert and client_key go together",)),
+        ({"tls.client_cert": "only.crt"}, ("client_cert and client_key must be set together",)),
     ],
     ids=["missing file", "half a pair"],
 )

@@ -149,7 +149,7 @@ def custom_key(name: object, arguments: Mapping[str, Any]) -> CallKey:
     Raises: `TypeError` if `name` is not a string, or contains the memory address of an argument.
     """
     if not isinstance(name, str):
-        raise TypeError(f"the `key` function must return a str, and not {name!r}")
+        raise TypeError(f"the `key` function must return a str, not {name!r}")
     for parameter, value in arguments.items():
         if f"{id(value):x}" in name.lower() or str(id(value)) in name:
             raise TypeError(

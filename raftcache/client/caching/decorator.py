@@ -71,9 +71,9 @@ def cached(
     Raises: `TypeError` for a function or an argument that cannot be told apart from others. Give `key` then.
     """
     if not 0 <= jitter < 1:
-        raise InvalidRequest(f"jitter is at least 0 and below 1, and not {jitter!r}", metadata={"field": "jitter"})
+        raise InvalidRequest(f"jitter must be at least 0 and below 1, not {jitter!r}", metadata={"field": "jitter"})
     if not isinstance(codec, Codec):
-        raise TypeError(f"codec is a Codec such as `codecs.JSON`, and not {codec!r}")
+        raise TypeError(f"codec must be a Codec such as `codecs.JSON`, not {codec!r}")
     policy = CachePolicy(
         ttl=to_milliseconds("ttl", ttl) / 1000,
         negative_ttl=to_milliseconds("negative_ttl", ttl if negative_ttl is None else negative_ttl) / 1000,
@@ -223,5 +223,5 @@ def _tag_list(tags: Iterable[str]) -> list[str]:
     letters.
     """
     if isinstance(tags, str):
-        raise TypeError(f"tags is a list of tags, and not the one tag {tags!r}")
+        raise TypeError(f"tags must be a list of tags, not the single tag {tags!r}")
     return list(tags)

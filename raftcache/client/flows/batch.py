@@ -286,6 +286,6 @@ def _split_response(response: Any, count: int, endpoint: str) -> Sequence[Any]:
         return [response] * count
     results: Sequence[Any] = response.results
     if len(results) != count:
-        short = RaftCacheError(f"{endpoint} answered {len(results)} of {count} operations")
+        short = RaftCacheError(f"{endpoint} returned results for {len(results)} of {count} operations")
         return [CallFailure(short, definite=False, retryable=False)] * count
     return results

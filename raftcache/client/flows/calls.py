@@ -86,7 +86,7 @@ def get_many(
     Raises the error of the first key that could not be read. `batch` returns errors one by one instead.
     """
     if isinstance(keys, str | bytes):
-        raise TypeError(f"keys is a list of keys, and not the one key {keys!r}")
+        raise TypeError(f"keys must be a list of keys, not the single key {keys!r}")
     reads = [get(key, max_age=max_age) for key in keys]
     found: list[Any] = yield from BatchRun(core, reads, timeout, consistency if max_age is None else "stale").run()
     for outcome in found:

@@ -109,8 +109,10 @@ def failure_from_status(endpoint: str, code: int, message: str, details: bytes) 
     if cls is not None:
         return CallFailure(cls(said), definite=True, retryable=False)
     if code == DEADLINE_EXCEEDED:
-        return CallFailure(OutcomeUnknown(f"no answer in time: {said}"), definite=False, retryable=True, timed_out=True)
-    return CallFailure(OutcomeUnknown(f"no answer: {name}: {said}"), definite=False, retryable=True, unreachable=True)
+        return CallFailure(
+            OutcomeUnknown(f"no response in time: {said}"), definite=False, retryable=True, timed_out=True
+        )
+    return CallFailure(OutcomeUnknown(f"no response: {name}: {said}"), definite=False, retryable=True, unreachable=True)
 
 
 def never_sent(endpoint: str, why: str) -> CallFailure:
@@ -129,7 +131,7 @@ def stream_refused(endpoint: str) -> CallFailure:
     9113 §8.7).
     """
     return CallFailure(
-        Unavailable(f"{endpoint} takes no more requests on this connection"), definite=True, retryable=True
+        Unavailable(f"{endpoint} accepts no more requests on this connection"), definite=True, retryable=True
     )
 
 
@@ -138,14 +140,14 @@ def response_lost(endpoint: str, why: str) -> CallFailure:
     is unknown.
     """
     return CallFailure(
-        OutcomeUnknown(f"no answer: {endpoint}: {why}"), definite=False, retryable=True, unreachable=True
+        OutcomeUnknown(f"no response: {endpoint}: {why}"), definite=False, retryable=True, unreachable=True
     )
 
 
 def attempt_timed_out(endpoint: str, *, sent: bool) -> CallFailure:
     """Returns the failure of an attempt whose timeout has passed. It is definite only if the request was not `sent`."""
     if sent:
-        error: RaftCacheError = OutcomeUnknown(f"no answer in time: {endpoint}")
+        error: RaftCacheError = OutcomeUnknown(f"no response in time: {endpoint}")
     else:
         error = Unavailable(f"no connection in time: {endpoint}")
     return CallFailure(error, definite=not sent, retryable=True, timed_out=True)
@@ -156,7 +158,7 @@ def client_closed(*, sent: bool) -> CallFailure:
     `sent`.
     """
     if sent:
-        return CallFailure(OutcomeUnknown("no answer: the client was closed"), definite=False, retryable=True)
+        return CallFailure(OutcomeUnknown("no response: the client was closed"), definite=False, retryable=True)
     return CallFailure(ClientClosed("the client is closed"), definite=True, retryable=False)
 
 

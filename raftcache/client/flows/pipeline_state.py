@@ -152,7 +152,9 @@ class PipelineState(Generic[F]):
             failure = failure_from_detail(response.error)
             return [self._outcome_of_failure(item, failure) for item in sent.items]
         if len(response.results) != len(sent.items):
-            short = RaftCacheError(f"{self.endpoint} answered {len(response.results)} of {len(sent.items)} operations")
+            short = RaftCacheError(
+                f"{self.endpoint} returned results for {len(response.results)} of {len(sent.items)} operations"
+            )
             return [
                 self._outcome_of_failure(item, CallFailure(short, definite=False, retryable=False))
                 for item in sent.items
@@ -170,7 +172,7 @@ class PipelineState(Generic[F]):
         """
         if failure is None:
             failure = CallFailure(
-                Unavailable(f"{self.endpoint} ended the pipeline before it answered everything"),
+                Unavailable(f"{self.endpoint} ended the pipeline before it had sent all responses"),
                 definite=False,
                 retryable=False,
             )

@@ -259,7 +259,7 @@ def _check_same_cluster(
         if type(outcome) is not CallFailure and outcome.cluster not in (0, response.cluster):
             error = IdentityMismatch(
                 f"the endpoints lead to two clusters, {retry.endpoint} to {response.cluster} and {endpoint} to "
-                f"{outcome.cluster}: name those of one"
+                f"{outcome.cluster}: configure the endpoints of only one"
             )
             return CallFailure(error, definite=True, retryable=False)
     return None
@@ -293,9 +293,7 @@ def take_ticket(
             raise
         if retry.remaining() <= 0 or not found.is_set():
             sessions.stop_waiting(shard, found)
-            full = Unavailable(
-                f"the window of the session in shard {shard} was full all the time: too many writes at once"
-            )
+            full = Unavailable(f"the window of the session in shard {shard} stayed full: too many writes are in flight")
             return CallFailure(full, definite=True, retryable=True)
 
 

@@ -29,7 +29,7 @@ def check_seconds(name: str, value: float) -> float:
     if isinstance(value, Real) and -SECONDS_MAX <= value <= SECONDS_MAX:
         return float(value)
     raise InvalidRequest(
-        f"{name} is a number of seconds, at most {SECONDS_MAX:,.0f}, and not {value!r}", metadata={"field": name}
+        f"{name} must be a number of seconds, at most {SECONDS_MAX:,.0f}, not {value!r}", metadata={"field": name}
     )
 
 
@@ -41,7 +41,7 @@ def check_integer(name: str, value: SupportsIndex, lo: int = 0, hi: int = INT64_
         number = lo - 1
     if lo <= number <= hi:
         return number
-    raise InvalidRequest(f"{name} is a whole number from {lo} to {hi}, and not {value!r}", metadata={"field": name})
+    raise InvalidRequest(f"{name} must be an integer from {lo} to {hi}, not {value!r}", metadata={"field": name})
 
 
 def check_list(name: str, values: Iterable[T], cls: type[T], example: str) -> list[T]:
@@ -53,5 +53,5 @@ def check_list(name: str, values: Iterable[T], cls: type[T], example: str) -> li
         found = list(values)
         wrong = [value for value in found if not isinstance(value, cls)]
     if wrong:
-        raise TypeError(f"{name} is a list of what {example} makes, and not {wrong[0]!r}")
+        raise TypeError(f"{name} must be a list of values from {example} not {wrong[0]!r}")
     return found

@@ -55,7 +55,7 @@ def signed_pickle(secret: bytes, *older: bytes) -> Codec:
     """
     secrets = (secret, *older)
     if not all(type(each) is bytes and len(each) >= SECRET_BYTES_MIN for each in secrets):
-        raise ConfigError(f"a secret has at least {SECRET_BYTES_MIN} bytes: make one with secrets.token_bytes()")
+        raise ConfigError(f"a secret must have at least {SECRET_BYTES_MIN} bytes: make one with secrets.token_bytes()")
 
     def encode(value: Any) -> bytes:
         data = pickle.dumps(value, protocol=5)

@@ -24,7 +24,7 @@ def to_milliseconds(name: str, duration: Duration) -> int:
     if isinstance(seconds, Real) and not isinstance(seconds, bool) and 0 < seconds <= TTL_SECONDS_MAX:
         return max(1, math.ceil(round(float(seconds) * 1000, 3)))
     raise InvalidRequest(
-        f"{name} is a timedelta or a number of seconds, more than 0 and at most 100 years, and not {duration!r}",
+        f"{name} must be a timedelta or a number of seconds, above 0 and at most 100 years, not {duration!r}",
         metadata={"field": name},
     )
 
@@ -34,7 +34,7 @@ def fill_expiry(message: Any, ttl: Ttl | None, *, sliding: bool, keep_ttl: bool 
     invalid or contradict each other.
     """
     if keep_ttl and (sliding or ttl is not None):
-        raise InvalidRequest("keep_ttl keeps the TTL that the key has: give no other", metadata={"field": "keep_ttl"})
+        raise InvalidRequest("keep_ttl cannot be combined with ttl or sliding", metadata={"field": "keep_ttl"})
     if sliding:
         if ttl is None or isinstance(ttl, datetime):
             raise InvalidRequest("sliding needs a duration as its ttl", metadata={"field": "sliding"})

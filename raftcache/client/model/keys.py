@@ -22,7 +22,7 @@ def encode_key(key: str | bytes) -> bytes:
         elif isinstance(key, bytes | bytearray | memoryview):
             key = bytes(key)
         else:
-            raise TypeError(f"a key is str or bytes, not {type(key).__name__}")
+            raise TypeError(f"a key must be str or bytes, not {type(key).__name__}")
     if not key:
         raise InvalidRequest("the key is empty; it must have at least one byte", metadata={"field": "key"})
     return key
@@ -35,7 +35,7 @@ def encode_value(value: bytes) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     advice = ": encode it first, as in value.encode()" if isinstance(value, str) else ""
-    raise TypeError(f"a value is bytes, not {type(value).__name__}{advice}")
+    raise TypeError(f"a value must be bytes, not {type(value).__name__}{advice}")
 
 
 def range_bounds(prefix: str | bytes | None, start: str | bytes | None, end: str | bytes | None) -> tuple[bytes, bytes]:

@@ -238,7 +238,7 @@ def _fill_guard(message: types_pb2.Guard, guard: Guard) -> None:
     `Guard`.
     """
     if not isinstance(guard, Guard):
-        raise TypeError(f"guard is `lock.guard` or `Guard(name, token)`, and not {guard!r}")
+        raise TypeError(f"guard must be `lock.guard` or `Guard(name, token)`, not {guard!r}")
     message.lock, message.token = encode_key(guard.lock), check_integer("token", guard.token, lo=1)
 
 
@@ -254,7 +254,7 @@ def _fill_key_conditions(
     """
     if if_absent or if_exists:
         if if_absent and if_exists:
-            raise InvalidRequest("if_absent and if_exists cannot both hold")
+            raise InvalidRequest("if_absent and if_exists cannot be combined")
         add().exists = if_exists
     if if_version is not None:
         add().version = check_integer("if_version", if_version, hi=UINT64_MAX)
@@ -509,7 +509,7 @@ def txn(
     for name, branch, operations in (("then", message.then, then), ("otherwise", message.otherwise, otherwise)):
         for operation in check_list(name, operations, Operation, "raftcache.ops, as in [ops.get(key)],"):
             if operation.kind.field == TXN.field:
-                raise InvalidRequest("a transaction stands inside a transaction")
+                raise InvalidRequest("a transaction cannot contain another transaction")
             fill_operation(branch.add(), operation)
             kinds[name].append(operation.kind)
             keys.update(dict.fromkeys(operation.keys))

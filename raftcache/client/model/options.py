@@ -75,7 +75,7 @@ class Tls:
 
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
-            raise ConfigError("a client certificate needs its key, and the other way round: give both cert and key")
+            raise ConfigError("a client certificate and its key are needed together: give both cert and key")
 
     def __repr__(self) -> str:
         return f"Tls(ca={self.ca!r}, cert={self.cert!r})"
@@ -101,22 +101,22 @@ class ClientOptions:
 
     def __post_init__(self) -> None:
         if str(self.namespace) != self.namespace or not self.namespace.isascii():
-            raise ConfigError(f"namespace is a name such as 'sessions', not {self.namespace!r}")
+            raise ConfigError(f"namespace must be a name such as 'sessions', not {self.namespace!r}")
         if self.transport == "fast":
             object.__setattr__(self, "transport", "http2")
         if self.transport not in TRANSPORTS:
-            raise ConfigError(f"transport is {' or '.join(TRANSPORTS)}, not {self.transport!r}")
+            raise ConfigError(f"transport must be {' or '.join(TRANSPORTS)}, not {self.transport!r}")
         if self.routing not in get_args(Routing):
-            raise ConfigError(f"routing is {' or '.join(get_args(Routing))}, not {self.routing!r}")
+            raise ConfigError(f"routing must be {' or '.join(get_args(Routing))}, not {self.routing!r}")
         check_consistency(self.consistency)
         try:
             positive = check_seconds("timeout", self.timeout) > 0
         except InvalidRequest as error:
             raise ConfigError(error.message) from None
         if not positive:
-            raise ConfigError(f"timeout is a number of seconds above 0, not {self.timeout!r}")
+            raise ConfigError(f"timeout must be a number of seconds above 0, not {self.timeout!r}")
         if not isinstance(self.tls, Tls | None):
-            raise ConfigError(f"tls is raftcache.Tls(ca=..., cert=..., key=...), not {self.tls!r}")
+            raise ConfigError(f"tls must be raftcache.Tls(ca=..., cert=..., key=...), not {self.tls!r}")
 
     def resolve_timeout(self, timeout: float | None) -> float:
         """Returns the timeout of one call in seconds: `timeout`, or the client's default if that is None. Raises:
@@ -137,7 +137,7 @@ def request_metadata(cluster: str, traceparent: str = "") -> tuple[tuple[str, st
 def check_consistency(consistency: str) -> None:
     """Raises `ConfigError` unless `consistency` is "linearizable" or "stale"."""
     if consistency not in get_args(Consistency):
-        raise ConfigError(f"consistency is {' or '.join(get_args(Consistency))}, not {consistency!r}")
+        raise ConfigError(f"consistency must be {' or '.join(get_args(Consistency))}, not {consistency!r}")
 
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
@@ -152,7 +152,7 @@ def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
         found = dict.fromkeys(_with_port(endpoint.strip()) for endpoint in endpoints if endpoint.strip())
     except (AttributeError, TypeError):
         raise ConfigError(
-            f"endpoints are text, as in 'host:7400,host:7400' or a list of such, not {endpoints!r}"
+            f"endpoints must be a string such as 'host:7400,host:7400' or a list of strings, not {endpoints!r}"
         ) from None
     if not found:
         raise ConfigError("name at least one endpoint, as in 'host:7400,host:7400'")
@@ -168,7 +168,7 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     try:
         timeout = float(timeout_text)
     except ValueError as error:
-        raise ConfigError(f"RAFTCACHE_TIMEOUT is a number of seconds, not {timeout_text!r}") from error
+        raise ConfigError(f"RAFTCACHE_TIMEOUT must be a number of seconds, not {timeout_text!r}") from error
     ca, cert, key = (environ.get(f"RAFTCACHE_{name}") or None for name in ("CA", "CERT", "KEY"))
     tls = Tls(ca, cert, key) if ca or cert or key else None
     transport = environ.get("RAFTCACHE_TRANSPORT") or "http2"
@@ -187,7 +187,7 @@ def _with_port(endpoint: str) -> str:
         return f"{endpoint}:{DEFAULT_PORT}"
     bracketed = host.startswith("[") and host.endswith("]")
     if not port.isdecimal() or not 0 < int(port) < 1 << 16 or not host or (":" in host and not bracketed):
-        hint = "leave the part before :// out" if "://" in endpoint else "IPv6 addresses stand in brackets"
+        hint = "leave the part before :// out" if "://" in endpoint else "put an IPv6 address in brackets"
         raise ConfigError(f"the endpoint {endpoint!r} is not host:port; {hint}")
     return endpoint
 

@@ -97,5 +97,5 @@ class AsyncMessageStream(Generic[Request, Response]):
             try:
                 return self._method.parse(data)
             except DecodeError:
-                self._stream.cancel(f"a response is no message of {self._method.path}")
+                self._stream.cancel(f"a response is not a valid message of {self._method.path}")
         return None

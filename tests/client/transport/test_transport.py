@@ -393,7 +393,7 @@ async def test_who_speaks_something_else_was_never_asked(hello: bytes, kind: Any
         failure = await pair.ask()
         assert NO_EFFECT == outcome(failure)
         assert isinstance(failure, CallFailure)
-        assert "is that the address for clients, and is TLS as it should be?" in failure.error.message
+        assert "is that the client port, and do the TLS settings match?" in failure.error.message
         assert hello.startswith(b"HTTP") == ("it speaks HTTP/1" in failure.error.message)
 
 
@@ -570,7 +570,7 @@ async def test_a_node_that_breaks_the_protocol_loses_its_calls(kind: Any) -> Non
     async with both(when_complete(lambda peer, stream: peer.raw(frames.window_update(0, 0))), kind=kind) as pair:
         failure = await pair.ask()
         assert WHO_KNOWS == outcome(failure)
-        assert "broke HTTP/2" in failure.error.message
+        assert "violated HTTP/2" in failure.error.message
 
 
 @each_transport
@@ -586,7 +586,7 @@ async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch, kind: Any) 
     async with both(when_complete(stop_reading), kind=kind) as pair:
         failure = await pair.ask()
         assert WHO_KNOWS == outcome(failure)
-        assert "no sign of life" in failure.error.message
+        assert "does not respond to PING" in failure.error.message
 
 
 @each_transport

@@ -326,7 +326,7 @@ class BlockingPool:
             if seconds >= 2 * reconnect.CONNECT_SECONDS:
                 # The thread enforces its own timeout, except in the DNS resolver, which can hang for half a minute.
                 self._dialling_ns = None
-                history.on_failed("the name is not resolved in time", now_ns, timed_out=True)
+                history.on_failed("the host name was not resolved in time", now_ns, timed_out=True)
         elif history.may_dial(now_ns) and not self._context.closed and self._open_connections() < CONNECTIONS_MAX:
             self._dialling_ns = now_ns
             if not self._start_thread(lambda: self._dial(now_ns)):
@@ -347,7 +347,7 @@ class BlockingPool:
             connection = BlockingConnection(self._endpoint, connected, self._clock, self._on_silent, tls=bool(files))
             await_settings(connection, seconds_left)
             if not connection.http2.streams_available:
-                why = "it said goodbye at once"
+                why = "the node closed the connection at once"
         except (OSError, ValueError, OverflowError) as error:
             why = reconnect.describe_dial_error(error, connected=connection is not None)
             timed_out = isinstance(error, TimeoutError)

@@ -191,7 +191,7 @@ class ConnectionState:
         calls: list[Exchange] = [stream.call for stream in self.http2.streams.values() if stream.call is not None]
         for call in calls:
             if call.grace_seconds <= late and not call.done:
-                call.give_up(response_lost(call.endpoint, "no sign of life"))
+                call.give_up(response_lost(call.endpoint, "the node does not respond to PING"))
         return min((call.grace_seconds - late for call in calls if not call.done), default=None)
 
     def ping(self, now_ns: int) -> None:
@@ -214,7 +214,7 @@ class ConnectionState:
         """
         if events and type(last := events[-1]) is ConnectionEnded:
             # Set the reason first, so that the failures of the lost calls include it.
-            self.ended = self.ended or f"the other end broke HTTP/2: {last.reason}"
+            self.ended = self.ended or f"the other end violated HTTP/2: {last.reason}"
         for event in events:
             match event:
                 case HeadersReceived():

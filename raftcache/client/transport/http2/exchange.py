@@ -154,7 +154,7 @@ class Exchange:
 
     def finish(self, outcome: CallOutcome) -> None:
         """Detaches the call from its HTTP/2 stream, which has ended, and delivers the outcome."""
-        assert self.connection is not None, "an answer comes on a connection"
+        assert self.connection is not None, "a response comes on a connection"
         self.connection.detach(self)
         self.settle(outcome)
 
@@ -245,17 +245,17 @@ class PendingCall(Exchange):
         try:
             reader = self.feed(data)
             if not ended:
-                assert self.connection is not None, "an answer comes on a connection"
-                assert self.stream is not None, "an answer comes on a stream"
+                assert self.connection is not None, "a response comes on a connection"
+                assert self.stream is not None, "a response comes on a stream"
                 self.connection.http2.open_window(self.stream, max(reader.missing, STREAM_WINDOW))
                 return
-            refusal = ErrorStatus(UNKNOWN, "the answer ends without trailers") if last is None else self.status(last)
+            refusal = ErrorStatus(UNKNOWN, "the response ends without trailers") if last is None else self.status(last)
             if refusal is not None:
                 self.finish(failure_from_refusal(self.endpoint, refusal))
                 return
             message = reader.next()
             if message is None or reader.buffered:
-                raise WireError(UNKNOWN, "the answer is not exactly one message")
+                raise WireError(UNKNOWN, "the response is not exactly one message")
         except WireError as error:
             self.give_up(response_lost(self.endpoint, str(error)))
             return
@@ -276,7 +276,7 @@ def parse_response(call: ClientCall, outcome: CallOutcome) -> Any:
     try:
         return call.method.parse(outcome)
     except DecodeError:
-        return response_lost(call.endpoint, f"the answer is no message of {call.method.path}")
+        return response_lost(call.endpoint, f"the response is not a valid message of {call.method.path}")
 
 
 def request_shape(scheme: str, authority: str, path: str, milliseconds: int | None, cluster: str) -> RequestTemplate:

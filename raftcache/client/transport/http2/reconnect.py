@@ -66,7 +66,7 @@ def describe_dial_error(error: Exception, *, connected: bool) -> str:
 
     from raftcache.client.transport.http2.tls import describe_connection_error
 
-    why = "it does not answer" if isinstance(error, TimeoutError) else describe_connection_error(error)
+    why = "it does not respond" if isinstance(error, TimeoutError) else describe_connection_error(error)
     if "certificate" not in why and (connected or isinstance(error, ssl.SSLError)):
-        why += " (is that the address for clients, and is TLS as it should be?)"
+        why += " (is that the client port, and do the TLS settings match?)"
     return why
