@@ -6,7 +6,7 @@
 # The compiled build is made in a stage with a compiler, by the same tools as `make native`.
 FROM python:3.12-bookworm AS build
 ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
-# From the locks, with hashes: an image of this commit is the same on every day.
+# Install from the lock files, with hashes, so that the image of a commit is reproducible.
 COPY requirements /source/requirements
 RUN python -m venv /opt/build && /opt/build/bin/pip install --require-hashes -r /source/requirements/dev.txt \
     && python -m venv /opt/raftcache && /opt/raftcache/bin/pip install --require-hashes -r /source/requirements/server.txt
@@ -27,13 +27,13 @@ ENV PATH=/opt/raftcache/bin:$PATH \
     STATE_DIRECTORY=/var/lib/raftcache
 USER 10001:10001
 VOLUME /var/lib/raftcache
-# Clients, nodes, operators. By default they listen on loopback: set RAFTCACHE_LISTEN__* and either certificates
+# The client, peer and admin ports. By default they listen on loopback: set RAFTCACHE_LISTEN__* and either certificates
 # (RAFTCACHE_TLS__*) or, in a network of your own, RAFTCACHE_TLS__INSECURE=true. See compose.yaml.
 # Mount the directory of the certificates, not single files: a file that is replaced on the host stays old in a container.
 # With `serve --processes auto` each node has further ports (docs/operating/cores.md).
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM
-# Liveness only: a node without quorum is not made better by a restart.
+# Liveness only: a restart does not help a node without quorum.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=60s --retries=3 \
     CMD ["python", "-c", "import urllib.request as u; u.urlopen('http://127.0.0.1:7402/livez', timeout=2)"]
 ENTRYPOINT ["raftcache"]

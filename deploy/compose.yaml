@@ -72,7 +72,7 @@ services:
     volumes:
       - n3:/var/lib/raftcache
 
-  # Asked again of a cluster that is there already, it answers with that cluster and changes nothing.
+  # If the cluster exists already, `init` reports it and changes nothing.
   init:
     image: raftcache
     restart: "no"

@@ -48,7 +48,7 @@ spec:
   replicas: 3
   # The first pod is not ready before the second one runs.
   podManagementPolicy: Parallel
-  # For a restarted pod to catch up before the next one stops.
+  # Lets a restarted pod catch up before the next one stops.
   minReadySeconds: 30
   selector:
     matchLabels:
@@ -69,7 +69,7 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       affinity:
-        # raftcache takes each pod for a host.
+        # raftcache treats each pod as a separate host.
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
@@ -124,7 +124,7 @@ spec:
               port: admin
             periodSeconds: 2
             failureThreshold: 450
-          # Says nothing of quorum: a restart does not bring the other pods back.
+          # Liveness ignores quorum, because a restart does not bring the other pods back.
           livenessProbe:
             httpGet:
               path: /livez
@@ -138,7 +138,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
-            # The Service drops the pod meanwhile. Then SIGTERM drains: leaderships go, accepted requests are answered.
+            # The Service drops the pod meanwhile. On SIGTERM it then transfers leaderships and finishes its requests.
             preStop:
               exec:
                 command: [sleep, "5"]

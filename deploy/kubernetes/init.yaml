@@ -1,5 +1,5 @@
 ---
-# Makes a cluster of the first three pods. Run again, it changes nothing.
+# Makes a cluster of the first three pods. A second run changes nothing.
 apiVersion: batch/v1
 kind: Job
 metadata:

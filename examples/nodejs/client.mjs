@@ -46,7 +46,7 @@ function pipeline(client, count) {
     stream.on("end", resolve);
     const key = Buffer.from("example/pipeline");
     let number = 0;
-    // `write` returns false when the stream is full: the server stops reading while too much is unanswered.
+    // `write` returns false when the stream is full: the server stops reading while too many requests are in flight.
     const more = () => {
       while (number < count) {
         number += 1;

@@ -1,4 +1,4 @@
-// What went wrong, in a form to decide by: reads google.rpc.Status from the trailer `grpc-status-details-bin`.
+// Parses the details of a failed call: reads google.rpc.Status from the trailer `grpc-status-details-bin`.
 //
 // The messages are declared here because the .proto files of google.rpc do not come with the gRPC libraries; their
 // numbers are Google's and do not change.
@@ -20,7 +20,7 @@ const ErrorInfo = root.lookupType("google.rpc.ErrorInfo");
 const RetryInfo = root.lookupType("google.rpc.RetryInfo");
 
 /**
- * The facts of a failed call: `{reason, definite, retryable, retryAfterMs, metadata, code, message}`.
+ * Returns the details of a failed call: `{reason, definite, retryable, retryAfterMs, metadata, code, message}`.
  *
  * A status without our details comes from the gRPC library itself: a deadline, a broken connection. The outcome of a write
  * is then unknown, so `definite` is false.

@@ -1,4 +1,4 @@
-// The least that a program needs to call raftcache. The examples in docs/using import it.
+// A minimal raftcache client. The examples in docs/using import it.
 
 import { fileURLToPath } from "node:url";
 
