@@ -55,7 +55,7 @@ def _unpickle(cls: type[RaftCacheError], args: tuple[object, ...]) -> RaftCacheE
     return cls.__new__(cls, *args)
 
 
-RESPONSE_DROPPED = {"answer": "dropped"}
+RESPONSE_DROPPED = {"response": "dropped"}
 """The metadata of an `OutcomeUnknown` error for a request that another node executed, but whose response it dropped."""
 
 # --- Bad input: refused before anything is proposed -------------------------------------------------------------
