@@ -142,9 +142,7 @@ def _choice(default: str, *choices: str, description: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class NodeSection:
-    """The node's name, data directory and failure domains. Its id is generated at the first start, and is no
-    setting.
-    """
+    """The node's name, data directory and failure domains. Its id is generated, and cannot be set."""
 
     name: str = _text("", description="The node's name in lists and logs. If empty, the machine's host name is used.")
     data_dir: str = _text(

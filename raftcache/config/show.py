@@ -55,13 +55,17 @@ def sample() -> str:
     reference = Config()
     for section in fields(Config):
         doc = section_type(section).__doc__ or ""
-        parts.append(f"\n# {doc}\n[{section.name}]\n")
+        parts.append(f"\n{_comment(doc)}\n[{section.name}]\n")
         for key, item in section_fields(section.name).items():
             setting = setting_of(item)
-            about = f"{setting.description}{_allowed_values(setting)}".replace("\n", " ")
-            parts.append("\n" + textwrap.fill(about, _WIDTH, initial_indent="# ", subsequent_indent="# ") + "\n")
+            parts.append(f"\n{_comment(setting.description + _allowed_values(setting))}\n")
             parts.append(f"#{key} = {_toml(setting, getattr(getattr(reference, section.name), key))}\n")
     return "".join(parts)
+
+
+def _comment(text: str) -> str:
+    """Returns `text` as lines of a TOML comment, wrapped to the width of the sample file."""
+    return textwrap.fill(" ".join(text.split()), _WIDTH, initial_indent="# ", subsequent_indent="# ")
 
 
 def _allowed_values(setting: Setting) -> str:
