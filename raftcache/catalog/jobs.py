@@ -15,11 +15,13 @@ Rules of this file:
 """
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Any, Final
+from typing import Final
 
-from raftcache.catalog.restore import RestoreSpec, decode_restore_spec
+from msgspec import Struct
+
+from raftcache.catalog.restore import RestoreSpec
 from raftcache.ids import NodeId, ShardId
 
 HISTORY_MAX: Final = 100
@@ -35,8 +37,7 @@ NameOf = Callable[[NodeId], str]
 """A function that returns the name of a node, for messages."""
 
 
-@dataclass(slots=True, frozen=True)
-class ReplicaChangeSpec:
+class ReplicaChangeSpec(Struct, frozen=True, tag="replicas"):
     """The spec of a job that adds, removes, moves, promotes or rebuilds one replica of one shard."""
 
     shard: ShardId
@@ -60,8 +61,7 @@ class ReplicaChangeSpec:
         return f"{self.action} a replica of shard {self.shard} on {name_of(self.node)}"
 
 
-@dataclass(slots=True, frozen=True)
-class DrainSpec:
+class DrainSpec(Struct, frozen=True, tag="drain"):
     """The spec of a job that drains nodes: they give up their leaderships and get no new replicas until they are
     undrained.
     """
@@ -72,8 +72,7 @@ class DrainSpec:
         return f"drain {format_nodes(self.nodes, name_of)}"
 
 
-@dataclass(slots=True, frozen=True)
-class UndrainSpec:
+class UndrainSpec(Struct, frozen=True, tag="undrain"):
     """The spec of a job that makes drained nodes active again, so that they may lead shards and get replicas."""
 
     nodes: tuple[NodeId, ...]
@@ -82,8 +81,7 @@ class UndrainSpec:
         return f"undrain {format_nodes(self.nodes, name_of)}"
 
 
-@dataclass(slots=True, frozen=True)
-class LabelSpec:
+class LabelSpec(Struct, frozen=True, tag="label"):
     """The spec of a job that sets the zone, rack or host labels of nodes. An empty value removes a label."""
 
     nodes: tuple[NodeId, ...]
@@ -94,8 +92,7 @@ class LabelSpec:
         return f"label {format_nodes(self.nodes, name_of)}: {labels}"
 
 
-@dataclass(slots=True, frozen=True)
-class DecommissionSpec:
+class DecommissionSpec(Struct, frozen=True, tag="decommission"):
     """The spec of a job that moves all replicas off the nodes, and then removes the nodes from the cluster."""
 
     nodes: tuple[NodeId, ...]
@@ -104,8 +101,7 @@ class DecommissionSpec:
         return f"decommission {format_nodes(self.nodes, name_of)}"
 
 
-@dataclass(slots=True, frozen=True)
-class ReplaceSpec:
+class ReplaceSpec(Struct, frozen=True, tag="replace"):
     """The spec of a job that moves all replicas of `node` to `successor`, and then removes `node` from the cluster."""
 
     node: NodeId
@@ -120,8 +116,7 @@ class ReplaceSpec:
         return f"replace {name_of(self.node)} by {name_of(self.successor)}"
 
 
-@dataclass(slots=True, frozen=True)
-class RollingRestartSpec:
+class RollingRestartSpec(Struct, frozen=True, tag="rolling-restart"):
     """The spec and progress of a job that restarts or upgrades all nodes, one host at a time. A CLI command drives
     it.
     """
@@ -149,19 +144,7 @@ JobSpec = (
     | RestoreSpec
     | RollingRestartSpec
 )
-"""What a job is to achieve. There is one class for each kind of job."""
-
-JOB_KINDS: Final[dict[str, type]] = {
-    "replicas": ReplicaChangeSpec,
-    "drain": DrainSpec,
-    "undrain": UndrainSpec,
-    "label": LabelSpec,
-    "decommission": DecommissionSpec,
-    "replace": ReplaceSpec,
-    "rolling-restart": RollingRestartSpec,
-    "restore": RestoreSpec,
-}
-"""By the names that stand in the directory."""
+"""What a job is to achieve. There is one class for each kind of job, and its tag is the name of that kind."""
 
 
 class JobState(StrEnum):
@@ -226,7 +209,7 @@ class Job:
     @property
     def kind(self) -> str:
         """The name of the job's kind, such as `drain` or `decommission`."""
-        return next(name for name, kind in JOB_KINDS.items() if type(self.spec) is kind)
+        return str(self.spec.__struct_config__.tag)
 
     @property
     def is_open(self) -> bool:
@@ -275,21 +258,3 @@ def with_ended_job(jobs: dict[int, Job], ended: Job) -> dict[int, Job]:
     )
     forgotten = {number for _, number in alike[: 1 - HISTORY_MAX]}
     return {number: job for number, job in jobs.items() if number not in forgotten} | {ended.id: ended}
-
-
-def encode_job(job: Job) -> dict[str, Any]:
-    """As the directory keeps it."""
-    return asdict(job) | {"kind": job.kind}
-
-
-def decode_job(document: dict[str, Any]) -> Job:
-    """The inverse of `encode_job`. Raises: `KeyError`, `TypeError`, `ValueError` for what is none."""
-    fields = dict(document)
-    kind = JOB_KINDS[fields.pop("kind")]
-    spec: dict[str, Any] = {
-        name: tuple(value) if isinstance(value, list) else value for name, value in fields["spec"].items()
-    }
-    fields["spec"] = decode_restore_spec(spec) if kind is RestoreSpec else kind(**spec)
-    fields["origin"] = JobOrigin(**fields["origin"])
-    fields["state"] = JobState(fields["state"])
-    return Job(**fields)

@@ -11,27 +11,30 @@ Rules of this file:
 - the metadata says where to look and what is wanted. A Raft group's log decides who its members are, and a shard's
   state machine decides which slots it owns.
 
+The entries are frozen dataclasses, whose `replace` mypy checks. Job specs and shard changes are msgspec Structs, because
+msgspec tells the members of a union apart by their tags.
+
 Caveat: the whole document is one value in the catalog, of about 250 bytes per shard.
 """
 
-import json
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import pairwise
-from typing import Any
 
-from raftcache.catalog.jobs import Job, JobState, decode_job, encode_job, with_ended_job
-from raftcache.catalog.namespaces import NamespaceList, decode_namespaces, initial_namespaces
+from msgspec import Struct, convert, json, structs
+
+from raftcache.catalog.jobs import Job, JobState, with_ended_job
+from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
 from raftcache.catalog.placement import Locality, place_groups
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec
-from raftcache.catalog.settings import ClusterSettings, encode_settings, with_changed_setting
-from raftcache.catalog.shard_change import ReplicaChange, ShardChange, decode_change, encode_change
+from raftcache.catalog.settings import ClusterSettings, non_default_values, with_changed_setting
+from raftcache.catalog.shard_change import ReplicaChange, ShardChange
 from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
-METADATA_KEY = b"directory"
+METADATA_KEY = b"metadata"
 """The key under which the catalog (shard 0) stores the cluster metadata."""
 VOTERS_MAX = 7
 """The maximum number of voters in one shard. More would add latency and no useful safety; etcd also advises at most
@@ -236,21 +239,19 @@ class ClusterMetadata:
 
     def encode(self) -> bytes:
         """Returns the document as JSON, without its epoch. Equal documents give equal bytes."""
-        document = {
-            "format": self.feature_level,
-            "cluster": str(self.cluster),
-            "next_replica": self.next_replica,
-            "session_limits": self.session_limits,
-            "nodes": [encode_node(self.nodes[node]) for node in sorted(self.nodes)],
-            "shards": [_encode_shard(self.shards[shard]) for shard in sorted(self.shards)],
-            "next_change": self.next_change,
-            "settings": encode_settings(self.settings),
-        }
-        if self.namespaces.epoch:
-            document["namespaces"] = self.namespaces.encode()
-        if self.jobs:
-            document["jobs"] = [encode_job(self.jobs[number]) for number in sorted(self.jobs)]
-        return json.dumps(document, separators=(",", ":"), sort_keys=True).encode()
+        document = _Document(
+            format=self.feature_level,
+            cluster=self.cluster,
+            next_replica=self.next_replica,
+            next_change=self.next_change,
+            session_limits=self.session_limits,
+            settings=non_default_values(self.settings),
+            nodes=[self.nodes[node] for node in sorted(self.nodes)],
+            shards=[self.shards[shard] for shard in sorted(self.shards)],
+            jobs=[self.jobs[job_id] for job_id in sorted(self.jobs)],
+            namespaces=StoredNamespaces.from_list(self.namespaces) if self.namespaces.epoch else None,
+        )
+        return json.encode(document, order="deterministic")
 
     @staticmethod
     def decode(data: bytes, epoch: int) -> "ClusterMetadata":
@@ -259,69 +260,47 @@ class ClusterMetadata:
         Raises: `UnsupportedVersion` if the document has a feature level that this release does not know; `ValueError`
         if it is malformed.
         """
-        document = json.loads(data)
-        level = document["format"]
+        level = json.decode(data, type=_Header).format
         if level > NEWEST:
             raise UnsupportedVersion(
                 f"the cluster has feature level {level}, and this release knows up to {NEWEST}: upgrade this node"
             )
-        nodes = [decode_node(entry) for entry in document["nodes"]]
-        shards = [_decode_shard(entry) for entry in document["shards"]]
+        document = json.decode(data, type=_Document)
         return ClusterMetadata(
-            cluster=ClusterId(int(document["cluster"])),
+            cluster=document.cluster,
             epoch=epoch,
-            nodes={node.node: node for node in nodes},
-            shards={shard.shard: shard for shard in shards},
-            next_replica=document["next_replica"],
-            next_change=document["next_change"],
-            session_limits=document["session_limits"],
-            settings=ClusterSettings(**document["settings"]),
+            nodes={node.node: node for node in document.nodes},
+            shards={shard.shard: shard for shard in document.shards},
+            next_replica=document.next_replica,
+            next_change=document.next_change,
+            session_limits=document.session_limits,
+            settings=convert(document.settings, ClusterSettings),
             feature_level=level,
-            namespaces=decode_namespaces(document.get("namespaces")),
-            jobs={entry["id"]: decode_job(entry) for entry in document.get("jobs", ())},
+            namespaces=document.namespaces.to_list() if document.namespaces else initial_namespaces(),
+            jobs={job.id: job for job in document.jobs},
         )
 
 
-def encode_node(node: NodeMetadata) -> dict[str, Any]:
-    """Converts a node's entry into the JSON-compatible dict that the cluster metadata stores."""
-    entry = {
-        "node": str(node.node),
-        "name": node.name,
-        "peer_address": node.peer_address,
-        "client_address": node.client_address,
-        "admin_address": node.admin_address,
-        **node.labels,
-    }
-    if node.state is not NodeState.ACTIVE:
-        entry["state"] = node.state.value
-    return entry
+class _Header(Struct):
+    """The part of the encoded cluster metadata that every release can read: its format, which is the feature level."""
+
+    format: int
 
 
-def decode_node(entry: dict[str, Any]) -> NodeMetadata:
-    """The inverse of `encode_node`."""
-    return NodeMetadata(
-        **(entry | {"node": NodeId(int(entry["node"])), "state": NodeState(entry.get("state", "active"))})
-    )
+class _Document(_Header):
+    """`ClusterMetadata` in the form in which it is encoded as JSON. Its lists are sorted by id."""
 
-
-def _encode_shard(shard: ShardMetadata) -> dict[str, Any]:
-    return {
-        "shard": shard.shard,
-        "ranges": [list(pair) for pair in shard.ranges],
-        "replicas": [asdict(replica) | {"node": str(replica.node)} for replica in shard.replicas],
-        "change": None if shard.change is None else encode_change(shard.change),
-    }
-
-
-def _decode_shard(entry: dict[str, Any]) -> ShardMetadata:
-    return ShardMetadata(
-        shard=ShardId(entry["shard"]),
-        ranges=tuple((Slot(lo), Slot(hi)) for lo, hi in entry["ranges"]),
-        replicas=tuple(
-            ReplicaMetadata(ReplicaId(r["replica"]), NodeId(int(r["node"])), r["membership"]) for r in entry["replicas"]
-        ),
-        change=None if entry["change"] is None else decode_change(entry["change"]),
-    )
+    cluster: ClusterId
+    next_replica: int
+    next_change: int
+    session_limits: dict[str, int]
+    settings: dict[str, bool | int]
+    """The cluster settings that differ from their defaults, by field name."""
+    nodes: list[NodeMetadata]
+    shards: list[ShardMetadata]
+    jobs: list[Job]
+    namespaces: StoredNamespaces | None
+    """The list of namespaces, or None while it is that of a new cluster."""
 
 
 # --- Changes of the document ---------------------------------------------------------------------------------------
@@ -460,4 +439,4 @@ def with_change(metadata: ClusterMetadata, shard: ShardMetadata, change: ShardCh
     if change.id:
         return metadata.with_shard(replace(shard, change=change))
     allocated = replace(metadata, next_change=metadata.next_change + 1)
-    return allocated.with_shard(replace(shard, change=replace(change, id=metadata.next_change)))
+    return allocated.with_shard(replace(shard, change=structs.replace(change, id=metadata.next_change)))

@@ -10,7 +10,9 @@ Rules of this file:
 
 import re
 from dataclasses import asdict, dataclass, replace
-from typing import Any, Final
+from typing import Final
+
+from msgspec import Struct, structs
 
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
@@ -134,20 +136,35 @@ class NamespaceList:
         others = {name: other for name, other in self.by_name.items() if other.number != namespace.number}
         return self if others == self.by_name else replace(self, epoch=self.epoch + 1, by_name=others)
 
-    def encode(self) -> dict[str, Any]:
-        """For the directory's JSON."""
-        listed = [asdict(namespace) for namespace in self.by_name.values()]
-        return {"epoch": self.epoch, "next_number": self.next_number, "listed": listed}
-
 
 def initial_namespaces() -> NamespaceList:
     """Returns the list with which a new cluster and its shards begin. It has only the default namespace."""
     return NamespaceList(0, FIRST_NAMED_NAMESPACE, {DEFAULT_NAME: Namespace()})
 
 
-def decode_namespaces(document: dict[str, Any] | None) -> NamespaceList:
-    """The inverse of `NamespaceList.encode`; None: the directory has none."""
-    if document is None:
-        return initial_namespaces()
-    listed = [Namespace(**(entry | {"eviction": Eviction(entry["eviction"])})) for entry in document["listed"]]
-    return NamespaceList(document["epoch"], document["next_number"], {each.name: each for each in listed})
+class _StoredNamespace(Struct):
+    """The fields of a `Namespace`. msgspec cannot decode that class itself, because compiling erases its annotations."""
+
+    number: int
+    name: str
+    bytes_max: int
+    keys_max: int
+    eviction: Eviction
+    default_ttl_ms: int
+
+
+class StoredNamespaces(Struct):
+    """A `NamespaceList` in the form in which the cluster metadata stores it."""
+
+    epoch: int
+    next_number: int
+    listed: list[_StoredNamespace]
+
+    @staticmethod
+    def from_list(namespaces: NamespaceList) -> "StoredNamespaces":
+        listed = [_StoredNamespace(**asdict(each)) for each in namespaces.by_name.values()]
+        return StoredNamespaces(namespaces.epoch, namespaces.next_number, listed)
+
+    def to_list(self) -> NamespaceList:
+        by_name = {each.name: Namespace(**structs.asdict(each)) for each in self.listed}
+        return NamespaceList(self.epoch, self.next_number, by_name)

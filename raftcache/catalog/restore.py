@@ -3,9 +3,10 @@ stages.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
+
+from msgspec import Struct
 
 from raftcache.ids import NodeId
 
@@ -29,8 +30,7 @@ class RestoreStage(IntEnum):
     """The restore is complete, and the cluster accepts clients."""
 
 
-@dataclass(slots=True, frozen=True)
-class RestoreSpec:
+class RestoreSpec(Struct, frozen=True, tag="restore"):
     """The spec and stage of the job that restores a backup into this cluster."""
 
     backup: int
@@ -47,8 +47,3 @@ class RestoreSpec:
 
 RESTORE_AWAITED: Final = RestoreSpec(0, 0, RestoreStage.AWAITED)
 """The spec of the restore job in a cluster that was created for a restore, until a backup is named."""
-
-
-def decode_restore_spec(fields: dict[str, int]) -> RestoreSpec:
-    """The inverse of `asdict`."""
-    return RestoreSpec(fields["backup"], fields["revision"], RestoreStage(fields["stage"]))

@@ -142,8 +142,8 @@ def value_as_text(name: str, value: str) -> str:
     return setting.format(setting.to_number(value))
 
 
-def encode_settings(settings: ClusterSettings) -> dict[str, Any]:
-    """As the directory keeps them."""
+def non_default_values(settings: ClusterSettings) -> dict[str, bool | int]:
+    """Returns the values that differ from their defaults, by field name. Only these are stored in the cluster metadata."""
     return {setting.field: getattr(settings, setting.field) for setting in _non_default(settings).values()}
 
 

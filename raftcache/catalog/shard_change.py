@@ -10,14 +10,12 @@ Rules of this file:
 - ids are never used again.
 """
 
-from dataclasses import asdict, dataclass
-from typing import Any
+from msgspec import Struct
 
 from raftcache.ids import NO_REPLICA, ReplicaId
 
 
-@dataclass(slots=True, frozen=True)
-class ReplicaChange:
+class ReplicaChange(Struct, frozen=True, tag="replicas"):
     """A shard's membership change in progress, which adds a voter, removes a replica, or does both."""
 
     action: str
@@ -48,8 +46,7 @@ class ReplicaChange:
         return ", ".join(parts)
 
 
-@dataclass(slots=True, frozen=True)
-class NewShard:
+class NewShard(Struct, frozen=True, tag="new-shard"):
     """The change in progress of a shard that was added to a running cluster, and whose Raft group has yet to start with
     one replica.
     """
@@ -64,19 +61,4 @@ class NewShard:
 
 
 ShardChange = ReplicaChange | NewShard
-
-CHANGE_KINDS: dict[str, type[ReplicaChange] | type[NewShard]] = {"replicas": ReplicaChange, "birth": NewShard}
-"""By the names that stand in the directory."""
-
-
-def encode_change(change: ShardChange) -> dict[str, Any]:
-    """Converts a shard's change in progress into the JSON-compatible dict that the cluster metadata stores."""
-    document = asdict(change)
-    kind = next(name for name, kind in CHANGE_KINDS.items() if isinstance(change, kind))
-    return {"kind": kind, **document}
-
-
-def decode_change(document: dict[str, Any]) -> ShardChange:
-    """The inverse of `encode_change`. Raises: `KeyError`, `TypeError` for what is none."""
-    fields = dict(document)
-    return CHANGE_KINDS[fields.pop("kind")](**fields)
+"""The membership change that a shard has in progress. The tag of its class is stored with it."""

@@ -19,6 +19,8 @@ Rules of this file:
 from dataclasses import dataclass, replace
 from functools import partial
 
+from msgspec import structs
+
 from raftcache.catalog.changes.steps import (
     ChangeStep,
     ReconfigureStep,
@@ -80,7 +82,7 @@ def with_replica_change(
     wanted = ReplicaChange(action, arriving.replica if arriving is not None else NO_REPLICA, outgoing, job_id)
     if under_way is None:
         return with_change(metadata, shard, wanted)
-    if under_way == replace(wanted, id=under_way.id):
+    if under_way == structs.replace(wanted, id=under_way.id):
         return metadata
     way_out = ", or `remove` the replica that comes, which cancels it" if isinstance(under_way, ReplicaChange) else ""
     raise PreconditionFailed(
@@ -115,7 +117,7 @@ def with_change_cancelled(metadata: ClusterMetadata, shard: ShardMetadata) -> Cl
     assert isinstance(change, ReplicaChange), f"shard {shard.shard} has no change of replicas to cancel: {change}"
     if change.action == "cancel":
         return metadata
-    return metadata.with_shard(replace(shard, change=replace(change, action="cancel")))
+    return metadata.with_shard(replace(shard, change=structs.replace(change, action="cancel")))
 
 
 def _receiver_and_outgoing(

@@ -10,6 +10,8 @@ Rules of this file:
 
 from dataclasses import replace
 
+from msgspec import structs
+
 from raftcache.catalog.changes.job_submit import REASON_CHARACTERS_MAX, cancel_job, submit_job
 from raftcache.catalog.jobs import OPERATOR, Job, JobState, RollingRestartSpec
 from raftcache.catalog.metadata import ClusterMetadata
@@ -38,7 +40,7 @@ def record_rolling_restart(
         raise PreconditionFailed(f"job {job.id} ({job.what}) was cancelled: stop no further host")
     # In an upgrade each node reports its release. In a plain restart only the job remembers which nodes are done.
     done = metadata.nodes.keys() & (restart.done if restart.release else restart.done + job.spec.done)
-    job = replace(job, spec=replace(restart, done=tuple(sorted(done))), total=len(metadata.nodes))
+    job = replace(job, spec=structs.replace(restart, done=tuple(sorted(done))), total=len(metadata.nodes))
     note = note[:REASON_CHARACTERS_MAX]
     if finished:
         return metadata.with_job(job.with_end(JobState.DONE, now_ms, note))
@@ -72,6 +74,6 @@ def _with_runner(metadata: ClusterMetadata, restart: RollingRestartSpec, now_ms:
                 f"another command drives job {job.id} ({job.what}). If it was killed, run `raftcache jobs cancel {job.id}` first"
             )
         if spec.release == restart.release:
-            return metadata.with_job(replace(job, spec=replace(spec, runner=restart.runner)))
+            return metadata.with_job(replace(job, spec=structs.replace(spec, runner=restart.runner)))
         metadata = cancel_job(metadata, job.id, now_ms, "another restart or upgrade has begun")
     return submit_job(metadata, restart, OPERATOR, now_ms)

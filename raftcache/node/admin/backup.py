@@ -19,6 +19,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from msgspec import structs
+
 from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR, JobState
 from raftcache.catalog.metadata import ClusterMetadata
@@ -263,7 +265,7 @@ def _with_restore_stage(backup: int, stage: RestoreStage, now_ms: int, metadata:
     old, job = _restore_spec(metadata, backup), metadata.restore_job
     if job is None or not job.is_open or old.stage > stage:
         return metadata
-    job = replace(job, spec=replace(old, stage=stage))
+    job = replace(job, spec=structs.replace(old, stage=stage))
     if stage is RestoreStage.DONE:
         return metadata.with_job(job.with_end(JobState.DONE, now_ms))
     step = "send the keys" if stage is RestoreStage.LOADING else "open the shards"

@@ -3,10 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from raftcache.catalog.changes.job_submit import cancel_job
 from raftcache.catalog.changes.rolling_restart import record_rolling_restart
-from raftcache.catalog.jobs import JobState, RollingRestartSpec, decode_job, encode_job
+from raftcache.catalog.jobs import JobState, RollingRestartSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
@@ -43,14 +44,13 @@ def test_second_command_is_refused_until_the_first_has_paused(begun: ClusterMeta
     """Then it continues the same job, and learns which nodes are done."""
     with pytest.raises(PreconditionFailed, match="another command drives"):
         record(begun, SECOND)
-    [job] = record(record(begun, replace(FIRST, paused=True)), SECOND).jobs.values()
-    assert (replace(SECOND, done=FIRST.done), 1, 3) == (job.spec, job.done, job.total)
-    assert job == decode_job(encode_job(job))
+    [job] = record(record(begun, structs.replace(FIRST, paused=True)), SECOND).jobs.values()
+    assert (structs.replace(SECOND, done=FIRST.done), 1, 3) == (job.spec, job.done, job.total)
 
 
 def test_another_release_supersedes_a_paused_roll(begun: ClusterMetadata) -> None:
     """That is the way back from half an upgrade."""
-    after = record(record(begun, replace(FIRST, paused=True)), RollingRestartSpec("0.3.1", runner=2))
+    after = record(record(begun, structs.replace(FIRST, paused=True)), RollingRestartSpec("0.3.1", runner=2))
     assert [("upgrade to 0.3.1", 0)] == [(job.what, job.done) for job in after.open_jobs()]
 
 
