@@ -5,7 +5,7 @@ from typing import Final
 
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin import service
-from raftcache.gateway.grpc.admin.service import AdminService
+from raftcache.gateway.grpc.admin.service import admin_methods
 from raftcache.gateway.grpc.kv import convert
 from raftcache.gateway.grpc.kv.service import PIPELINE, KvService
 from raftcache.gateway.grpc.kv.watch import WATCH, WatchService
@@ -14,14 +14,14 @@ from raftcache.gateway.grpc.server.health import SERVICE as HEALTH
 from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.server.reflection import ReflectionService
 from raftcache.gateway.grpc.server.status import error_status_of
-from raftcache.node.admin.model import Administration
+from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.shard.watch.hub import WatchHub
 
 SERVICES: Final = (convert.SERVICE, service.SERVICE)
 
 
 def build_handlers(
-    gateway: Gateway, administration: Administration, health: HealthService, watches: Callable[[], WatchHub]
+    gateway: Gateway, admin: ClusterAdmin, health: HealthService, watches: Callable[[], WatchHub]
 ) -> Handlers:
     """Returns the table of all gRPC methods that a node serves: the key-value, admin, health and reflection
     services.
@@ -31,7 +31,7 @@ def build_handlers(
         error_status=error_status_of,
         too_large=gateway.too_large_error,
         unary=dict.fromkeys(kv.unary_methods, kv),
-        awaited=AdminService(administration, gateway).methods() | health.awaited_methods(),
+        awaited=admin_methods(admin, gateway) | health.awaited_methods(),
         streams={
             PIPELINE: kv,
             WATCH: WatchService(gateway, watches),

@@ -1,7 +1,5 @@
 """What nodes do for a rolling restart or upgrade: its record, and their readiness."""
 
-from dataclasses import replace
-
 import pytest
 from msgspec import structs
 
@@ -58,7 +56,7 @@ def test_upgrade_forgets_a_node_that_runs_the_old_release_again(begun: ClusterMe
     """Its progress is what the nodes say now."""
     upgrade = RollingRestartSpec("0.3.1", runner=2, done=(NodeId(1), NodeId(2)))
     directory = record(record(begun, FIRST, finished=True), upgrade)
-    [job] = record(directory, replace(upgrade, done=(NodeId(2),))).open_jobs()
+    [job] = record(directory, structs.replace(upgrade, done=(NodeId(2),))).open_jobs()
     assert (NodeId(2),) == job.spec.done
 
 

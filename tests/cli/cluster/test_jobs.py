@@ -13,7 +13,7 @@ from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.client.flows.failure import CallFailure
 from raftcache.errors import DeadlineExpired
-from raftcache.gateway.grpc.admin.service import SERVICE, AdminService
+from raftcache.gateway.grpc.admin.service import SERVICE, admin_methods
 from tests.framework.cli.shell import Run
 from tests.framework.gateway.memory_node import MemoryNode
 from tests.framework.nodes.cluster import InProcessCluster, administer
@@ -24,7 +24,7 @@ from tests.framework.nodes.job_cluster import ASKED, cluster
 def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> InProcessCluster:
     """Commands reach the fifth node's admin service. A tick passes with each call."""
     nodes = cluster()
-    methods = AdminService(nodes[ASKED].administration, MemoryNode().gateway()).methods()
+    methods = admin_methods(nodes[ASKED].administration, MemoryNode().gateway())
 
     def ask(_: AdminClient, endpoint: str, name: str, request: Any, *rest: Any) -> Any:
         nodes.tick()

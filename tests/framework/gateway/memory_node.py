@@ -208,7 +208,7 @@ def call_of(method: str, message: bytes, token: object = None, *, deadline_ns: i
 
 
 class MemoryAdministration:
-    """`Administration` that remembers what it was asked."""
+    """A stand-in for `ClusterAdmin` that remembers what it was asked."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[object, ...]] = []

@@ -5,7 +5,7 @@ from crc32c import crc32c
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.restore import RestoreStage
 from raftcache.ids import NodeId, ShardId
-from raftcache.node.admin.model import Administration
+from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.statemachine.operations.internal.restore import SavedKey
 
 
@@ -14,37 +14,37 @@ class BackupService:
     of `BackupAdmin`.
     """
 
-    def __init__(self, administration: Administration) -> None:
-        self._administration = administration
+    def __init__(self, admin: ClusterAdmin) -> None:
+        self._admin = admin
 
-    async def copy(self, request: admin_pb2.CopyShardRequest) -> admin_pb2.CopyShardResponse:
+    async def copy_shard(self, request: admin_pb2.CopyShardRequest) -> admin_pb2.CopyShardResponse:
         of = request.of
-        copy, age_ms = await self._administration.backups.copy(of.backup, ShardId(of.shard), NodeId(of.node))
+        copy, age_ms = await self._admin.backups.copy(of.backup, ShardId(of.shard), NodeId(of.node))
         return admin_pb2.CopyShardResponse(copy=copy, age_ms=age_ms)
 
-    async def read(self, request: admin_pb2.ReadCopyRequest) -> admin_pb2.ReadCopyResponse:
+    async def read_copy(self, request: admin_pb2.ReadCopyRequest) -> admin_pb2.ReadCopyResponse:
         of = request.of
-        data = await self._administration.backups.read(
+        data = await self._admin.backups.read(
             of.backup, ShardId(of.shard), NodeId(of.node), copy=request.copy, offset=request.offset
         )
         return admin_pb2.ReadCopyResponse(data=data, crc32c=crc32c(data))
 
-    async def release(self, request: admin_pb2.ReleaseCopyRequest) -> admin_pb2.ReleaseCopyResponse:
+    async def release_copy(self, request: admin_pb2.ReleaseCopyRequest) -> admin_pb2.ReleaseCopyResponse:
         of = request.of
-        await self._administration.backups.release(of.backup, ShardId(of.shard), NodeId(of.node))
+        await self._admin.backups.release(of.backup, ShardId(of.shard), NodeId(of.node))
         return admin_pb2.ReleaseCopyResponse()
 
     async def begin_restore(self, request: admin_pb2.BeginRestoreRequest) -> admin_pb2.BeginRestoreResponse:
-        begun = await self._administration.backups.begin_restore(
+        begun = await self._admin.backups.begin_restore(
             request.backup, revision=request.revision, saved_ms=request.saved_ms
         )
         return admin_pb2.BeginRestoreResponse(revision=begun.revision, loaded=begun.stage is not RestoreStage.LOADING)
 
-    async def restore(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
+    async def restore_keys(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
         keys = [SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms) for of in request.keys]
-        await self._administration.backups.restore(request.backup, None if request.fences else request.namespace, keys)
+        await self._admin.backups.restore(request.backup, None if request.fences else request.namespace, keys)
         return admin_pb2.RestoreKeysResponse()
 
     async def finish_restore(self, request: admin_pb2.FinishRestoreRequest) -> admin_pb2.FinishRestoreResponse:
-        await self._administration.backups.finish_restore(request.backup)
+        await self._admin.backups.finish_restore(request.backup)
         return admin_pb2.FinishRestoreResponse()

@@ -5,8 +5,8 @@ import json
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.ids import NodeId
+from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
-from raftcache.node.admin.model import Administration
 from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, EventFilter, JournalEvent
 from raftcache.telemetry.names import EventLevel
 
@@ -20,10 +20,10 @@ class DiagnosticsService:
     calls of `DiagnosticsAdmin`.
     """
 
-    def __init__(self, administration: Administration) -> None:
-        self._administration = administration
+    def __init__(self, admin: ClusterAdmin) -> None:
+        self._admin = admin
 
-    async def events(self, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
+    async def list_events(self, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
         if request.level not in _LEVELS:
             raise InvalidRequest("the level must be info, warning or error", metadata={"field": "level"})
         if request.limit > LIMIT_MAX:
@@ -38,12 +38,12 @@ class DiagnosticsService:
             shard=request.shard if request.HasField("shard") else None,
             limit=request.limit or LIMIT_DEFAULT,
         )
-        events, silent = await self._administration.diagnostics.events(wanted)
+        events, silent = await self._admin.diagnostics.events(wanted)
         return events_message(events, silent)
 
-    async def examine(self, request: admin_pb2.ExamineNodeRequest) -> admin_pb2.ExamineNodeResponse:
+    async def examine_node(self, request: admin_pb2.ExamineNodeRequest) -> admin_pb2.ExamineNodeResponse:
         try:
-            response = await self._administration.diagnostics.examine(NodeId(request.node), metrics=request.metrics)
+            response = await self._admin.diagnostics.examine(NodeId(request.node), metrics=request.metrics)
         except RaftCacheError as error:
             return admin_pb2.ExamineNodeResponse(error=error.message)
         return admin_pb2.ExamineNodeResponse(facts=json.dumps(response["facts"]), metrics=response["metrics"])

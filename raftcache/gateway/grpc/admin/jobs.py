@@ -13,7 +13,8 @@ from raftcache.catalog.jobs import (
 )
 from raftcache.errors import InvalidRequest
 from raftcache.ids import NodeId
-from raftcache.node.admin.model import Administration, SubmitResult
+from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.admin.model import SubmitResult
 
 RELEASE_CHARACTERS_MAX = 64
 
@@ -23,22 +24,22 @@ class JobService:
     `JobAdmin`.
     """
 
-    def __init__(self, administration: Administration) -> None:
-        self._administration = administration
+    def __init__(self, admin: ClusterAdmin) -> None:
+        self._admin = admin
 
     async def list_jobs(self, request: admin_pb2.ListJobsRequest) -> admin_pb2.ListJobsResponse:
-        jobs = await self._administration.jobs.list_jobs(ended=request.ended)
+        jobs = await self._admin.jobs.list_jobs(ended=request.ended)
         return admin_pb2.ListJobsResponse(jobs=[job_message(job) for job in jobs])
 
-    async def get(self, request: admin_pb2.GetJobRequest) -> admin_pb2.GetJobResponse:
-        job = await self._administration.jobs.find(request.name) if request.name else None
+    async def get_job(self, request: admin_pb2.GetJobRequest) -> admin_pb2.GetJobResponse:
+        job = await self._admin.jobs.find(request.name) if request.name else None
         if job is None:
             return admin_pb2.GetJobResponse()
-        steps = await self._administration.jobs.steps(job) if request.steps else []
+        steps = await self._admin.jobs.steps(job) if request.steps else []
         return admin_pb2.GetJobResponse(job=job_message(job), steps=steps)
 
-    async def cancel(self, request: admin_pb2.CancelJobRequest) -> admin_pb2.CancelJobResponse:
-        job = await self._administration.jobs.cancel(request.id, dry_run=request.dry_run)
+    async def cancel_job(self, request: admin_pb2.CancelJobRequest) -> admin_pb2.CancelJobResponse:
+        job = await self._admin.jobs.cancel(request.id, dry_run=request.dry_run)
         return admin_pb2.CancelJobResponse(job=job_message(job))
 
     async def record_rolling_restart(
@@ -53,13 +54,13 @@ class JobService:
             request.release, request.runner, done, paused=request.state == admin_pb2.ROLLING_RESTART_STATE_PAUSED
         )
         finished = request.state == admin_pb2.ROLLING_RESTART_STATE_FINISHED
-        job = await self._administration.jobs.record_rolling_restart(roll, note=request.note, finished=finished)
+        job = await self._admin.jobs.record_rolling_restart(roll, note=request.note, finished=finished)
         assert isinstance(job.spec, RollingRestartSpec), job
         return admin_pb2.RecordRollingRestartResponse(job=job.id, done_nodes=job.spec.done)
 
     async def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
         origin = JobOrigin(reason=request.reason, key=request.key)
-        submitted = await self._administration.jobs.submit(_spec_of(request), origin, dry_run=request.dry_run)
+        submitted = await self._admin.jobs.submit(_spec_of(request), origin, dry_run=request.dry_run)
         return admin_pb2.ChangeNodesResponse(description=submitted.description, job=job_id_of(submitted))
 
 

@@ -5,7 +5,8 @@ from typing import Final
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import InvalidRequest
-from raftcache.node.admin.model import Administration, NamespaceInfo
+from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.admin.model import NamespaceInfo
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
 
 _EVICTIONS: Final = {
@@ -23,23 +24,23 @@ class NamespaceService:
     `NamespaceAdmin`.
     """
 
-    def __init__(self, administration: Administration) -> None:
-        self._administration = administration
+    def __init__(self, admin: ClusterAdmin) -> None:
+        self._admin = admin
 
-    async def create(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
-        description = await self._administration.namespaces.create(request.name, _to_change(request.settings))
+    async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
+        description = await self._admin.namespaces.create(request.name, _to_change(request.settings))
         return admin_pb2.CreateNamespaceResponse(description=description)
 
-    async def change(self, request: admin_pb2.ChangeNamespaceRequest) -> admin_pb2.ChangeNamespaceResponse:
-        description = await self._administration.namespaces.change(request.name, _to_change(request.settings))
+    async def change_namespace(self, request: admin_pb2.ChangeNamespaceRequest) -> admin_pb2.ChangeNamespaceResponse:
+        description = await self._admin.namespaces.change(request.name, _to_change(request.settings))
         return admin_pb2.ChangeNamespaceResponse(description=description)
 
-    async def drop(self, request: admin_pb2.DropNamespaceRequest) -> admin_pb2.DropNamespaceResponse:
-        description = await self._administration.namespaces.drop(request.name)
+    async def drop_namespace(self, request: admin_pb2.DropNamespaceRequest) -> admin_pb2.DropNamespaceResponse:
+        description = await self._admin.namespaces.drop(request.name)
         return admin_pb2.DropNamespaceResponse(description=description)
 
-    async def describe(self, request: admin_pb2.ListNamespacesRequest) -> admin_pb2.ListNamespacesResponse:
-        found = await self._administration.namespaces.describe(request.name)
+    async def list_namespaces(self, request: admin_pb2.ListNamespacesRequest) -> admin_pb2.ListNamespacesResponse:
+        found = await self._admin.namespaces.describe(request.name)
         return admin_pb2.ListNamespacesResponse(namespaces=[_namespace_message(info) for info in found])
 
 

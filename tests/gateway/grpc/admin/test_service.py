@@ -6,7 +6,7 @@ from google.protobuf.message import Message
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.errors import PreconditionFailed
-from raftcache.gateway.grpc.admin.service import AdminService
+from raftcache.gateway.grpc.admin.service import admin_methods
 from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, ErrorStatus, GrpcCall
 from raftcache.ids import NodeId, ShardId
 from tests.framework.gateway.memory_node import (
@@ -22,7 +22,7 @@ from tests.framework.network.grpc_errors import details_of
 
 async def answer(administration: MemoryAdministration, method: str, request: Message) -> bytes | ErrorStatus:
     full_name = f"/raftcache.admin.v1.AdminService/{method}"
-    handler = AdminService(administration, MemoryNode().gateway()).methods()[full_name]
+    handler = admin_methods(administration, MemoryNode().gateway())[full_name]
     return await handler(GrpcCall(full_name, request.SerializeToString(), NO_DEADLINE, NobodyPeer(), None))
 
 
@@ -83,14 +83,14 @@ async def test_the_cluster_is_described() -> None:
     ],
 )
 async def test_calls_are_handed_on(method: str, request_: Message, asked: tuple[object, ...]) -> None:
-    """Every field of a request arrives at `Administration`."""
+    """Every field of a request arrives at `ClusterAdmin`."""
     administration = MemoryAdministration()
     assert isinstance(await answer(administration, method, request_), bytes)
     assert [asked] == administration.asked
 
 
 async def test_a_refused_change_says_why() -> None:
-    """What `Administration` raises is the call's status."""
+    """What `ClusterAdmin` raises is the call's status."""
     administration = MemoryAdministration()
     administration.error = PreconditionFailed("quorum would be lost", metadata={"failure_tolerance": "0"})
     refusal = await answer(administration, "RemoveNode", admin_pb2.RemoveNodeRequest(node=1))
@@ -120,3 +120,11 @@ async def test_bad_requests_are_refused(method: str, request_: Message) -> None:
     assert isinstance(refusal, ErrorStatus)
     assert "INVALID_REQUEST" == details_of(refusal.details)[1]["ErrorInfo"].reason  # type: ignore[attr-defined]
     assert [] == administration.asked
+
+
+def test_every_method_has_a_handler_for_its_messages() -> None:
+    """Handlers are found by name, so this checks what mypy cannot: each takes and returns the messages of its method."""
+    handlers = admin_methods(MemoryAdministration(), MemoryNode().gateway())
+    for method in admin_pb2.DESCRIPTOR.services_by_name["AdminService"].methods:
+        annotations = handlers[f"/raftcache.admin.v1.AdminService/{method.name}"]._run.__annotations__
+        assert [method.input_type, method.output_type] == [each.DESCRIPTOR for each in annotations.values()]

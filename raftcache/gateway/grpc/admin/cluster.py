@@ -1,0 +1,164 @@
+"""The gRPC admin methods for the cluster, its nodes and its shards."""
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
+from raftcache.errors import InvalidRequest
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.grpc.admin.diagnostics import finding_message
+from raftcache.gateway.grpc.admin.jobs import job_id_of, job_message
+from raftcache.ids import NodeId, ShardId
+from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.admin.model import ClusterInfo, ShardInfo
+
+_ACTIONS = {
+    admin_pb2.REPLICA_ACTION_ADD: "add",
+    admin_pb2.REPLICA_ACTION_REMOVE: "remove",
+    admin_pb2.REPLICA_ACTION_MOVE: "move",
+    admin_pb2.REPLICA_ACTION_PROMOTE: "promote",
+}
+
+
+class ClusterService:
+    """Implements the gRPC admin methods for the cluster, its nodes and its shards, by converting protobuf messages to
+    and from the calls of `ClusterAdmin`.
+    """
+
+    def __init__(self, admin: ClusterAdmin, gateway: Gateway) -> None:
+        self._admin = admin
+        self._gateway = gateway
+
+    async def get_cluster(self, _: admin_pb2.GetClusterRequest) -> admin_pb2.GetClusterResponse:
+        message = cluster_message(await self._admin.cluster())
+        message.cluster = self._public_cluster_id(message.cluster)
+        return message
+
+    async def init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
+        cluster = await self._admin.init(list(request.peer_addresses), request.shards, for_restore=request.for_restore)
+        return admin_pb2.InitResponse(cluster=self._public_cluster_id(cluster))
+
+    def _public_cluster_id(self, cluster: int) -> int:
+        """Returns the cluster id that clients see. It differs from the stored id `cluster` if the nodes are configured
+        with a realm.
+        """
+        return int(self._gateway.routes.cluster() or cluster)
+
+    async def join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
+        joined = await self._admin.node_join(request.peer_address)
+        return admin_pb2.JoinNodeResponse(node=joined.node, description=joined.description)
+
+    async def replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
+        origin = JobOrigin(reason=request.reason, key=request.key)
+        submitted = await self._admin.node_replace(
+            [NodeId(node) for node in request.nodes],
+            request.peer_address,
+            origin,
+            dry_run=request.dry_run,
+            force=request.force,
+        )
+        jobs = [each.job.id for each in submitted if each.job is not None]
+        return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in submitted), jobs=jobs)
+
+    async def remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
+        description = await self._admin.node_remove(NodeId(request.node), dry_run=request.dry_run)
+        return admin_pb2.RemoveNodeResponse(description=description)
+
+    async def change_replicas(self, request: admin_pb2.ChangeReplicasRequest) -> admin_pb2.ChangeReplicasResponse:
+        action = _ACTIONS.get(request.action)
+        if action is None:
+            raise InvalidRequest(
+                f"the action {request.action} is not known to this release", metadata={"field": "action"}
+            )
+        target = NodeId(request.target_node) if request.HasField("target_node") else None
+        if (target is not None) != (action == "move"):
+            raise InvalidRequest(
+                "a move needs a target_node, and nothing else has one", metadata={"field": "target_node"}
+            )
+        spec = ReplicaChangeSpec(ShardId(request.shard), action, NodeId(request.node), target)
+        origin = JobOrigin(reason=request.reason, key=request.key)
+        submitted = await self._admin.change_replicas(spec, origin, dry_run=request.dry_run)
+        return admin_pb2.ChangeReplicasResponse(description=submitted.description, job=job_id_of(submitted))
+
+    async def transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
+        target = NodeId(request.target_node) if request.HasField("target_node") else None
+        description = await self._admin.transfer_leader(ShardId(request.shard), target)
+        return admin_pb2.TransferLeaderResponse(description=description)
+
+    async def raise_feature_level(
+        self, request: admin_pb2.RaiseFeatureLevelRequest
+    ) -> admin_pb2.RaiseFeatureLevelResponse:
+        description = await self._admin.raise_feature_level(dry_run=request.dry_run)
+        return admin_pb2.RaiseFeatureLevelResponse(description=description)
+
+    async def change_setting(self, request: admin_pb2.ChangeSettingRequest) -> admin_pb2.ChangeSettingResponse:
+        description = await self._admin.change_setting(request.name, request.value)
+        return admin_pb2.ChangeSettingResponse(description=description)
+
+    async def locate_key(self, request: admin_pb2.LocateKeyRequest) -> admin_pb2.LocateKeyResponse:
+        if not request.key:
+            raise InvalidRequest("the key is empty; keys have at least one byte", metadata={"field": "key"})
+        slot, shard = self._admin.locate(request.key)
+        return admin_pb2.LocateKeyResponse(slot=slot, shard=shard)
+
+
+def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
+    """Converts the status of the cluster into its protobuf message."""
+    response = admin_pb2.GetClusterResponse(
+        cluster=info.cluster,
+        epoch=info.epoch,
+        jobs=[job_message(job) for job in info.jobs],
+        failure_tolerance=info.failure_tolerance,
+        healthy=info.healthy,
+        problems=info.problems,
+        notices=info.notices,
+        findings=[finding_message(finding) for finding in info.findings],
+        feature_level=info.feature_level,
+        settings=info.settings,
+    )
+    for node in info.nodes:
+        response.nodes.add(
+            node=node.node,
+            name=node.name,
+            peer_address=node.peer_address,
+            client_address=node.client_address,
+            admin_address=node.admin_address,
+            zone=node.labels.get("zone", ""),
+            rack=node.labels.get("rack", ""),
+            host=node.labels.get("host", ""),
+            state=node.state,
+            alive=node.alive,
+            version=node.version,
+            build=node.build,
+            started_ms=node.started_ms,
+            replicas=node.replicas,
+            leaders=node.leaders,
+            catalog_voter=node.catalog_voter,
+            feature_level=node.feature_level,
+        )
+    for shard in info.shards:
+        _fill_shard(response.shards.add(), shard)
+    return response
+
+
+def _fill_shard(message: admin_pb2.Shard, shard: ShardInfo) -> None:
+    message.shard = shard.shard
+    for lo, hi in shard.ranges:
+        message.ranges.add(lo=lo, hi=hi)
+    message.leader = shard.leader
+    message.leader_node = shard.leader_node
+    message.term = shard.term
+    message.commit_index = shard.commit_index
+    message.applied_index = shard.applied_index
+    message.failure_tolerance = shard.failure_tolerance
+    message.change = shard.change
+    if shard.keys >= 0:
+        message.keys = shard.keys
+    for replica in shard.replicas:
+        entry = message.replicas.add(
+            replica=replica.replica,
+            node=replica.node,
+            membership=replica.membership,
+            role=replica.role,
+            match_index=replica.match_index,
+        )
+        if replica.lag_entries >= 0:
+            entry.lag_entries = replica.lag_entries
