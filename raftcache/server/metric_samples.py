@@ -6,7 +6,7 @@ from raftcache.node.engine import Engine
 from raftcache.node.node import Node
 from raftcache.node.status import ROLE_NAMES
 from raftcache.shard.replica.replica import Replica
-from raftcache.statemachine.tables.leases import LEASES, LOCKS
+from raftcache.statemachine.model.lease_records import LEASES, LOCKS
 from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample
 from raftcache.transport.network import PeerNetwork
 from raftcache.transport.outbound import LinkState

@@ -62,6 +62,7 @@ from raftcache.shard.watch.feed import ShardFeed
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model import layout
+from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.operations import SessionStamp
 from raftcache.statemachine.tables import leases, sessions
@@ -542,7 +543,7 @@ def learner_confirms_reads(patch: Patches) -> None:
 @_bug("a keep-alive is acknowledged, and not stored", "etcd: keep-alives live in the leader's memory")
 def keep_alive_not_stored(patch: Patches) -> None:
     def retime(self: KeyTable, key: bytes, namespace: int, lifetime: Lifetime) -> None:
-        if namespace != leases.LEASES:
+        if namespace != LEASES:
             original(self, key, namespace, lifetime)
 
     original = patch.set(KeyTable, "set_lifetime", retime)
@@ -551,7 +552,7 @@ def keep_alive_not_stored(patch: Patches) -> None:
 @_bug("the newest claim holds a lock", "a lock recipe that sorts its waiters the wrong way round")
 def newest_claim_holds(patch: Patches) -> None:
     def queue(table: KeyTable, name: bytes) -> list[int]:
-        return [lease for lease in reversed(leases.claims(table, name)) if leases.is_alive(table, lease)]
+        return [lease for lease in reversed(table.lock_claims(name)) if table.is_lease_alive(lease)]
 
     patch.set(leases, "queue", queue)
 

@@ -10,6 +10,7 @@ from raftcache.shard.watch.history import WatchHistory
 from raftcache.statemachine import scan
 from raftcache.statemachine.codec import PutRun, encode_batch
 from raftcache.statemachine.machine import PUTS_AT_ONCE
+from raftcache.statemachine.model.lease_records import LEASES, key_of
 from raftcache.statemachine.model.results import GetResult, LeaseResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.model.ttl import TtlKind
@@ -35,7 +36,6 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.tables import changes, write_set
 from raftcache.statemachine.tables import keys as key_table
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
-from raftcache.statemachine.tables.leases import LEASES, key_of
 from tests.framework.statemachine.shard import TERM, Shard
 
 KEYS = [b"{tag}%03d" % number for number in range(3 * PUTS_AT_ONCE)]

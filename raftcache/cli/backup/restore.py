@@ -18,8 +18,8 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.statemachine.model.layout import decode_record, namespace_of
+from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
-from raftcache.statemachine.tables.leases import FENCES
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
 from raftcache.storage.backup.stream import BackupShardHeader, Columns

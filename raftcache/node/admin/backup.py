@@ -34,6 +34,7 @@ from raftcache.shard.rpc.answers import unwrap
 from raftcache.shard.rpc.kinds import KIND_COPY, KIND_READ_COPY, KIND_RELEASE_COPY
 from raftcache.shard.settings import MS
 from raftcache.shard.state.backups import DATA
+from raftcache.statemachine.model.lease_records import FENCES, LEASES
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import (
@@ -45,7 +46,6 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
-from raftcache.statemachine.tables.leases import FENCES, LEASES
 
 REQUEST_TIMEOUT_NS: Final = 10_000 * MS
 """The timeout of one read or write for a backup or restore. A client's call without a deadline gets the same."""

@@ -24,8 +24,8 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.operations import DEFAULT_NAMESPACE, Expire, Renew, Result
-from raftcache.statemachine.tables.leases import LEASES
 
 KEYS_PER_ENTRY: Final = 64
 """The usual number of keys that one log entry removes. They take each replica half a millisecond."""

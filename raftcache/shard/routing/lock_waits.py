@@ -16,10 +16,10 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.lease_records import token_of
 from raftcache.statemachine.model.results import LockResult
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import ObserveLock
-from raftcache.statemachine.tables.leases import token_of
 
 WAIT_MS_MAX: Final = 1000
 """The longest time for which one request waits for a lock; the caller then sends another. It is about an election

@@ -1,4 +1,4 @@
-"""The operations on leases and locks. `tables/leases.py` has their records.
+"""The operations on leases and locks. `tables/leases.py` has their rules.
 
 `Lock` grants a lease that claims a lock. The claim is kept alive and released like any lease, and `ObserveLock` waits
 for it.
@@ -10,6 +10,16 @@ from typing import Final
 
 from raftcache.errors import InvalidRequest, ValueTooLarge
 from raftcache.ids import Slot
+from raftcache.statemachine.model.lease_records import (
+    LEASES,
+    LOCK_CLAIMS_MAX,
+    LOCK_VALUE_BYTES_MAX,
+    LeaseTerms,
+    check_lease,
+    decode_members,
+    key_of,
+    slot_of_lease,
+)
 from raftcache.statemachine.model.limits import KvLimits, check_key
 from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, WriteResult
 from raftcache.statemachine.model.slots import slot_of
@@ -28,7 +38,6 @@ from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, 
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.leases import LEASES, LOCK_CLAIMS_MAX, LOCK_VALUE_BYTES_MAX, LeaseTerms
 
 _IF_FREE: Final = 0x01
 
@@ -58,7 +67,7 @@ class _LeaseIdOperation(LeaseOperation):
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
-        return leases.slot_of_lease(self.lease)
+        return slot_of_lease(self.lease)
 
     def accesses(self) -> Sequence[KeyAccess]:
         # Any key of the slot may have the lease.
@@ -112,7 +121,7 @@ class KeepAlive(_LeaseIdOperation):
 
     def execute(self, table: KeyTable) -> Result:
         terms, _ = leases.require_alive(table, self.lease)
-        table.set_lifetime(leases.key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
+        table.set_lifetime(key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, terms.ttl_ms, [])
 
     @staticmethod
@@ -131,10 +140,10 @@ class RevokeLease(_LeaseIdOperation):
     lease: int
 
     def execute(self, table: KeyTable) -> Result:
-        lived = leases.is_alive(table, self.lease)
+        lived = table.is_lease_alive(self.lease)
         if lived:
             table.next_revision()
-            table.pending_work = leases.end(table, self.lease, ChangeKind.DELETED)
+            table.pending_work = table.end_lease(self.lease, ChangeKind.DELETED)
         return WriteResult(table.revision, deleted=lived)
 
     @staticmethod
@@ -157,12 +166,12 @@ class GetLease(_LeaseIdOperation):
         return False
 
     def execute(self, table: KeyTable) -> Result:
-        if not leases.is_alive(table, self.lease):
+        if not table.is_lease_alive(self.lease):
             return LeaseResult(table.revision, 0, 0, 0, [])
         terms, left_ms = leases.require_alive(table, self.lease)
         keys = [
             key
-            for namespace, key in leases.members(table, self.lease)
+            for namespace, key in decode_members(table.lease_members(self.lease))
             if namespace in table.namespaces.shares and not _is_expired(table, key, namespace)
         ]
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, left_ms, keys)
@@ -203,7 +212,7 @@ class Lock(LeaseOperation):
         return LOCK_VALUE_BYTES_MAX
 
     def execute(self, table: KeyTable) -> Result:
-        full = len(leases.claims(table, self.name)) >= LOCK_CLAIMS_MAX
+        full = len(table.lock_claims(self.name)) >= LOCK_CLAIMS_MAX
         if full or (self.if_free and leases.queue(table, self.name)):
             return _lock_result(table, self.name, 0)
         table.next_revision()
@@ -247,7 +256,7 @@ class ObserveLock(LeaseOperation):
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         check_key(self.name, limits)
-        leases.check_lease(self.lease, self.name)
+        check_lease(self.lease, self.name)
         return slot_of(self.name)
 
     def accesses(self) -> Sequence[KeyAccess]:
@@ -284,7 +293,7 @@ def _lock_result(table: KeyTable, name: bytes, lease: int) -> LockResult:
     queue = leases.queue(table, name)
     if not queue:
         return LockResult(table.revision, 0, 0, 0, b"")
-    claim = lease if lease in queue and leases.is_alive(table, lease) else 0
+    claim = lease if lease in queue and table.is_lease_alive(lease) else 0
     return LockResult(table.revision, claim, queue[0], len(queue) - 1, leases.require_alive(table, queue[0])[0].value)
 
 

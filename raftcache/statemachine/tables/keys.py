@@ -43,11 +43,24 @@ from raftcache.statemachine.model.layout import (
     lease_of,
     seal,
 )
+from raftcache.statemachine.model.lease_records import (
+    LEASES,
+    LOCKS,
+    MEMBERS,
+    NO_MEMBERS,
+    LeasedKey,
+    LeaseTerms,
+    decode_claims,
+    decode_members,
+    encode_claims,
+    key_of,
+    with_member,
+    without_member,
+)
 from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.results import Failure, KeyEntry
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime
-from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.meta import NamespaceUsage
 from raftcache.statemachine.tables.namespaces import Eviction, NamespaceTable
@@ -98,7 +111,7 @@ class KeyTable:
         self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
         mortal = [namespace for namespace, used in usage.items() if used.expiring]
-        self.expiries = ExpiryIndex(records, sorted(mortal, key=lambda namespace: namespace != leases.LEASES))
+        self.expiries = ExpiryIndex(records, sorted(mortal, key=lambda namespace: namespace != LEASES))
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
         self.eviction_policies: dict[int, EvictionPolicy] = {}
@@ -202,7 +215,7 @@ class KeyTable:
 
     def if_alive(self, entry: KeyEntry) -> KeyEntry | None:
         """Returns `entry` with its remaining `ttl_ms` filled in, or None if the key or its lease has expired."""
-        if entry.lease and not leases.is_alive(self, entry.lease):
+        if entry.lease and not self.is_lease_alive(entry.lease):
             return None
         if entry.expiry_ms:
             entry.ttl_ms = entry.expiry_ms - self.clock_ms - self.ahead_ms
@@ -414,7 +427,7 @@ class KeyTable:
         The keys of a lease vanish at one revision. So if the key's lease has expired, ending it is left in `pending_work`.
         """
         lease = lease_of(record)
-        if lease and not leases.is_alive(self, lease):
+        if lease and not self.is_lease_alive(lease):
             self._expired_leases[lease] = None
             self.pending_work = self._end_expired_leases()
         elif not 0 < expiry_of(record) <= self.clock_ms:
@@ -425,7 +438,7 @@ class KeyTable:
     def _end_expired_leases(self) -> Iterator[None]:
         """Ends the expired leases that the current command has run into, and yields after each removed key."""
         for lease in self._expired_leases:
-            yield from leases.end(self, lease, ChangeKind.EXPIRED)
+            yield from self.end_lease(lease, ChangeKind.EXPIRED)
         self._expired_leases.clear()
 
     def next_revision(self) -> None:
@@ -560,9 +573,9 @@ class KeyTable:
             else:
                 ranking.on_write(key)
         if old_lease != new_lease:
-            leases.move_key(self, (namespace, key), old=old_lease, new=new_lease)
+            self._move_leased_key((namespace, key), old=old_lease, new=new_lease)
         # Subscribers do not get the key lists of leases: they are long, and change with each of their keys.
-        if self.changes is not None and namespace != leases.MEMBERS:
+        if self.changes is not None and namespace != MEMBERS:
             self.changes.add(kind, namespace, key, self.revision, old, new)
 
     def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
@@ -578,3 +591,57 @@ class KeyTable:
             added = 1 if new_ms else -1
             self.usage[namespace].expiring += added
             self.expiring += added
+
+    # --- Leases -------------------------------------------------------------------------------------------------------
+
+    def is_lease_alive(self, lease: int) -> bool:
+        """Returns whether `lease` was granted and has neither expired nor been revoked."""
+        return self.get(key_of(lease), LEASES) is not None
+
+    def lease_members(self, lease: int) -> bytes:
+        """Returns the encoded list of the stored keys that are attached to `lease`. It reads none of their values."""
+        entry = self.stored(key_of(lease), MEMBERS)
+        return NO_MEMBERS if entry is None else entry.value
+
+    def end_lease(self, lease: int, kind: ChangeKind) -> Iterator[None]:
+        """Removes a stored lease, its lock claim and its keys at the current revision, and yields after each key.
+
+        The lease goes first. So from the first yield on, readers miss all of its keys.
+        """
+        key = key_of(lease)
+        entry = self.stored(key, LEASES)
+        assert entry is not None, f"lease {lease} ends, and is not there"
+        members = decode_members(self.lease_members(lease))
+        # The list goes before the keys, or each key would rewrite it.
+        if members:
+            self.discard(key, MEMBERS, kind)
+        self.discard(key, LEASES, kind)
+        if lock := LeaseTerms.decode(entry.value).lock:
+            self.set_lock_claims(lock, [claim for claim in self.lock_claims(lock) if claim != lease])
+        for namespace, member in members:
+            self.discard(member, namespace, kind)
+            yield
+
+    def lock_claims(self, name: bytes) -> list[int]:
+        """Returns the ids of all stored leases that claim the lock `name`, oldest first. Some may have expired."""
+        entry = self.stored(name, LOCKS)
+        return [] if entry is None else decode_claims(entry.value)
+
+    def set_lock_claims(self, name: bytes, leases: list[int]) -> None:
+        """Stores the queue of the lock `name`, or deletes it if it is empty, and marks the lock as changed."""
+        if leases:
+            self.put_record(name, LOCKS, encode_claims(leases))
+        else:
+            self.discard(name, LOCKS, ChangeKind.DELETED)
+        self.changed_locks[name] = None
+
+    def _move_leased_key(self, member: LeasedKey, *, old: int, new: int) -> None:
+        """Moves a key from the key list of the lease `old` to that of the lease `new`. An id of 0 means no lease."""
+        if old and (listed := self.lease_members(old)) != NO_MEMBERS:
+            rest = without_member(listed, member)
+            if rest == NO_MEMBERS:
+                self.discard(key_of(old), MEMBERS, ChangeKind.DELETED)
+            else:
+                self.put_record(key_of(old), MEMBERS, rest)
+        if new:
+            self.put_record(key_of(new), MEMBERS, with_member(self.lease_members(new), member))

@@ -10,6 +10,7 @@ Rules of this file:
 
 from raftcache.errors import BatchTooLarge
 from raftcache.ids import Revision
+from raftcache.statemachine.model.lease_records import LeasedKey
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.slots import slot_of
@@ -162,7 +163,7 @@ class WriteSet:
 
         Raises: `LeaseExpired`, `InvalidRequest`.
         """
-        joining: dict[int, list[leases.LeasedKey]] = {}
+        joining: dict[int, list[LeasedKey]] = {}
         for key, lifetime in self._lifetimes.items():
             if lifetime.lease and ((entry := self._stored.get(key)) is None or entry.lease != lifetime.lease):
                 joining.setdefault(lifetime.lease, []).append((self._namespace, key))

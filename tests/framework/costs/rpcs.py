@@ -25,9 +25,9 @@ from raftcache.gateway.grpc.admin import service as admin_service
 from raftcache.gateway.grpc.server.parsing import FIELDS_MAX
 from raftcache.net.http2.grpc_wire import REPLY_BYTES_FIELD
 from raftcache.server.http.server import CONNECTIONS_MAX, HEAD_BYTES_MAX
+from raftcache.statemachine.model.lease_records import LEASE_KEYS_MAX, LOCK_VALUE_BYTES_MAX
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.tables.changes import DATA_BYTES_MAX
-from raftcache.statemachine.tables.leases import LEASE_KEYS_MAX, LOCK_VALUE_BYTES_MAX
 from raftcache.v1 import kv_pb2, watch_pb2
 from tests.framework.processes.cluster import Node
 

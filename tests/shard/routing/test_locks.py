@@ -6,6 +6,7 @@ import pytest
 
 from raftcache.errors import Fenced, LeaseExpired, StorageFull
 from raftcache.shard.settings import MS
+from raftcache.statemachine.model.lease_records import LEASES, token_of
 from raftcache.statemachine.operations import (
     GetLease,
     KeepAlive,
@@ -16,7 +17,6 @@ from raftcache.statemachine.operations import (
     PutMany,
     RevokeLease,
 )
-from raftcache.statemachine.tables.leases import LEASES, token_of
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.framework.statemachine.leases import guard
 

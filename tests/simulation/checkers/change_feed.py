@@ -7,8 +7,8 @@ from __future__ import annotations
 from raftcache.ids import Index
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import TABLE_DATA, data_prefix, decode_record, table_end
+from raftcache.statemachine.model.lease_records import MEMBERS
 from raftcache.statemachine.tables.changes import ChangeList
-from raftcache.statemachine.tables.leases import MEMBERS
 
 
 class ChangeFeedCopy:

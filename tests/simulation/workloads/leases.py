@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from raftcache.errors import Fenced, LeaseExpired
+from raftcache.statemachine.model.lease_records import LEASES, LOCKS, MEMBERS, token_of
 from raftcache.statemachine.model.results import GetResult, LeaseResult, LockResult, TransactionResult, WriteResult
 from raftcache.statemachine.operations import (
     Condition,
@@ -25,7 +26,6 @@ from raftcache.statemachine.operations import (
     RevokeLease,
     Transaction,
 )
-from raftcache.statemachine.tables.leases import LEASES, LOCKS, MEMBERS, token_of
 from tests.simulation.workloads.feature import Feature, Outcome
 
 TTLS_MS = (150, 600, 2_500)

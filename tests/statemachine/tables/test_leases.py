@@ -9,6 +9,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
 
 from raftcache.statemachine.model.layout import decode_record
+from raftcache.statemachine.model.lease_records import (
+    FENCE_TTL_MS,
+    LEASE_KEYS_MAX,
+    LEASES,
+    LOCK_CLAIMS_MAX,
+    tag_of,
+    token_of,
+)
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.operations import (
     CompareAndSwap,
@@ -29,7 +37,6 @@ from raftcache.statemachine.operations import (
     TtlKind,
 )
 from raftcache.statemachine.tables.changes import Change, ChangeKind
-from raftcache.statemachine.tables.leases import FENCE_TTL_MS, LEASE_KEYS_MAX, LEASES, LOCK_CLAIMS_MAX, tag_of, token_of
 from raftcache.statemachine.tables.namespaces import Eviction, Namespace, QuotaShare
 from tests.framework.statemachine.leases import KEYS, LeasingShard, guard, reason_of
 from tests.framework.statemachine.shard import TERM, Shard

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Final
 
+from raftcache.statemachine.model.lease_records import token_of
 from raftcache.statemachine.model.results import LeaseResult, LockResult, WriteResult
 from raftcache.statemachine.operations import (
     GetLease,
@@ -13,7 +14,6 @@ from raftcache.statemachine.operations import (
     Operation,
     RevokeLease,
 )
-from raftcache.statemachine.tables.leases import token_of
 from raftcache.v1 import lease_pb2
 
 

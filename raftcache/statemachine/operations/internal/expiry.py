@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from raftcache.ids import Term
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.ttl import lifetime_after_use
 from raftcache.statemachine.operations.fields import FieldReader
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation, read_maintenance
@@ -30,7 +31,7 @@ class Expire(MaintenanceOperation):
     def execute(self, table: KeyTable) -> None:
         keys = table.limit_by_record_bytes(self.keys, self.namespace)
         expired = [key for key in keys if table.is_expired(key, self.namespace)]
-        if self.namespace == leases.LEASES:
+        if self.namespace == LEASES:
             table.pending_work = leases.expire(table, expired)
         else:
             table.remove(expired, self.namespace, ChangeKind.EXPIRED)

@@ -6,6 +6,7 @@ from struct import Struct
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.limits import KvLimits, check_integer, check_key, check_namespace, check_value
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RESTORED_MAX
 from raftcache.statemachine.model.results import WriteResult
@@ -14,7 +15,6 @@ from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, check_t
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Operation
 from raftcache.statemachine.tables.keys import KeyTable
-from raftcache.statemachine.tables.leases import FENCES
 
 _HEAD = Struct(">QI")
 """The head of an encoded `Restore`: its revision and the number of keys."""

@@ -5,13 +5,13 @@ from struct import Struct
 
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.lease_records import check_lease
 from raftcache.statemachine.model.limits import KvLimits, check_value
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, LEASE, STAMPED, TTL, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.timed_write import TimedWrite
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
-from raftcache.statemachine.tables.leases import check_lease
 from raftcache.statemachine.tables.write_set import WriteSet
 
 _LENGTH = Struct(">I")

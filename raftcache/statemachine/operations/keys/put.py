@@ -8,6 +8,7 @@ from typing import Final
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE, MalformedBytes
+from raftcache.statemachine.model.lease_records import check_lease
 from raftcache.statemachine.model.limits import (
     KEY_BYTES_CEILING,
     VALUE_BYTES_CEILING,
@@ -42,7 +43,6 @@ from raftcache.statemachine.operations.fields import (
     FieldWriter,
 )
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
-from raftcache.statemachine.tables.leases import check_lease
 from raftcache.statemachine.tables.write_set import WriteSet
 
 PUT_OVERHEAD_BYTES: Final = 128

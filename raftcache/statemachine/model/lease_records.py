@@ -1,0 +1,161 @@
+"""The records of leases, lock queues and fences. They are ordinary keys in namespaces that clients cannot name.
+
+    namespace   key                       value                                       expires
+    LEASES      slot tag, lease id        TTL, name of its lock, value                with the lease
+    MEMBERS     slot tag, lease id        the keys that are attached to the lease
+    LOCKS       the lock's name           lease ids, in order of arrival
+    FENCES      slot tag, hashed name     the highest token that the slot has seen    after `FENCE_TTL_MS`
+
+Each of these keys hashes to the slot that it belongs to. So the state hash, checkpoints, snapshots and the expiry index
+need no code for leases.
+
+A lease id consists of the revision that granted it and its slot. It is never reused.
+"""
+
+from dataclasses import dataclass
+from functools import cache
+from struct import Struct, pack, unpack
+from typing import Final
+
+from raftcache.errors import CrossSlot
+from raftcache.ids import Slot
+from raftcache.statemachine.model.limits import check_integer, describe_key
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+
+LEASES: Final = 2
+MEMBERS: Final = 3
+LOCKS: Final = 4
+FENCES: Final = 5
+
+LEASE_KEYS_MAX: Final = 256
+"""The most keys of one lease. With small values, removing that many blocks the event loop for a few milliseconds."""
+LOCK_CLAIMS_MAX: Final = 1024
+"""The most claims to one lock, counting the holder and the waiters.
+
+Each new claim rewrites the queue of at most 8 KiB.
+"""
+LOCK_VALUE_BYTES_MAX: Final = 1024
+"""The largest value of a lock claim, enough for an address or a name. Each keep-alive rewrites the value."""
+FENCE_TTL_MS: Final = 30 * 86_400_000
+"""How long a slot remembers a lock's highest token after the last guarded command.
+
+Otherwise old locks would take space for ever.
+"""
+
+_LEASE: Final = Struct(">QH")
+"""The head of encoded `LeaseTerms`: the TTL in milliseconds, and the length of the lock's name."""
+_SEPARATOR: Final = b"\xff\0"
+_ESCAPED: Final = b"\xff\1"
+"""The escape sequence for the byte 0xff in a lease's key list.
+
+Each item (namespace u32 and key) is escaped and enclosed in `_SEPARATOR`, so the list can be searched without parsing
+it.
+"""
+NO_MEMBERS: Final = _SEPARATOR
+"""The encoded key list of a lease without keys."""
+_CRC_POLYNOMIAL: Final = 0x11021
+
+LeasedKey = tuple[int, bytes]
+"""A key that is attached to a lease, as `(namespace, key)`."""
+
+
+@dataclass(slots=True)
+class LeaseTerms:
+    """The parameters that a lease was granted with: its TTL and, for a lock claim, the lock's name and value."""
+
+    ttl_ms: int
+    lock: bytes = b""
+    """The name of the lock that the lease claims, or empty for a plain lease."""
+    value: bytes = b""
+    """The value that observers of the lock see while this lease holds it."""
+
+    def encode(self) -> bytes:
+        return _LEASE.pack(self.ttl_ms, len(self.lock)) + self.lock + self.value
+
+    @staticmethod
+    def decode(data: bytes) -> "LeaseTerms":
+        ttl_ms, size = _LEASE.unpack_from(data)
+        return LeaseTerms(ttl_ms, data[_LEASE.size : _LEASE.size + size], data[_LEASE.size + size :])
+
+
+def slot_of_lease(lease: int) -> Slot:
+    """Returns the slot that is encoded in a lease id. Raises: `InvalidRequest` if the number cannot be a lease id."""
+    check_integer("lease", lease, lo=1)
+    return Slot(lease % SLOT_COUNT)
+
+
+def token_of(lease: int) -> int:
+    """Returns the fencing token of a lease, which is the revision that granted it."""
+    return lease // SLOT_COUNT
+
+
+def check_lease(lease: int, key: bytes) -> None:
+    """Checks that `key` lies in the same slot as `lease`, unless `lease` is 0.
+
+    Raises: `InvalidRequest`, `CrossSlot`.
+    """
+    if lease and slot_of_lease(lease) != slot_of(key):
+        raise CrossSlot(
+            f"{describe_key(key)} lies in slot {slot_of(key)}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "
+            "key, and give all its keys a common part in braces, such as {worker1}address and {worker1}load",
+            metadata={"slot": str(slot_of(key)), "other_slot": str(slot_of_lease(lease))},
+        )
+
+
+@cache
+def tag_of(slot: int) -> bytes:
+    """Returns a hash tag, two bytes in braces, that puts any key with this prefix into `slot`.
+
+    It runs the CRC backwards.
+    """
+    for crc in range(slot, 1 << 16, SLOT_COUNT):
+        number = crc
+        for _ in range(16):
+            number = (number ^ _CRC_POLYNOMIAL if number & 1 else number) >> 1
+        tag = number.to_bytes(2, "big")
+        if b"}" not in tag:
+            return b"{" + tag + b"}"
+    raise AssertionError(f"slot {slot} has no tag")
+
+
+def key_of(lease: int) -> bytes:
+    """Returns the key under which a lease's terms and its key list are stored. The key hashes to the lease's slot."""
+    return tag_of(lease % SLOT_COUNT) + lease.to_bytes(8, "big")
+
+
+def decode_members(listed: bytes) -> list[LeasedKey]:
+    """Decodes a lease's key list into sorted `(namespace, key)` pairs."""
+    found = [item.replace(_ESCAPED, b"\xff") for item in listed.split(_SEPARATOR)[1:-1]]
+    return [(int.from_bytes(item[:4]), item[4:]) for item in sorted(found)]
+
+
+def count_members(listed: bytes, joining: list[LeasedKey]) -> int:
+    """Returns how many keys a lease's encoded key list would have after adding those of `joining` that it lacks."""
+    added = [member for member in joining if _SEPARATOR + _encode_member(member) not in listed]
+    return listed.count(_SEPARATOR) - 1 + len(added)
+
+
+def with_member(listed: bytes, member: LeasedKey) -> bytes:
+    """Returns a lease's encoded key list with one more key, which it must not have yet."""
+    return listed + _encode_member(member)
+
+
+def without_member(listed: bytes, member: LeasedKey) -> bytes:
+    """Returns a lease's encoded key list without the key `member`."""
+    return listed.replace(_SEPARATOR + _encode_member(member), _SEPARATOR)
+
+
+def encode_claims(leases: list[int]) -> bytes:
+    """Encodes a lock's queue, which is the ids of the leases that claim it."""
+    return pack(f">{len(leases)}Q", *leases)
+
+
+def decode_claims(data: bytes) -> list[int]:
+    """Decodes a lock's queue into the ids of the leases that claim it, oldest first."""
+    return list(unpack(f">{len(data) // 8}Q", data))
+
+
+def _encode_member(member: LeasedKey) -> bytes:
+    """Encodes one key for a lease's key list, including the separator after it."""
+    namespace, key = member
+    return (namespace.to_bytes(4, "big") + key).replace(b"\xff", _ESCAPED) + _SEPARATOR
