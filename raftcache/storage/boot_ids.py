@@ -22,9 +22,11 @@ from collections.abc import Callable
 from itertools import islice
 from operator import sub
 
+import msgspec
+
 from raftcache.errors import IdentityMismatch
 from raftcache.storage.fs.disk import Disk
-from raftcache.storage.fs.mirrored import Facts, read_mirrored, write_mirrored
+from raftcache.storage.fs.mirrored import read_mirrored, write_mirrored
 from raftcache.storage.fs.small_files import SmallFiles
 
 BOOT_IDS = "lives.json"
@@ -37,6 +39,24 @@ DISOWNED_MAX = 1_000
 
 DiskProgress = tuple[int, int, int]
 """How far a node's disk is known to be: its boot id, its durable WAL position, and its number of hard-state saves."""
+
+
+class BootHistoryFile(msgspec.Struct, kw_only=True):
+    """The content of `boots.json`: the boot ids of a data directory's runs, and whether it may still be used."""
+
+    saves: int
+    """How often the file was written. Of the file and its mirror, the one with the higher count is newer."""
+    version: int = BOOT_IDS_VERSION
+    stale_reason: str = ""
+    """Why the directory is a stale copy on which no node may start, or empty if it is not known to be one."""
+    last: int = 0
+    """The boot id of the most recent run, or 0 if there was none."""
+    ended: list[tuple[int, int, int]] = []
+    """The boot id, final WAL position and final number of hard-state saves of each earlier run, oldest first."""
+    realm: str = ""
+    """The realm in which the directory last ran, or empty for none."""
+    disowned: list[int] = []
+    """The boot ids of copies of this directory, oldest first."""
 
 
 def new_boot_id() -> int:
@@ -74,22 +94,20 @@ class BootHistory:
 
         A peer that reports one of them proves nothing against this directory.
         """
-        intact, self.damaged = read_mirrored(disk, f"{directory}/{BOOT_IDS}")
-        self._saves: int = max((facts["saves"] for facts in intact), default=0)
-        facts = _newest(intact)
-        if not facts:
-            return
-        if facts["copy"]:
-            raise IdentityMismatch(facts["copy"], metadata={"directory": directory})
-        if facts["realm"] not in ("", realm):
+        intact, self.damaged = read_mirrored(disk, f"{directory}/{BOOT_IDS}", BootHistoryFile)
+        saved = _newest(intact)
+        self._saves = saved.saves
+        if saved.stale_reason:
+            raise IdentityMismatch(saved.stale_reason, metadata={"directory": directory})
+        if saved.realm not in ("", realm):
             raise IdentityMismatch(
-                f"{directory} has run in the realm {facts['realm']!r}, and its data is not that of other realms any more: set "
-                "node.realm to that, or start a new member on an empty directory (docs/operating/data-directories.md)",
+                f"{directory} has run in the realm {saved.realm!r}, and cannot start outside it: set "
+                "node.realm to that name, or start a new member on an empty directory (docs/operating/data-directories.md)",
                 metadata={"directory": directory},
             )
-        self._ended = {number: (log, votes) for number, log, votes in facts["ended"]}
-        self._last = facts["last"]
-        self.disowned = dict.fromkeys(facts["disowned"])
+        self._ended = {boot_id: (log, votes) for boot_id, log, votes in saved.ended}
+        self._last = saved.last
+        self.disowned = dict.fromkeys(saved.disowned)
 
     def begin(self, log: int, votes: int) -> None:
         """Draws and durably stores the boot id of this run.
@@ -109,15 +127,15 @@ class BootHistory:
         self.boot_id = self._last = self._draw()
         self._save()
 
-    def has_reached(self, met: DiskProgress) -> bool:
+    def has_reached(self, seen: DiskProgress) -> bool:
         """Returns whether this data directory has the boot id and disk position that a peer last saw.
 
         If not, it is a stale copy.
         """
-        number, log, votes = met
-        if number == self.boot_id:
+        boot_id, log, votes = seen
+        if boot_id == self.boot_id:
             return True
-        end = self._ended.get(number)
+        end = self._ended.get(boot_id)
         return end is not None and log <= end[0] and votes <= end[1]
 
     def disown(self, boot_id: int) -> None:
@@ -135,30 +153,28 @@ class BootHistory:
 
         Raises: `OSError`.
         """
-        self._save(copy=reason)
+        self._save(stale_reason=reason)
 
-    def _save(self, copy: str = "") -> None:
-        ended = [(number, *end) for number, end in self._ended.items()]
+    def _save(self, stale_reason: str = "") -> None:
         self._saves += 1
-        facts = {
-            "saves": self._saves,
-            "version": BOOT_IDS_VERSION,
-            "copy": copy,
-            "last": self._last,
-            "ended": ended,
-            "realm": self._realm,
-            "disowned": list(self.disowned),
-        }
-        write_mirrored(self.files, f"{self._directory}/{BOOT_IDS}", facts)
+        saved = BootHistoryFile(
+            saves=self._saves,
+            stale_reason=stale_reason,
+            last=self._last,
+            ended=[(boot_id, *end) for boot_id, end in self._ended.items()],
+            realm=self._realm,
+            disowned=list(self.disowned),
+        )
+        write_mirrored(self.files, f"{self._directory}/{BOOT_IDS}", saved)
 
 
-def read_boot_history(disk: Disk, directory: str) -> Facts:
-    """Returns the content of the directory's boot history file without changing it, or an empty dict if there is none.
+def read_boot_history(disk: Disk, directory: str) -> BootHistoryFile:
+    """Returns the boot history of a data directory without changing it. It is empty if the node never ran.
 
     Raises: `Corruption`, `OSError`.
     """
-    return _newest(read_mirrored(disk, f"{directory}/{BOOT_IDS}")[0])
+    return _newest(read_mirrored(disk, f"{directory}/{BOOT_IDS}", BootHistoryFile)[0])
 
 
-def _newest(intact: list[Facts]) -> Facts:
-    return max(intact, key=lambda facts: facts["saves"], default={})
+def _newest(intact: list[BootHistoryFile]) -> BootHistoryFile:
+    return max(intact, key=lambda saved: saved.saves, default=BootHistoryFile(saves=0))

@@ -27,9 +27,10 @@ do (`boot_ids.py`).
 
 import errno
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
-from operator import itemgetter
+from dataclasses import asdict, dataclass, replace
 from typing import NoReturn
+
+import msgspec
 
 from raftcache.config.processes import NODES_DIRECTORY
 from raftcache.errors import (
@@ -55,7 +56,7 @@ from raftcache.storage.fs.disk import (
     remove_tree,
     write_file_atomically,
 )
-from raftcache.storage.fs.mirrored import MIRROR, Facts, read_mirrored, seal, unseal, write_mirrored
+from raftcache.storage.fs.mirrored import MIRROR, read_mirrored, seal, unseal, write_mirrored
 from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.peer_progress import PeerProgressFile
 from raftcache.storage.wal.hard_state import hard_state_paths
@@ -98,6 +99,21 @@ class DataDirectoryIdentity:
     """Whether the write-ahead log was ever created. If so, an empty `log/` means that data was lost."""
     feature_level: int = BASE
     """The lowest feature level that a release must know to start on this data directory."""
+
+
+class _DataFormat(msgspec.Struct):
+    """The one field of `identity.json` that every release writes, whatever else it changes."""
+
+    format_version: int
+
+
+class AddressBookFile(msgspec.Struct):
+    """The content of `addresses.json`: what this node last knew about each other node."""
+
+    addresses: dict[NodeId, str]
+    incarnations: dict[NodeId, int] = {}
+    progress: dict[NodeId, DiskProgress] = {}
+    version: int = 1
 
 
 class DataDirectory:
@@ -152,7 +168,7 @@ class DataDirectory:
                 started_over = _maybe_quarantine(disk, path) if start_over else ""
                 boot_ids = BootHistory(disk, path, new_life, realm)
                 identity = _next_identity(disk, path, new_node_id)
-                _, damaged = read_mirrored(disk, f"{path}/{IDENTITY}")
+                _, damaged = read_mirrored(disk, f"{path}/{IDENTITY}", DataDirectoryIdentity)
                 _save_identity(boot_ids.files, path, identity)
                 make_durable_directory(disk, f"{path}/{REPLICAS}")
             except BaseException:
@@ -244,26 +260,20 @@ class DataDirectory:
 
         They are only hints, so a damaged file gives an empty dict.
         """
-        return {node: str(address) for node, address in self._address_book_section("addresses").items()}
+        return self._address_book().addresses
 
     def incarnations(self) -> dict[NodeId, int]:
         """Returns the highest incarnation (start count) seen of each other node.
 
         A node with a lower one runs on a restored copy.
         """
-        return {
-            node: life for node, life in self._address_book_section("incarnations").items() if isinstance(life, int)
-        }
+        return self._address_book().incarnations
 
     def peer_progress(self) -> dict[NodeId, DiskProgress]:
         """Returns the last boot id and durable disk position that each other node reported, as saved in the address
         book.
         """
-        return {
-            node: (met[0], met[1], met[2])
-            for node, met in self._address_book_section("lives").items()
-            if isinstance(met, list) and len(met) == 3
-        }
+        return self._address_book().progress
 
     def open_peer_progress(self) -> PeerProgressFile:
         """Opens the file with the peers' latest durable log positions, and creates it if it is missing.
@@ -272,33 +282,27 @@ class DataDirectory:
         """
         return PeerProgressFile(self._disk, self.path)
 
-    def _address_book_section(self, part: str) -> dict[NodeId, object]:
-        """Returns one section of the address book by node id. A missing or damaged file gives an empty dict."""
+    def _address_book(self) -> AddressBookFile:
+        """Reads the saved addresses and disk positions of the other nodes. A missing or damaged file counts as empty."""
         path = f"{self.path}/{ADDRESSES}"
         try:
-            book = read_address_book(self._disk, path)
-            return {NodeId(int(node)): value for node, value in book.get(part, {}).items()}
-        except (OSError, Corruption, ValueError, TypeError, AttributeError):
+            return read_address_book(self._disk, path)
+        except (OSError, Corruption, ValueError):
             if self._disk.exists(path) and path not in self.damaged:
                 self.damaged.append(path)
-            return {}
+            return AddressBookFile({})
 
     def save_addresses(
         self,
         addresses: Mapping[NodeId, str],
         incarnations: Mapping[NodeId, int] | None = None,
-        met: Mapping[NodeId, DiskProgress] | None = None,
+        progress: Mapping[NodeId, DiskProgress] | None = None,
     ) -> bool:
         """Durably replaces the address book with the other nodes' addresses, incarnations and disk progress.
 
         Returns False if the write failed.
         """
-        book = {
-            "version": 1,
-            "addresses": {str(node): address for node, address in sorted(addresses.items())},
-            "incarnations": {str(node): life for node, life in sorted((incarnations or {}).items())},
-            "lives": {str(node): life for node, life in sorted((met or {}).items())},
-        }
+        book = AddressBookFile(dict(addresses), dict(incarnations or {}), dict(progress or {}))
         try:
             write_file_atomically(self._disk, f"{self.path}/{ADDRESSES}", seal(book))
         except OSError:
@@ -310,15 +314,12 @@ class DataDirectory:
         self._lock.close()
 
 
-def read_address_book(disk: Disk, path: str) -> Facts:
+def read_address_book(disk: Disk, path: str) -> AddressBookFile:
     """Reads and verifies the address book at `path`.
 
     Raises: `ValueError` or `Corruption` if it is damaged; `OSError`.
     """
-    facts = unseal(read_file(disk, path))
-    if "addresses" not in facts:
-        raise ValueError("it has the content of another file")
-    return facts
+    return unseal(read_file(disk, path), AddressBookFile)
 
 
 def lock_host(disk: Disk, path: str, process_id: int) -> DiskFile:
@@ -365,7 +366,7 @@ def _maybe_quarantine(disk: Disk, path: str) -> str:
             reason = "the last start was interrupted while it set the data aside"
         elif _had_identity(disk, path):
             read_identity(disk, path)  # Raises if the identity is lost, or if the directory has another format.
-            reason = read_boot_history(disk, path).get("copy", "")
+            reason = read_boot_history(disk, path).stale_reason
     except Corruption as damage:
         # Without a mirror the files are another program's, or an older release's.
         if not any(disk.exists(f"{path}/{name}{MIRROR}") for name in (IDENTITY, BOOT_IDS)):
@@ -405,19 +406,8 @@ def _require_unused(disk: Disk, path: str) -> None:
         )
 
 
-def _facts(identity: DataDirectoryIdentity) -> dict[str, int | bool]:
-    return {
-        "format_version": DATA_FORMAT,
-        "feature_level": identity.feature_level,
-        "cluster": identity.cluster,
-        "node": identity.node,
-        "incarnation": identity.incarnation,
-        "log_created": identity.log_created,
-    }
-
-
 def _save_identity(files: SmallFiles, path: str, identity: DataDirectoryIdentity) -> None:
-    write_mirrored(files, f"{path}/{IDENTITY}", _facts(identity))
+    write_mirrored(files, f"{path}/{IDENTITY}", {"format_version": DATA_FORMAT, **asdict(identity)})
 
 
 def read_identity(disk: Disk, path: str) -> DataDirectoryIdentity:
@@ -425,30 +415,25 @@ def read_identity(disk: Disk, path: str) -> DataDirectoryIdentity:
 
     Raises: `Corruption`, `UnsupportedVersion`, `OSError`.
     """
-    intact, _ = read_mirrored(disk, f"{path}/{IDENTITY}")
-    if not intact:
+    formats, _ = read_mirrored(disk, f"{path}/{IDENTITY}", _DataFormat)
+    if not formats:
         raise Corruption(f"{path} has no {IDENTITY}: its identity was lost", metadata={"file": f"{path}/{IDENTITY}"})
-    _check_data_format(path, max(facts["format_version"] for facts in intact))
-    level = max(facts["feature_level"] for facts in intact)
+    _check_data_format(path, max(copy.format_version for copy in formats))
+    intact, _ = read_mirrored(disk, f"{path}/{IDENTITY}", DataDirectoryIdentity)
+    level = max(copy.feature_level for copy in intact)
     if level > NEWEST:
         raise UnsupportedVersion(
             f"{path} belongs to a cluster with feature level {level}, and this release knows up to {NEWEST}: "
             "start the newer release again",
             metadata={"found": str(level), "supported": str(NEWEST)},
         )
-    if intact[0]["node"] != intact[-1]["node"]:
+    if intact[0].node != intact[-1].node:
         raise Corruption(
             f"{path}/{IDENTITY} and its mirror name different nodes", metadata={"file": f"{path}/{IDENTITY}"}
         )
     # Each of these only grows.
-    facts = max(intact, key=itemgetter("incarnation", "cluster", "log_created"))
-    return DataDirectoryIdentity(
-        node=NodeId(facts["node"]),
-        cluster=ClusterId(facts["cluster"]),
-        incarnation=facts["incarnation"],
-        log_created=facts["log_created"],
-        feature_level=level,
-    )
+    newest = max(intact, key=lambda copy: (copy.incarnation, copy.cluster, copy.log_created))
+    return replace(newest, feature_level=level)
 
 
 def _check_data_format(path: str, found: int) -> None:

@@ -135,10 +135,10 @@ def test_directory_without_mirrors_is_never_set_aside(disk: SimulatedDisk) -> No
 def test_identity_of_another_node_overwrites_nothing(disk: SimulatedDisk) -> None:
     """Taken for the newer copy, that of an empty node would have the next invitation delete the log."""
     live(disk)
-    facts = unseal(read_file(disk, f"data/{IDENTITY}"))
+    facts = unseal(read_file(disk, f"data/{IDENTITY}"), dict)
     write_file_atomically(disk, f"data/{IDENTITY}", seal(facts | {"node": 7, "cluster": 0, "incarnation": 9}))
     assert NEW == start(disk).identity.node
-    assert facts == unseal(read_file(disk, f"{ASIDE}/{IDENTITY}{MIRROR}"))
+    assert facts == unseal(read_file(disk, f"{ASIDE}/{IDENTITY}{MIRROR}"), dict)
 
 
 def test_discarding_follows_no_link_to_another_volume(tmp_path: Path) -> None:

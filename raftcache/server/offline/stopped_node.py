@@ -77,9 +77,9 @@ class StoppedNode:
         with suppress(Corruption, FileNotFoundError):
             self.metadata = read_metadata(DISK, path)
         with suppress(Corruption):
-            lives = read_boot_history(DISK, path)
-            self.cluster = cluster_id_in_realm(identity.cluster, lives.get("realm", ""))
-            self._trusted = not lives.get("copy")
+            history = read_boot_history(DISK, path)
+            self.cluster = cluster_id_in_realm(identity.cluster, history.realm)
+            self._trusted = not history.stale_reason
         try:
             self._log = inspect_wal(DISK, f"{path}/{LOG}", cluster=identity.cluster, node=self.node)
         except (Corruption, IdentityMismatch, FileNotFoundError) as error:

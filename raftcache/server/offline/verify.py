@@ -21,8 +21,17 @@ from raftcache.errors import ConfigError, Corruption, IdentityMismatch, Precondi
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.server.node_files import METADATA_FILE, PLAN_FILE, decode_metadata, read_metadata
-from raftcache.storage.boot_ids import BOOT_IDS, read_boot_history
-from raftcache.storage.data_directory import ADDRESSES, IDENTITY, LOCK, LOG, REPLICAS, read_address_book, read_identity
+from raftcache.storage.boot_ids import BOOT_IDS, BootHistoryFile, read_boot_history
+from raftcache.storage.data_directory import (
+    ADDRESSES,
+    IDENTITY,
+    LOCK,
+    LOG,
+    REPLICAS,
+    DataDirectoryIdentity,
+    read_address_book,
+    read_identity,
+)
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import read_file
 from raftcache.storage.fs.mirrored import MIRROR, read_mirrored
@@ -107,10 +116,10 @@ class DataDirectoryCheck:
         path, has_log = self._path, True
         with self._catch_damage(f"{path}/{IDENTITY}", DamageVerdict.NEEDS_REPLACING):
             has_log = read_identity(DISK, path).log_created
-            self._check_mirror(f"{path}/{IDENTITY}")
+            self._check_mirror(f"{path}/{IDENTITY}", DataDirectoryIdentity)
         with self._catch_damage(f"{path}/{BOOT_IDS}", DamageVerdict.NEEDS_REPLACING):
-            self._check_mirror(f"{path}/{BOOT_IDS}")
-            if reason := read_boot_history(DISK, path).get("copy"):
+            self._check_mirror(f"{path}/{BOOT_IDS}", BootHistoryFile)
+            if reason := read_boot_history(DISK, path).stale_reason:
                 raise Corruption(reason)
         with self._catch_damage(f"{path}/{METADATA_FILE}"), suppress(FileNotFoundError):
             read_metadata(DISK, path)
@@ -120,9 +129,9 @@ class DataDirectoryCheck:
             read_address_book(DISK, f"{path}/{ADDRESSES}")
         return has_log
 
-    def _check_mirror(self, path: str) -> None:
+    def _check_mirror(self, path: str, document_type: type) -> None:
         """Records damage if one of the two copies of a mirrored file is corrupt, or the primary copy is missing."""
-        for copy in read_mirrored(DISK, path)[1]:
+        for copy in read_mirrored(DISK, path, document_type)[1]:
             self._record_damage(copy, "it fails its checksum; the other copy is sound")
         if DISK.exists(path + MIRROR) and not DISK.exists(path):
             self._record_damage(path, "it is missing; the other copy is sound")

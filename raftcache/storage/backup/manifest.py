@@ -3,7 +3,8 @@
 import json
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
-from typing import Any
+
+import msgspec
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.statemachine.model.slots import SLOT_COUNT
@@ -114,16 +115,8 @@ class BackupManifest:
             raise Corruption(f"{path} fails its checksum")
         if (found := fields.pop("format")) > FORMAT:
             raise UnsupportedVersion(f"{path} has format {found}, and this release reads up to {FORMAT}: upgrade it")
-        shards = {int(number): _decode_shard(each) for number, each in fields.pop("shards").items()}
-        return BackupManifest(shards=shards, **fields)
+        return msgspec.convert(fields, BackupManifest, str_keys=True)
 
 
-def _decode_shard(fields: dict[str, Any]) -> SavedShard:
-    parts = [BackupPart(**part) for part in fields["parts"]]
-    return SavedShard(
-        BackupShardHeader.decode(fields["head"]), BackupSource(**fields["source"]), parts, fields["complete"]
-    )
-
-
-def _digest(fields: dict[str, Any]) -> str:
+def _digest(fields: dict[str, object]) -> str:
     return sha256(json.dumps(fields).encode()).hexdigest()

@@ -19,8 +19,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
 from itertools import accumulate, pairwise
 from operator import add, itemgetter
-from typing import Any
 
+import msgspec
 import zstandard
 from xxhash import xxh3_64_digest
 
@@ -29,7 +29,7 @@ from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_DATA, table_end
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, SlotOwnership
-from raftcache.statemachine.tables.namespaces import Eviction, Namespace, NamespaceTable
+from raftcache.statemachine.tables.namespaces import Namespace, NamespaceTable
 from raftcache.statemachine.tables.state_hash import HASH_MASK
 
 BLOCK_BYTES = 256 << 10
@@ -85,12 +85,6 @@ class BackupShardHeader:
             namespaces=[share.namespace for share in namespaces.allocation.shares],
         )
 
-    @staticmethod
-    def decode(fields: dict[str, Any]) -> "BackupShardHeader":
-        """The inverse of `asdict`."""
-        namespaces = [Namespace(**each | {"eviction": Eviction(each["eviction"])}) for each in fields["namespaces"]]
-        return BackupShardHeader(**fields | {"namespaces": namespaces})
-
 
 @dataclass(slots=True)
 class BackupBlock:
@@ -103,7 +97,7 @@ class BackupBlock:
 
     def head(self) -> BackupShardHeader:
         """Decodes this block as the shard header, which is the first block of a stream. Raises: `Corruption`."""
-        return BackupShardHeader.decode(json.loads(self._plain()))
+        return msgspec.json.decode(self._plain(), type=BackupShardHeader)
 
     def columns(self) -> Columns:
         """Decompresses a block of records, and returns its keys and its records as two lists. Raises: `Corruption`."""

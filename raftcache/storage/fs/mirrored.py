@@ -7,9 +7,9 @@ A disk may lose the write of either copy, so readers decide by content which cop
 """
 
 import json
-from collections.abc import Mapping
-from typing import Any
+from typing import TypeVar
 
+import msgspec
 from crc32c import crc32c
 
 from raftcache.errors import Corruption
@@ -18,37 +18,36 @@ from raftcache.storage.fs.small_files import SmallFiles
 
 MIRROR = ".mirror"
 
-_OWN_KEY = {"identity.json": "format_version", "lives.json": "ended"}
-"""A JSON key that identifies each mirrored file.
-
-The checksum does not cover the file's name, so it would also accept another file's content.
-"""
-
-Facts = dict[str, Any]
+Document = TypeVar("Document")
 
 
-def seal(facts: Mapping[str, object]) -> bytes:
-    """Encodes a JSON object with an added `crc32c` field, as the content of a file."""
-    return json.dumps({**facts, "crc32c": _checksum(facts)}).encode() + b"\n"
+def seal(document: object) -> bytes:
+    """Encodes a struct, dataclass or dict as the content of a file: a JSON object with an added `crc32c` field."""
+    fields = msgspec.to_builtins(document, str_keys=True)
+    return json.dumps({**fields, "crc32c": _checksum(fields)}).encode() + b"\n"
 
 
-def unseal(data: bytes) -> Facts:
-    """Decodes a JSON object that `seal` wrote, and verifies its checksum. Raises: `ValueError` if it is damaged."""
-    facts = json.loads(data)
-    if not isinstance(facts, dict) or facts.pop("crc32c", None) != _checksum(facts):
+def unseal(data: bytes, document_type: type[Document]) -> Document:
+    """Verifies the checksum of a file that `seal` wrote, and decodes it as `document_type`.
+
+    Raises: `ValueError` if it is damaged, or lacks a field of that type. The checksum does not cover the file's name,
+    so only the fields reveal the content of another file.
+    """
+    fields = json.loads(data)
+    if not isinstance(fields, dict) or fields.pop("crc32c", None) != _checksum(fields):
         raise ValueError("the checksum is wrong")
-    return facts
+    return msgspec.convert(fields, document_type, str_keys=True)
 
 
-def write_mirrored(files: SmallFiles, path: str, facts: Mapping[str, object]) -> None:
+def write_mirrored(files: SmallFiles, path: str, document: object) -> None:
     """Durably writes a JSON document with a checksum to `path`, and then to its mirror copy. Raises: `OSError`."""
-    data = seal(facts)
+    data = seal(document)
     for copy in (path, path + MIRROR):
         files.write(copy, data)
 
 
-def read_mirrored(disk: Disk, path: str) -> tuple[list[Facts], list[str]]:
-    """Reads the file at `path` and its mirror copy.
+def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
+    """Reads the file at `path` and its mirror copy as `document_type`.
 
     Returns the content of the intact copies, the main file's first, and the paths of the damaged ones. Both lists are
     empty if neither file exists.
@@ -58,12 +57,8 @@ def read_mirrored(disk: Disk, path: str) -> tuple[list[Facts], list[str]]:
     intact, damaged = [], []
     for copy in filter(disk.exists, (path, path + MIRROR)):
         try:
-            facts = unseal(read_file(disk, copy))
+            intact.append(unseal(read_file(disk, copy), document_type))
         except (ValueError, Corruption):
-            facts = {}
-        if _OWN_KEY[path.rpartition("/")[2]] in facts:
-            intact.append(facts)
-        else:
             damaged.append(copy)
     if damaged and not intact:
         raise Corruption(
@@ -73,5 +68,5 @@ def read_mirrored(disk: Disk, path: str) -> tuple[list[Facts], list[str]]:
     return intact, damaged
 
 
-def _checksum(facts: Mapping[str, object]) -> int:
-    return crc32c(json.dumps(facts, sort_keys=True).encode())
+def _checksum(fields: dict[str, object]) -> int:
+    return crc32c(json.dumps(fields, sort_keys=True).encode())
