@@ -29,7 +29,7 @@ RESTARTS_MAX = 5
 """Beyond them it is a crash loop."""
 MAPPED_FILE_DEATHS = (-signal.SIGBUS, -signal.SIGSEGV, -signal.SIGABRT)
 """How LMDB ends a process whose file was damaged under it."""
-REPORTS = ("damage_found", "log_damaged", "metadata_lost", "state_lost", "directory_set_aside")
+REPORTS = ("damage_found", "log_damaged", "metadata_lost", "state_lost", "data_quarantined")
 OTHER_FILE = re.compile(r"no checkpoint|/checkpoints/|\.wal|entry \d|has grown")
 
 
@@ -162,7 +162,7 @@ class Incident:
     def reported(self, place: Place) -> bool:
         """Whether the victim has named the file as damaged, or has died or started over because of it."""
         events = self.victim.events(*REPORTS, since=self._since)
-        if place.file.suffix == ".wal" and any(event["event"] == "directory_set_aside" for event in events):
+        if place.file.suffix == ".wal" and any(event["event"] == "data_quarantined" for event in events):
             return True  # Peers have noticed that the log ends too early.
         if place.part != LIVE:
             return any(re.search(rf"{re.escape(str(place.file))}(?!\.\w)", str(event)) for event in events)

@@ -505,7 +505,7 @@ def _report_start(data: DataDirectory, entry: NodeMetadata, observer: TelemetryO
             "if this node has its old name and peer address, the cluster fills it again. Otherwise, unless the old node still runs: "
             f"`raftcache node replace OLD_NAME {entry.peer_address}`. If a majority is lost: `raftcache recover`"
         )
-        observer.event("directory_set_aside", reason=data.quarantine_reason, advice=advice)
+        observer.event("data_quarantined", reason=data.quarantine_reason, advice=advice)
 
 
 def main_loop(process: NodeProcess) -> None:

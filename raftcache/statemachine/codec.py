@@ -94,9 +94,9 @@ class PutRun:
             Command(
                 Put(key, value, ttl_ms=self.ttl_ms, namespace=self.namespace),
                 slot,
-                SessionStamp(stamp.session, stamp.sequence + place, stamp.first_unacked),
+                SessionStamp(stamp.session, stamp.sequence + position, stamp.first_unacked),
             )
-            for place, (key, value, slot) in enumerate(zip(self.keys, self.values, slots, strict=True))
+            for position, (key, value, slot) in enumerate(zip(self.keys, self.values, slots, strict=True))
         ]
 
 
@@ -182,7 +182,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
         if count > COMMANDS_PER_BATCH_MAX:
             raise MalformedBytes(f"the batch claims {count} commands, at most {COMMANDS_PER_BATCH_MAX}")
         if proposed_ms > INTEGER_MAX:
-            raise MalformedBytes(f"its time, {proposed_ms} ms, leaves no room for a TTL")
+            raise MalformedBytes(f"its time, {proposed_ms} ms, is too late to add a TTL to")
         at = _COMMANDS_AT
         commands: list[Command | PutRun] = []
         run: PutRun | None = None

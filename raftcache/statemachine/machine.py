@@ -426,7 +426,7 @@ class StateMachine:
     ) -> Iterator[None]:
         """Applies `commands` of the log entry `index`, and appends their results to `results`.
 
-        `position` is the first command's place in the entry.
+        `position` is the first command's position in the entry.
 
         It yields whenever the work limit is reached, but never after the last command has ended.
         """

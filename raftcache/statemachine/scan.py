@@ -39,8 +39,8 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
     entries_max = max(1, min(operation.limit, limits.scan_entries_max))
     bytes_max = min(operation.bytes_max, limits.scan_bytes_max)
     entries: list[KeyEntry] = []
-    met: list[bytes] = []
-    count = size = expired = unshown_bytes = 0
+    visited: list[bytes] = []
+    count = size = expired = skipped_bytes = 0
     begin = prefix + operation.lo
     for record_key, record in keys.records.scan(begin, end):
         key = record_key[DATA_PREFIX_BYTES:]
@@ -49,16 +49,16 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
             entry = keys.if_alive(decode_record(record_key, record))
             keys.work_bytes += RECORD_WORK_BYTES + len(record)
             if entry is None or operation.keys_only or operation.count_only:
-                unshown_bytes += len(record)
+                skipped_bytes += len(record)
             if entry is None:
                 expired += 1
             elif not operation.count_only:
                 size += len(key) if operation.keys_only else len(key) + len(entry.value)
-        tired = expired > EXPIRED_KEYS_MAX or (len(met) > 0 and unshown_bytes > SKIPPED_BYTES_MAX)
-        if count >= entries_max or (count and size > bytes_max) or tired:
-            keys.fingerprints.check_range(begin, record_key, met)
+        skipped_enough = expired > EXPIRED_KEYS_MAX or (len(visited) > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
+        if count >= entries_max or (count and size > bytes_max) or skipped_enough:
+            keys.fingerprints.check_range(begin, record_key, visited)
             return ScanResult(keys.revision, entries, count, True, key)
-        met.append(record_key)
+        visited.append(record_key)
         if entry is None:
             continue
         count += 1
@@ -67,5 +67,5 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
         if operation.keys_only:
             entry.value = b""
         entries.append(entry)
-    keys.fingerprints.check_range(begin, end, met)
+    keys.fingerprints.check_range(begin, end, visited)
     return ScanResult(keys.revision, entries, count)

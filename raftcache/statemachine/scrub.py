@@ -97,9 +97,9 @@ class LiveStateCheck:
         """Raises `Corruption` if the finished pass disagrees with the state hash or with the namespaces' key counts."""
         table = self._table
         if table.scrub_sum & HASH_MASK != table.hashes.total():
-            raise Corruption("the records of the live state are intact, and some are not those that were written last")
+            raise Corruption("the records of the live state have valid checksums, but some are outdated versions")
         if sum([used.keys for used in table.usage.values()]) != table.hashes.record_count():
-            raise Corruption("the namespaces of the live state count other keys than it has")
+            raise Corruption("the key counts of the namespaces differ from the live state's")
         if table.expiries.complete:
             for namespace, used in table.usage.items():
                 if (indexed := table.expiries.count(namespace)) != used.expiring:

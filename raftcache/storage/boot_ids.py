@@ -29,7 +29,7 @@ from raftcache.storage.fs.disk import Disk
 from raftcache.storage.fs.mirrored import read_mirrored, write_mirrored
 from raftcache.storage.fs.small_files import SmallFiles
 
-BOOT_IDS = "lives.json"
+BOOT_IDS = "boots.json"
 BOOT_IDS_VERSION = 1
 BOOT_IDS_MAX = 50_000
 """The most boot ids that are remembered, about 2 MB. A node that crashes every second needs half a day to fill them."""

@@ -363,7 +363,7 @@ def _maybe_quarantine(disk: Disk, path: str) -> str:
     reason = ""
     try:
         if quarantine.is_interrupted(disk, path):
-            reason = "the last start was interrupted while it set the data aside"
+            reason = "the last start was interrupted while it moved the data to quarantine"
         elif _had_identity(disk, path):
             read_identity(disk, path)  # Raises if the identity is lost, or if the directory has another format.
             reason = read_boot_history(disk, path).stale_reason

@@ -12,13 +12,13 @@ from contextlib import suppress
 
 from raftcache.storage.fs.disk import Disk, make_durable_directory, parent_of, remove_tree
 
-QUARANTINE = "set-aside"
+QUARANTINE = "quarantine"
 _ARRIVING = "arriving"
 _LEAVING = "leaving"
 
 _OWN = (
     "identity.json",
-    "lives.json",
+    "boots.json",
     "addresses.json",
     "peer-progress",
     "directory.json",

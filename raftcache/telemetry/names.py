@@ -67,9 +67,9 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "The node's copy of the cluster metadata is damaged or gone; it fetches a new one.",
     ),
-    "directory_set_aside": (
+    "data_quarantined": (
         EventLevel.WARNING,
-        "The data directory had forgotten votes or writes. Its files are kept aside, and it starts over as a new node.",
+        "The data directory had forgotten votes or writes. Its files are quarantined, and it starts over as a new node.",
     ),
     "node_replacing": (
         EventLevel.WARNING,

@@ -33,7 +33,7 @@ PROBLEM_EVENTS = (
     ProblemEvents("disk_slow", "", ("disk_slow",), ("disk_fast",)),
     ProblemEvents("log_damaged", "", ("log_damaged",), ("log_repaired",)),
     ProblemEvents("damage_found", "", ("damage_found", "log_damaged"), ()),
-    ProblemEvents("old_data", "", ("directory_set_aside",), ()),
+    ProblemEvents("old_data", "", ("data_quarantined",), ()),
     ProblemEvents("no_leader", "shard", ("leader_lost", "replica_opened"), ("leader_changed", "replica_removed")),
     ProblemEvents("replica_stopped", "shard", ("replica_stopped", "state_lost"), ("replica_opened", "replica_removed")),
     ProblemEvents("replica_in_limbo", "shard", ("limbo_entered",), ("limbo_left", "replica_removed")),

@@ -262,7 +262,7 @@ def stale_copy_message(node: NodeId, by: NodeId) -> str:
     return (
         f"this data directory is an old copy of node {node}'s: node {by} has met the node later than the copy was made, and what "
         "it promised since is not here. It must not vote or store under that name. Start it again: it "
-        "sets its data aside and becomes a new node (docs/operating/node-lost.md). "
+        "quarantines its data and becomes a new node (docs/operating/node-lost.md). "
         f"If it is node {by} that was started on a copy, or if more than one "
         "node ends like this: delete nothing, stop that copy, and read docs/operating/data-directories.md"
     )

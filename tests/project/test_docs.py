@@ -40,7 +40,7 @@ CHECKED_NAMES = [
 FOLDERS_OF_NAMES = ("raftcache/**", "tests/simulation/**", "tests/framework/fakes", "examples")
 """The folders whose definitions the documents may name."""
 ELSEWHERE = frozenset(
-    {"LimitNOFILE", "http_proxy", "main.go", "ca.crt", "ca.key", "dist/", "set-aside/", "lives.json", "addresses.json"}
+    {"LimitNOFILE", "http_proxy", "main.go", "ca.crt", "ca.key", "dist/", "quarantine/", "boots.json", "addresses.json"}
 )
 """Names of others, and of files that are made later."""
 

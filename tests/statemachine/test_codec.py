@@ -56,9 +56,9 @@ def test_a_batch_survives_its_bytes(commands: list[Command], proposed_ms: int) -
     assert (proposed_ms, commands) == (decode_batch(data)[0], commands_in(data))
 
 
-def test_a_time_that_leaves_no_room_for_a_ttl_is_refused() -> None:
+def test_a_time_that_leaves_no_space_for_a_ttl_is_refused() -> None:
     """The first one past the limit."""
-    with pytest.raises(MalformedBytes, match="no room for a TTL"):
+    with pytest.raises(MalformedBytes, match="too late to add a TTL"):
         decode_batch(encode_batch([], proposed_ms=INTEGER_MAX + 1))
 
 

@@ -37,7 +37,7 @@ PURE_MODULES = {
 }
 """What the state machine may import: pure modules of the standard library, and one hash function."""
 ADVISORY = {"key_queues.py": {"call of hash()"}, "eviction_policy.py": {"import of math.log2"}}
-"""Allowed because rankings decide no state: they tell a leader which victims to propose."""
+"""Allowed because eviction policies decide no state: they tell a leader which victims to propose."""
 PROJECT = ("raftcache.statemachine", "raftcache.ids", "raftcache.errors", "raftcache.feature_level")
 
 

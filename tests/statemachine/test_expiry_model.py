@@ -79,7 +79,7 @@ class Expiring(RuleBasedStateMachine):
         ms, kind = ttl
         return {"ttl_ms": ms + self.now_ms + DAY_AHEAD_MS if kind is TtlKind.UNTIL else ms, "ttl_kind": kind}
 
-    def retime(self, key: bytes, ttl: Ttl) -> None:
+    def set_lifetime(self, key: bytes, ttl: Ttl) -> None:
         (ms, kind), stored = ttl, self.model[key]
         if kind is TtlKind.KEEP:
             stored.left_ms = stored.sliding_ms or stored.left_ms
@@ -91,7 +91,7 @@ class Expiring(RuleBasedStateMachine):
     def write(self, key: bytes, value: bytes, ttl: Ttl) -> None:
         stored = self.model.setdefault(key, Stored(value, 0, None, 0))
         stored.value, stored.version = value, stored.version + 1
-        self.retime(key, ttl)
+        self.set_lifetime(key, ttl)
 
     def value(self, key: bytes) -> bytes | None:
         return self.model[key].value if key in self.model else None
@@ -153,7 +153,7 @@ class Expiring(RuleBasedStateMachine):
         revision = self.shard.machine.revision
         assert WriteResult(revision, key in self.model) == self.do(Touch(key, **self.sent(ttl)), inside)
         if key in self.model:
-            self.retime(key, ttl)
+            self.set_lifetime(key, ttl)
 
     @rule(key=KEYS, inside=st.booleans())
     def delete(self, key: bytes, inside: bool) -> None:
@@ -165,13 +165,13 @@ class Expiring(RuleBasedStateMachine):
     def get_in_a_transaction(self, key: bytes) -> None:
         self.do(Get(key), True)
         if key in self.model and (self.model[key].left_ms or 0) < 0.9 * self.model[key].sliding_ms:
-            self.retime(key, (0, TtlKind.KEEP))
+            self.set_lifetime(key, (0, TtlKind.KEEP))
 
     @rule(key=KEYS, term=st.sampled_from([TERM, Term(TERM + 1)]))
     def renew(self, key: bytes, term: Term) -> None:
         self.do(Renew(term, [key]))
         if key in self.model and term == TERM:
-            self.retime(key, (0, TtlKind.KEEP))
+            self.set_lifetime(key, (0, TtlKind.KEEP))
 
     @rule()
     def restart(self) -> None:

@@ -25,10 +25,10 @@ def filled() -> Shard:
 
 
 def audit_all(machine: StateMachine, between: Callable[[], object] = lambda: None) -> None:
-    audit = LiveStateCheck(machine.table)
+    scrub = LiveStateCheck(machine.table)
     for _ in range(100):
-        audit.step()
-        if audit.done:
+        scrub.step()
+        if scrub.done:
             return
         between()
     pytest.fail("the pass does not end")

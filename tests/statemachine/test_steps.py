@@ -215,14 +215,14 @@ def test_expired_values_count_against_the_limit_of_a_transaction(monkeypatch: py
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
-    ("upkeep", "at_ms"), [(Expire(TERM, KEYS), 100), (Renew(TERM, KEYS), 50)], ids=["expire", "renew"]
+    ("maintenance", "at_ms"), [(Expire(TERM, KEYS), 100), (Renew(TERM, KEYS), 50)], ids=["expire", "renew"]
 )
-def test_upkeep_stops_after_its_bytes(upkeep: Operation, at_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_maintenance_stops_after_its_bytes(maintenance: Operation, at_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader chooses keys without knowing their sizes, so each replica stops at the same key."""
     monkeypatch.setattr(key_table, "MAINTENANCE_RECORD_BYTES_MAX", 10 * len(VALUE))
     shard, told = filled(lambda key: Put(key, VALUE, ttl_ms=100, ttl_kind=TtlKind.SLIDING)), ChangeList()
     shard.machine.subscribe(lambda _, step: told.extend(step))
-    shard.run(upkeep, at_ms=at_ms)
+    shard.run(maintenance, at_ms=at_ms)
     assert KEYS[:10] == told.keys
 
 

@@ -23,26 +23,26 @@ def start(disk: SimulatedDisk) -> tuple[DataDirectory, Wal]:
     return data, data.open_log(WalConfig(segment_bytes=64 << 10))
 
 
-def test_directory_has_lived_every_life_of_its_own() -> None:
+def test_directory_knows_every_boot_id_of_its_own() -> None:
     """A peer may have slept through any number of restarts, however they ended."""
-    disk, met = SimulatedDisk(Random(1)), []
+    disk, seen = SimulatedDisk(Random(1)), []
     for number in range(20):
         data, wal = start(disk)
         wal.mark_synced()
-        met.append((data.boot_ids.boot_id, *wal.durable()))
-        assert all(map(data.boot_ids.has_reached, met))
+        seen.append((data.boot_ids.boot_id, *wal.durable()))
+        assert all(map(data.boot_ids.has_reached, seen))
         disk.crash(Random(number), power_cut=number % 2 == 0)
-    assert len({life for life, _, _ in met}) == len(met)
+    assert len({boot_id for boot_id, _, _ in seen}) == len(seen)
 
 
-def test_crash_loop_does_not_push_out_the_life_that_others_remember(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that cannot start on a full disk for days, or ends right after its start, is not a copy when it is mended."""
+def test_crash_loop_does_not_push_out_the_boot_id_that_others_remember(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that cannot start on a full disk for days, or ends right after its start, is not a copy when it is repaired."""
     monkeypatch.setattr("raftcache.storage.boot_ids.BOOT_IDS_MAX", 10)
     disk = SimulatedDisk(Random(1))
     data, wal = start(disk)
     for _ in range(100):
         wal._save_hard_state()
-    met = (data.boot_ids.boot_id, *wal.durable())
+    seen = (data.boot_ids.boot_id, *wal.durable())
     for number in range(60):
         disk.crash(Random(number))
         # Enough for small files, and not for a segment.
@@ -50,37 +50,37 @@ def test_crash_loop_does_not_push_out_the_life_that_others_remember(monkeypatch:
         with suppress(StorageFull):
             start(disk)
     disk.crash(Random(1))
-    assert start(disk)[0].boot_ids.has_reached(met)
+    assert start(disk)[0].boot_ids.has_reached(seen)
 
 
 def test_copy_has_not_lived_what_came_after_it() -> None:
-    """Nor has the original lived the copy's lives: the two are strangers from the copy on."""
+    """Original and copy each know only their own boot ids after the copy was made."""
     original = SimulatedDisk(Random(1))
     start(original)
     original.crash(Random(1))
     copy = original.survivor()
-    lives = []
+    seen = []
     for disk in (original, copy):
         data, wal = start(disk)
-        lives.append((data.boot_ids.boot_id, *wal.durable()))
+        seen.append((data.boot_ids.boot_id, *wal.durable()))
         disk.crash(Random(1))
-    assert [True, False] == list(map(start(original)[0].boot_ids.has_reached, lives))
-    assert [False, True] == list(map(start(copy)[0].boot_ids.has_reached, lives))
+    assert [True, False] == list(map(start(original)[0].boot_ids.has_reached, seen))
+    assert [False, True] == list(map(start(copy)[0].boot_ids.has_reached, seen))
 
 
 def test_copy_of_a_running_disk_does_not_catch_up_by_starting() -> None:
-    """Each start writes to the log; where the last life ended counts as the first one after it found it."""
+    """Each start writes to the log; where the last run ended counts as the first one after it found it."""
     original = SimulatedDisk(Random(1))
     data, wal = start(original)
     copy = original.survivor()
     for _ in range(3):
         wal._save_hard_state()
-    met = (data.boot_ids.boot_id, *wal.durable())
+    seen = (data.boot_ids.boot_id, *wal.durable())
     for _ in range(9):
-        assert not start(copy)[0].boot_ids.has_reached(met)
+        assert not start(copy)[0].boot_ids.has_reached(seen)
         copy.crash(Random(1))
     original.crash(Random(1))
-    assert start(original)[0].boot_ids.has_reached(met)
+    assert start(original)[0].boot_ids.has_reached(seen)
 
 
 def test_copy_that_was_found_out_does_not_start_again() -> None:
@@ -103,7 +103,7 @@ def test_what_was_staging_does_not_come_back() -> None:
             BootHistory(disk, ".", realm=realm)
 
 
-def test_damaged_lives_are_refused_with_words() -> None:
+def test_damaged_boot_history_is_refused_with_words() -> None:
     """Without them other nodes would take it for a copy; so nothing is guessed."""
     disk = SimulatedDisk(Random(1))
     start(disk)
@@ -114,11 +114,11 @@ def test_damaged_lives_are_refused_with_words() -> None:
         start(disk)
 
 
-def test_list_of_lives_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_boot_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """The oldest go first."""
     monkeypatch.setattr("raftcache.storage.boot_ids.BOOT_IDS_MAX", 3)
     disk = SimulatedDisk(Random(1))
     for number in range(1, 7):
-        lives = BootHistory(disk, ".", lambda number=number: number)  # type: ignore[misc]
-        lives.begin(number, number)
-    assert [3, 4, 5, 6] == [number for number in range(1, 7) if lives.has_reached((number, 0, 0))]
+        history = BootHistory(disk, ".", lambda number=number: number)  # type: ignore[misc]
+        history.begin(number, number)
+    assert [3, 4, 5, 6] == [number for number in range(1, 7) if history.has_reached((number, 0, 0))]

@@ -1,4 +1,4 @@
-"""A data directory mends its small files, and starts over as a new node if it has forgotten promises."""
+"""A data directory repairs its small files, and starts over as a new node if it has forgotten votes or writes."""
 
 import errno
 from itertools import combinations, count
@@ -21,19 +21,19 @@ from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
 from tests.framework.storage.log_model import SMALL, fatal
 
 OLD, NEW, CLUSTER = NodeId(1), NodeId(2), ClusterId(5)
-ASIDE = "data/set-aside/1"
+QUARANTINED = "data/quarantine/1"
 
 
 def start(disk: SimulatedDisk, node: NodeId = NEW) -> DataDirectory:
     return DataDirectory.open(disk, "data", process_id=1, new_node_id=lambda: node, start_over=True)
 
 
-def live(disk: SimulatedDisk, *, renounce: bool = False) -> DataDirectory:
-    """One life of a member, to its end."""
+def live(disk: SimulatedDisk, *, stale: bool = False) -> DataDirectory:
+    """Runs a member once, from its start to its shutdown."""
     data = start(disk, OLD)
     data.set_cluster(CLUSTER)
     data.open_log(SMALL, fatal=fatal).close()
-    if renounce:
+    if stale:
         data.boot_ids.mark_stale("an old copy")
     data.close()
     return data
@@ -48,7 +48,7 @@ def disk() -> SimulatedDisk:
 @pytest.mark.parametrize("damage", ["flipped", "empty", "gone", "old"])
 @pytest.mark.parametrize("name", [IDENTITY, IDENTITY + MIRROR, BOOT_IDS, BOOT_IDS + MIRROR])
 def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, name: str, damage: str) -> None:
-    """The node is who it was, knows its last life, and has two good copies again."""
+    """The node is who it was, knows its last boot id, and has two good copies again."""
     path = f"data/{name}"
     live(disk)
     old = read_file(disk, path)
@@ -68,14 +68,14 @@ def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, nam
 
 def test_damaged_address_book_accuses_nobody(disk: SimulatedDisk) -> None:
     """With a wrong digit, a healthy peer would be told that it is a copy."""
-    data, path, met = start(disk), f"data/{ADDRESSES}", {OLD: (123, 456, 789)}
-    data.save_addresses({}, {}, met)
-    assert met == data.peer_progress()
+    data, path, progress = start(disk), f"data/{ADDRESSES}", {OLD: (123, 456, 789)}
+    data.save_addresses({}, {}, progress)
+    assert progress == data.peer_progress()
     for offset in range(len(read_file(disk, path))):
         disk.flip_bit(path, offset, 0)
         assert {} == data.peer_progress()
         disk.flip_bit(path, offset, 0)
-    assert met == data.peer_progress()
+    assert progress == data.peer_progress()
 
 
 @pytest.mark.parametrize("name", [IDENTITY, BOOT_IDS])
@@ -85,13 +85,13 @@ def test_directory_starts_over_if_both_copies_are_damaged(disk: SimulatedDisk, n
     for copy in (name, name + MIRROR):
         disk.flip_bit(f"data/{copy}", 20, 1)
     data = start(disk)
-    assert (NEW, [ASIDE]) == (data.identity.node, list_quarantined(disk, "data"))
+    assert (NEW, [QUARANTINED]) == (data.identity.node, list_quarantined(disk, "data"))
     assert name in data.quarantine_reason
 
 
 def test_starting_over_survives_a_power_cut_at_every_step(disk: SimulatedDisk) -> None:
     """The old identity never runs again, all its files stay together, and an operator's own files stay where they are."""
-    live(disk, renounce=True)
+    live(disk, stale=True)
     names = [name for name in disk.listdir("data") if name != "lock"]
     write_file_atomically(disk, "data/notes.txt", b"mine")
     for steps in count():
@@ -103,26 +103,26 @@ def test_starting_over_survives_a_power_cut_at_every_step(disk: SimulatedDisk) -
         except SimulatedCrash:
             copy.crash(Random(steps), power_cut=True)
         identity = start(copy).identity
-        assert (NEW, NO_CLUSTER, [ASIDE]) == (identity.node, identity.cluster, list_quarantined(copy, "data"))
-        assert (OLD, names) == (read_identity(copy, ASIDE).node, copy.listdir(ASIDE))
+        assert (NEW, NO_CLUSTER, [QUARANTINED]) == (identity.node, identity.cluster, list_quarantined(copy, "data"))
+        assert (OLD, names) == (read_identity(copy, QUARANTINED).node, copy.listdir(QUARANTINED))
     assert steps > len(names)
 
 
 def test_old_data_is_kept_until_its_cluster_has_replaced_it(disk: SimulatedDisk) -> None:
     """Not while the old node is listed, nor by the word of another cluster or of a lost directory; and `init` does not hide it."""
-    live(disk, renounce=True)
+    live(disk, stale=True)
     home = DiskNodeFiles(disk, start(disk), SMALL, fatal)
     with pytest.raises(PreconditionFailed, match="raftcache recover"):
         home.save_plan(ClusterMetadata(ClusterId(6), 1))
     old_data = QuarantineGc(disk, "data")
     for cluster, members in ((CLUSTER, [OLD, NEW]), (ClusterId(6), [NEW]), (CLUSTER, []), (CLUSTER, [NEW])):
-        assert ASIDE in old_data.notices()[0]
+        assert QUARANTINED in old_data.notices()[0]
         listed = {node: NodeMetadata(node, "", "", "", "") for node in members}
         old_data.discard_replaced(ClusterMetadata(cluster, 9, listed), NEW)
-    assert ([], []) == (old_data.notices(), disk.listdir("data/set-aside"))
+    assert ([], []) == (old_data.notices(), disk.listdir("data/quarantine"))
 
 
-def test_directory_without_mirrors_is_never_set_aside(disk: SimulatedDisk) -> None:
+def test_directory_without_mirrors_is_never_quarantined(disk: SimulatedDisk) -> None:
     """It is another program's, or an older release's, whose cluster would not fill it again."""
     disk.mkdir("data")
     for name in (IDENTITY, "log"):
@@ -138,7 +138,7 @@ def test_identity_of_another_node_overwrites_nothing(disk: SimulatedDisk) -> Non
     facts = unseal(read_file(disk, f"data/{IDENTITY}"), dict)
     write_file_atomically(disk, f"data/{IDENTITY}", seal(facts | {"node": 7, "cluster": 0, "incarnation": 9}))
     assert NEW == start(disk).identity.node
-    assert facts == unseal(read_file(disk, f"{ASIDE}/{IDENTITY}{MIRROR}"), dict)
+    assert facts == unseal(read_file(disk, f"{QUARANTINED}/{IDENTITY}{MIRROR}"), dict)
 
 
 def test_discarding_follows_no_link_to_another_volume(tmp_path: Path) -> None:
@@ -149,16 +149,16 @@ def test_discarding_follows_no_link_to_another_volume(tmp_path: Path) -> None:
     segment.touch()
     (data / "log").symlink_to(segment.parent)
     quarantine(OsDisk(), str(data))
-    discard(OsDisk(), str(tmp_path / ASIDE))
-    assert (True, []) == (segment.exists(), list(data.glob("set-aside/*")))
+    discard(OsDisk(), str(tmp_path / QUARANTINED))
+    assert (True, []) == (segment.exists(), list(data.glob("quarantine/*")))
 
 
 def test_second_start_over_keeps_the_first_data(disk: SimulatedDisk) -> None:
     """The successor may fail before it is filled."""
     for _ in range(2):
-        live(disk, renounce=True)
+        live(disk, stale=True)
     start(disk)
-    assert [ASIDE, "data/set-aside/2"] == list_quarantined(disk, "data")
+    assert [QUARANTINED, "data/quarantine/2"] == list_quarantined(disk, "data")
 
 
 def test_lost_write_of_the_identity_takes_nothing_back(disk: SimulatedDisk, next_level: int) -> None:
@@ -173,17 +173,17 @@ def test_lost_write_of_the_identity_takes_nothing_back(disk: SimulatedDisk, next
 
 def test_start_finishes_an_interrupted_discard(disk: SimulatedDisk) -> None:
     """The rest would fill the disk, and block the next discard."""
-    live(disk, renounce=True)
+    live(disk, stale=True)
     start(disk).close()
-    disk.rename(ASIDE, "data/set-aside/leaving")
+    disk.rename(QUARANTINED, "data/quarantine/leaving")
     start(disk)
-    assert [] == disk.listdir("data/set-aside")
+    assert [] == disk.listdir("data/quarantine")
 
 
 @pytest.mark.parametrize("name", ["log", "replicas"])
 def test_mount_point_leaves_the_directory_whole(disk: SimulatedDisk, name: str) -> None:
     """`recover` can still read it, and the old identity does not run again."""
-    live(disk, renounce=True)
+    live(disk, stale=True)
     before = disk.paths()
     disk.inject("rename", errno.EBUSY, path_part=f"/{name}")
     with pytest.raises(ConfigError, match=f"mount point keeps {name}"):

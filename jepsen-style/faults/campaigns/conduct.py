@@ -28,7 +28,7 @@ WRITERS = 4
 FAILED_ROUNDS_MAX = 5
 PROBLEMS_KEPT = 5
 BUGS = ("request_failed", "replies_lost", "unknown_event")
-ALARMS = ("log_damaged", "directory_set_aside")
+ALARMS = ("log_damaged", "data_quarantined")
 SETTINGS = {
     # Small, so that a light load fills segments, takes checkpoints and reaches LMDB within seconds.
     "storage.segment_bytes": "1MiB",

@@ -38,7 +38,7 @@ _PATTERNS = {
     CHECKPOINT: ("replicas/*/checkpoints/[0-9]*[0-9]/*",),
     SMALL: (
         "identity.json",
-        "lives.json",
+        "boots.json",
         "*.mirror",
         "addresses.json",
         "directory.json",

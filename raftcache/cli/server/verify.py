@@ -17,7 +17,7 @@ ADVICE = {
     "repairs_itself": "Nothing is lost. Check the disk, then start the node: it repairs these files.",
     "needs_peers": f"Check the disk, then start the node: it fetches what is lost here from the other replicas.\n{_LAST_RESORT}",
     "needs_replacing": "This node may have forgotten what it promised, and cannot come back as the same member.\n"
-    f"Start it while the others run: it sets these files aside and is filled again. If it refuses, replace it (docs/operating/node-lost.md).\n{_LAST_RESORT}",
+    f"Start it while the others run: it moves these files to quarantine and is filled again. If it refuses, replace it (docs/operating/node-lost.md).\n{_LAST_RESORT}",
 }
 
 

@@ -74,9 +74,12 @@ class UnsafeRecovery:
                 self.notes += self._survivors[-1].notes
             except (Corruption, InvalidRequest) as error:
                 self.notes.append(f"not used: {error.message}")
-            unnamed = [aside for aside in quarantine.list_quarantined(DISK, path) if aside not in paths]
+            unnamed = [
+                quarantined for quarantined in quarantine.list_quarantined(DISK, path) if quarantined not in paths
+            ]
             self.notes += [
-                f"{aside} holds older data: name it too, unless it is a copy that ran elsewhere" for aside in unnamed
+                f"{quarantined} holds older data: name it too, unless it is a copy that ran elsewhere"
+                for quarantined in unnamed
             ]
         if len({survivor.cluster for survivor in self._survivors}) > 1:
             whose = ", ".join(f"{survivor.path} to {survivor.cluster}" for survivor in self._survivors)

@@ -71,10 +71,10 @@ class EvictionPolicy:
 
     def on_read(self, key: bytes) -> bool:
         """Records a use of `key` if the policy tracks it, and returns whether it does."""
-        place = self.queues.handle_of(key)
-        if place != NO_HANDLE:
-            self.queues.move(place, USED)
-        return place != NO_HANDLE
+        handle = self.queues.handle_of(key)
+        if handle != NO_HANDLE:
+            self.queues.move(handle, USED)
+        return handle != NO_HANDLE
 
     def discard(self, key: bytes) -> None:
         """Stops tracking a key that was removed, or that must not be evicted."""
@@ -142,12 +142,12 @@ class TinyLfuPolicy(EvictionPolicy):
 
     def on_read(self, key: bytes) -> bool:
         queues = self.queues
-        place = queues.handle_of(key)
-        if place != NO_HANDLE:
+        handle = queues.handle_of(key)
+        if handle != NO_HANDLE:
             self._frequencies.record_use(key)
-            queues.move(place, max(PROTECTED, queues.queue_of(place)))
+            queues.move(handle, max(PROTECTED, queues.queue_of(handle)))
             self._balance()
-        return place != NO_HANDLE
+        return handle != NO_HANDLE
 
     def discard(self, key: bytes) -> None:
         self.queues.discard(key)

@@ -41,16 +41,16 @@ class ScoredKeySet:
         """Returns the number of keys in the set. It takes time linear in the number of blocks."""
         return sum(map(len, self._blocks))
 
-    def has(self, expiry_ms: int, key: bytes) -> bool:
+    def has(self, score: int, key: bytes) -> bool:
         """Returns whether the set contains `key` with this score."""
-        item = expiry_ms.to_bytes(SCORE_BYTES, "big") + key
+        item = score.to_bytes(SCORE_BYTES, "big") + key
         block = self._blocks[bisect_right(self._borders, item)]
         at = bisect_left(block, item)
         return at < len(block) and block[at] == item
 
-    def add(self, expiry_ms: int, key: bytes) -> None:
+    def add(self, score: int, key: bytes) -> None:
         """Adds `key` with this score, unless the set already contains that pair."""
-        item = expiry_ms.to_bytes(SCORE_BYTES, "big") + key
+        item = score.to_bytes(SCORE_BYTES, "big") + key
         number = len(self._borders)
         if number and item < self._borders[-1]:  # With one TTL for all keys it belongs to the last block.
             number = bisect_right(self._borders, item)
@@ -63,9 +63,9 @@ class ScoredKeySet:
                 self._blocks[number : number + 1] = [block[:half], block[half:]]
                 self._borders.insert(number, block[half])
 
-    def discard(self, expiry_ms: int, key: bytes) -> None:
+    def discard(self, score: int, key: bytes) -> None:
         """Removes `key` with this score, if the set contains that pair."""
-        item = expiry_ms.to_bytes(SCORE_BYTES, "big") + key
+        item = score.to_bytes(SCORE_BYTES, "big") + key
         number = bisect_right(self._borders, item)
         block = self._blocks[number]
         at = bisect_left(block, item)
@@ -75,17 +75,17 @@ class ScoredKeySet:
                 del self._blocks[number]
                 del self._borders[max(0, number - 1)]
 
-    def since(self, expiry_ms: int) -> Iterator[tuple[int, bytes]]:
+    def since(self, score: int) -> Iterator[tuple[int, bytes]]:
         """Yields `(score, key)` in ascending order, starting at the given score."""
-        begin = expiry_ms.to_bytes(SCORE_BYTES, "big")
+        begin = score.to_bytes(SCORE_BYTES, "big")
         for number in range(bisect_right(self._borders, begin), len(self._blocks)):
             block = self._blocks[number]
             for item in block[bisect_left(block, begin) :]:
                 yield int.from_bytes(item[:SCORE_BYTES], "big"), item[SCORE_BYTES:]
 
-    def first(self, through_ms: int, most: int) -> list[bytes]:
+    def first(self, score_max: int, most: int) -> list[bytes]:
         """Returns up to `most` keys with the lowest scores, none of them above the given score."""
-        end = (through_ms + 1).to_bytes(SCORE_BYTES, "big")
+        end = (score_max + 1).to_bytes(SCORE_BYTES, "big")
         keys: list[bytes] = []
         for block in self._blocks:
             count = min(bisect_left(block, end), most - len(keys))

@@ -166,7 +166,7 @@ class ConditionalWrite(KeyOperation):
         for condition in self.conditions:
             if condition.key != self.key:
                 raise InvalidRequest(
-                    f"the condition on {describe_key(condition.key)} stands at a write of {describe_key(self.key)}: conditions on other "
+                    f"the condition on {describe_key(condition.key)} belongs to a write of {describe_key(self.key)}: conditions on other "
                     f"keys need a transaction"
                 )
             condition.check(limits)

@@ -100,7 +100,7 @@ class OptimisticCommit(Operation):
 
         Raises: `InvalidRequest`; then nothing takes effect.
         """
-        if any(version_tag_of(state.get(key)) != mark for key, mark in self.seen):
+        if any(version_tag_of(state.get(key)) != tag for key, tag in self.seen):
             return WriteResult(state.revision, False)
         for change in self.changes:
             change.evaluate(state)
@@ -108,7 +108,7 @@ class OptimisticCommit(Operation):
 
     def encode(self, writer: FieldWriter) -> None:
         body = [_HEAD.pack(self.slot, len(self.seen), len(self.changes), len(self.reply)), self.reply]
-        body += [_KEY_BYTES.pack(len(key)) + key + mark for key, mark in self.seen]
+        body += [_KEY_BYTES.pack(len(key)) + key + tag for key, tag in self.seen]
         writer.write(body=body, namespace=self.namespace)
         inner = FieldWriter(writer.parts)
         for change in self.changes:

@@ -110,8 +110,8 @@ class KeyTable:
         """The keys and bytes that each namespace holds, by namespace number."""
         self.namespaces = NamespaceTable(usage)
         self.namespaces.load(records.stored)
-        mortal = [namespace for namespace, used in usage.items() if used.expiring]
-        self.expiries = ExpiryIndex(records, sorted(mortal, key=lambda namespace: namespace != LEASES))
+        with_ttl = [namespace for namespace, used in usage.items() if used.expiring]
+        self.expiries = ExpiryIndex(records, sorted(with_ttl, key=lambda namespace: namespace != LEASES))
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
         self.eviction_policies: dict[int, EvictionPolicy] = {}
@@ -305,9 +305,9 @@ class KeyTable:
         `in_log` says that a logged command read it, so every replica sees the read. Otherwise the key is also added to
         `hits`, to be sent to the other replicas.
         """
-        ranking = self.eviction_policies.get(namespace)
-        if ranking is not None and not entry.lease:
-            ranking.on_write(entry.key)
+        policy = self.eviction_policies.get(namespace)
+        if policy is not None and not entry.lease:
+            policy.on_write(entry.key)
             if not in_log:
                 self.hits.setdefault(namespace, []).append(entry.key)
 
@@ -528,7 +528,7 @@ class KeyTable:
 
         None stands for an absent key. Every change of a key goes through this method.
         """
-        tally = self.hashes.touch(slot)
+        slot_hash = self.hashes.touch(slot)
         used = self.usage.get(namespace)
         if used is None:
             used = self.usage[namespace] = NamespaceUsage()
@@ -538,18 +538,18 @@ class KeyTable:
             self.fingerprints.add(record_key)
             added = 1
         else:
-            tally.subtract(old)
+            slot_hash.subtract(old)
             used.record_bytes -= record_footprint(len(key), old)
             if old[1]:
                 old_expiry_ms, old_lease = expiry_of(old), lease_of(old)
         if new is None:
             self.fingerprints.remove(record_key)
             added = -1
-            if (activity := self.namespaces.stats.get(namespace)) is not None:
-                activity.evictions += kind is ChangeKind.EVICTED
-                activity.expirations += kind is ChangeKind.EXPIRED
+            if (stats := self.namespaces.stats.get(namespace)) is not None:
+                stats.evictions += kind is ChangeKind.EVICTED
+                stats.expirations += kind is ChangeKind.EXPIRED
         else:
-            tally.add(new)
+            slot_hash.add(new)
             used.record_bytes += record_footprint(len(key), new)
             if new[1]:
                 new_expiry_ms, new_lease = expiry_of(new), lease_of(new)
@@ -567,11 +567,11 @@ class KeyTable:
             self.expiries.leased[namespace, key] = new_expiry_ms
         elif old_expiry_ms and self.expiries.leased:
             self.expiries.leased.pop((namespace, key), None)
-        if self.eviction_policies and (ranking := self.eviction_policies.get(namespace)) is not None:
+        if self.eviction_policies and (policy := self.eviction_policies.get(namespace)) is not None:
             if new is None or new_lease:
-                ranking.discard(key)
+                policy.discard(key)
             else:
-                ranking.on_write(key)
+                policy.on_write(key)
         if old_lease != new_lease:
             self._move_leased_key((namespace, key), old=old_lease, new=new_lease)
         # Subscribers do not get the key lists of leases: they are long, and change with each of their keys.

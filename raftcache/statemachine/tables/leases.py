@@ -109,7 +109,7 @@ def check_fence(table: KeyTable, slot: Slot, name: bytes, token: int) -> bytes:
     fence = table.get(key, FENCES)
     if fence is not None and (highest := int.from_bytes(fence.value)) > token:
         raise Fenced(
-            f"the lock {describe_key(name)} has passed on: slot {slot} has seen token {highest}, and refuses {token}; nothing was changed"
+            f"the lock {describe_key(name)} has a newer holder: slot {slot} has seen token {highest}, and refuses {token}; nothing was changed"
         )
     return key
 

@@ -195,12 +195,12 @@ class NamespaceTable:
 
     def count_get(self, number: int, *, hit: bool) -> None:
         """Counts one get in the namespace's statistics, as a hit or a miss."""
-        activity = self.stats.get(number)
-        if activity is not None:
+        stats = self.stats.get(number)
+        if stats is not None:
             if hit:
-                activity.hits += 1
+                stats.hits += 1
             else:
-                activity.misses += 1
+                stats.misses += 1
 
     # --- Usage --------------------------------------------------------------------------------------------------------
 
@@ -255,13 +255,13 @@ class NamespaceTable:
         A namespace that evicts admits writes beyond its share. A write that fits clears the recorded demand that it
         covers.
         """
-        namespace, activity = self.shares[number].namespace, self.stats[number]
+        namespace, stats = self.shares[number].namespace, self.stats[number]
         excess_bytes, excess_keys = self.excess(number)
         if added_bytes <= max(0, -excess_bytes) and added_keys <= max(0, -excess_keys):
-            if added_bytes >= activity.wanted_bytes and added_keys >= activity.wanted_keys:
-                activity.wanted_bytes = activity.wanted_keys = 0
+            if added_bytes >= stats.wanted_bytes and added_keys >= stats.wanted_keys:
+                stats.wanted_bytes = stats.wanted_keys = 0
             return True
-        evicts = namespace.eviction is not Eviction.NONE and not (activity.exhausted and self.is_over_share(number))
+        evicts = namespace.eviction is not Eviction.NONE and not (stats.exhausted and self.is_over_share(number))
         return evicts and added_bytes <= namespace.bytes_max
 
     def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
@@ -269,7 +269,7 @@ class NamespaceTable:
 
         It also records the demand, so that the controller can move quota here from other shards.
         """
-        share, used, activity = self.shares[number], self.usage(number), self.stats[number]
+        share, used, stats = self.shares[number], self.usage(number), self.stats[number]
         name = share.namespace.name
         if added_bytes > share.namespace.bytes_max:
             return Failure(
@@ -277,7 +277,7 @@ class NamespaceTable:
                 f"the write counts for {added_bytes} bytes, and namespace {name} is limited to {share.namespace.bytes_max} "
                 f"bytes: `raftcache namespace set {name} --max-bytes SIZE` raises the limit",
             )
-        activity.record_demand(size=added_bytes, keys=added_keys, now_ms=now_ms)
+        stats.record_demand(size=added_bytes, keys=added_keys, now_ms=now_ms)
         unit, limit, own, held = "bytes", share.namespace.bytes_max, share.bytes_max, used.record_bytes
         if added_keys > 0 and used.keys + added_keys > share.keys_max:
             unit, limit, own, held = "keys", share.namespace.keys_max, share.keys_max, used.keys
@@ -290,7 +290,7 @@ class NamespaceTable:
         return Failure(
             QuotaExceeded.reason,
             f"namespace {name} is limited to {limit} {unit}; this shard holds {held} of its share of {own}. If other shards "
-            f"have room it borrows that: try again in a second. Else delete keys, or use `raftcache namespace set {name}` "
+            f"have unused quota, it moves here: try again in a second. Otherwise delete keys, or use `raftcache namespace set {name}` "
             f"with a higher --max-{unit} or with --evict lru",
         )
 

@@ -213,8 +213,8 @@ class SessionTable:
         """
         sessions = list(self._sessions.values())
         sample = self._reply_bytes.to_bytes(8, "big") + self.last_number.to_bytes(8, "big")
-        for place in range(min(len(sessions), SAMPLE_SESSIONS)):
-            session = sessions[(draw + place) % len(sessions)]
+        for position in range(min(len(sessions), SAMPLE_SESSIONS)):
+            session = sessions[(draw + position) % len(sessions)]
             session.unfold_runs()
             sample += session_key(session.id) + _encode(session)
             if len(sample) >= SAMPLE_BYTES:
@@ -318,7 +318,7 @@ class SessionTable:
                 result = Failure(result.reason, "")
             reply = encode_result(result)
             size = len(reply) + REPLY_OVERHEAD_BYTES
-        assert sequence not in session.replies, f"session {session.id} answered {sequence} twice"
+        assert sequence not in session.replies, f"session {session.id} cached two replies for {sequence}"
         session.replies[sequence] = reply
         session.reply_bytes += size
         self._reply_bytes += size

@@ -110,7 +110,9 @@ class StateHash:
         if not page.touched:
             page.touched = True
             if number in self._frozen:
-                self._frozen[number] = [SlotHash(tally.count, tally.high, tally.low) for tally in page.slots]
+                self._frozen[number] = [
+                    SlotHash(slot_hash.count, slot_hash.high, slot_hash.low) for slot_hash in page.slots
+                ]
         return page.slots[slot % PAGE_SLOTS]
 
     def prefetch(self, slots: list[Slot]) -> None:
@@ -126,26 +128,26 @@ class StateHash:
         """Returns the state hash: the sum over all slots, modulo 2^128."""
         high = low = 0
         for _, page in self._written():
-            for tally in page.slots:
-                high += tally.high
-                low += tally.low
+            for slot_hash in page.slots:
+                high += slot_hash.high
+                low += slot_hash.low
         return SlotHash(0, high, low).hash()
 
     def record_count(self) -> int:
         """Returns the number of key records in all slots."""
         count = 0
         for _, page in self._written():
-            for tally in page.slots:
-                count += tally.count
+            for slot_hash in page.slots:
+                count += slot_hash.count
         return count
 
     def counts(self) -> dict[int, int]:
         """Returns the number of records in each slot that has any, by slot."""
         return {
-            number * PAGE_SLOTS + at: tally.count
+            number * PAGE_SLOTS + at: slot_hash.count
             for number, page in self._written()
-            for at, tally in enumerate(page.slots)
-            if tally.count
+            for at, slot_hash in enumerate(page.slots)
+            if slot_hash.count
         }
 
     def short_hashes(self) -> dict[int, list[int]]:
@@ -153,13 +155,13 @@ class StateHash:
 
         They show in which slots replicas differ.
         """
-        return {number: [tally.low & _LOW_BITS for tally in page.slots] for number, page in self._written()}
+        return {number: [slot_hash.low & _LOW_BITS for slot_hash in page.slots] for number, page in self._written()}
 
     def of(self, slot: Slot) -> tuple[int, int]:
         """Returns the record count and the hash of `slot`."""
         page = self._pages[slot // PAGE_SLOTS]
-        tally = SlotHash() if page is None else page.slots[slot % PAGE_SLOTS]
-        return tally.count, tally.hash()
+        slot_hash = SlotHash() if page is None else page.slots[slot % PAGE_SLOTS]
+        return slot_hash.count, slot_hash.hash()
 
     def begin_flush(self) -> None:
         """Starts a flush. `flush_some` then writes the changed pages as they are now."""
@@ -230,14 +232,14 @@ def _u32(data: bytes, at: int) -> int:
     return ((data[at] * 256 + data[at + 1]) * 256 + data[at + 2]) * 256 + data[at + 3]
 
 
-def _encode(number: int, tallies: list[SlotHash]) -> bytes:
+def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
     """Encodes the slots of the hash page `number` with one `pack`.
 
     Slot by slot, a full flush would block the event loop for 30 ms.
 
     Raises: `Corruption` if a slot has a negative count, or a hash without records.
     """
-    counts, sums = [tally.count for tally in tallies], [tally.hash() for tally in tallies]
+    counts, sums = [slot_hash.count for slot_hash in slot_hashes], [slot_hash.hash() for slot_hash in slot_hashes]
     if min(counts) <= 0:
         for slot, (count, total) in enumerate(zip(counts, sums, strict=True), number * PAGE_SLOTS):
             if count < 0 or (total and not count):

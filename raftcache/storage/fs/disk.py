@@ -208,8 +208,8 @@ class OsDisk:
         return os.path.lexists(path)
 
     def free_bytes(self, path: str) -> int:
-        facts = os.statvfs(path)
-        return facts.f_bavail * facts.f_frsize
+        usage = os.statvfs(path)
+        return usage.f_bavail * usage.f_frsize
 
 
 # --- Helpers ----------------------------------------------------------------------------------------------------------

@@ -295,7 +295,7 @@ class LmdbRecords:
                 self._fail("close", error)
         finally:
             self._environment.close()
-            # Whoever still holds these records must not reopen the files of their successor.
+            # A caller that still holds this object must not reopen the files of the next live state.
             self._suspended = None
             if self._config.open_states is not None:
                 self._config.open_states.remove(self)

@@ -194,7 +194,7 @@ class LmdbCopy:
                 write(block)
                 if self._pinned.is_map_nearly_full():
                     raise StorageFull(
-                        "the checkpoint gave way: the state was rewritten faster than copied, and would be lost"
+                        "the checkpoint was abandoned: the state is rewritten faster than it is copied, and its map is nearly full"
                     )
         finally:
             # Closed early, it ends the copy with EPIPE: `failures` then says nothing new.
@@ -250,7 +250,7 @@ class SubprocessVerifier:
             )
         if child.returncode != 0:
             raise Unavailable(f"verifying {arguments[1]} ended with status {child.returncode}: {errors[-500:]}")
-        answer: dict[str, str] = json.loads(output)
-        if "damaged" in answer:
-            raise StateDamaged(answer["damaged"])
-        return answer
+        report: dict[str, str] = json.loads(output)
+        if "damaged" in report:
+            raise StateDamaged(report["damaged"])
+        return report

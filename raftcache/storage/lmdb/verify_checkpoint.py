@@ -176,7 +176,7 @@ def main(arguments: list[str]) -> None:
         match arguments:
             case ["verify", path]:
                 found = verify(path)
-                answer = {
+                report = {
                     "index": found.index,
                     "term": found.term,
                     "configuration": found.configuration.hex(),
@@ -186,15 +186,15 @@ def main(arguments: list[str]) -> None:
                 }
             case ["dump", state, stream]:
                 dump_file(state, stream)
-                answer = {}
+                report = {}
             case ["load", stream, state]:
                 load_file(stream, state)
-                answer = {}
+                report = {}
             case _:
                 sys.exit(__doc__)
     except StateDamaged as error:
-        answer = {"damaged": str(error)}
-    sys.stdout.write(json.dumps(answer) + "\n")
+        report = {"damaged": str(error)}
+    sys.stdout.write(json.dumps(report) + "\n")
 
 
 if __name__ == "__main__":

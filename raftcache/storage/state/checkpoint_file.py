@@ -67,14 +67,14 @@ class BlockDigest:
         """Adds the next bytes of the file to the digest."""
         view = memoryview(data)
         while view:
-            room = DIGEST_BLOCK_BYTES - self.size % DIGEST_BLOCK_BYTES
-            piece = view[:room]
+            left = DIGEST_BLOCK_BYTES - self.size % DIGEST_BLOCK_BYTES
+            piece = view[:left]
             self._crc = crc32c.crc32c(piece, self._crc)
             self.size += len(piece)
-            if len(piece) == room:
+            if len(piece) == left:
                 self._fold.update(self._crc.to_bytes(4, "little"))
                 self._crc = 0
-            view = view[room:]
+            view = view[left:]
 
     def digest(self) -> bytes:
         """Returns the 16-byte digest of the bytes so far. More bytes may be added afterwards."""

@@ -91,5 +91,6 @@ def cancelled_result(meta: SnapshotMeta) -> CheckpointFailed:
     replaced.
     """
     return CheckpointFailed(
-        meta, Unavailable(f"the checkpoint at index {meta.index} was cancelled: its replica moved on")
+        meta,
+        Unavailable(f"the checkpoint at index {meta.index} was cancelled: its replica's state was closed or replaced"),
     )

@@ -131,7 +131,7 @@ class CheckpointDraft:
                 hi = min(lo + READ_BYTES, header.state_bytes)
                 while self._synced_bytes < hi:
                     if self._discarded:
-                        raise Corruption(f"{self.state_path} was given up")
+                        raise Corruption(f"{self.state_path} was discarded")
                     wait()
                 if uncached < hi:
                     uncached = self._synced_bytes

@@ -35,12 +35,12 @@ def position_of(records: Records) -> dict[str, str] | None:
     }
 
 
-def write_marker(disk: Disk, directory: str, facts: dict[str, str]) -> None:
+def write_marker(disk: Disk, directory: str, fields: dict[str, str]) -> None:
     """Durably writes the clean-shutdown marker into a replica's `directory`, as the last step of a shutdown.
 
     Raises: `OSError`.
     """
-    body = json.dumps({"version": MARKER_VERSION, **facts}).encode()
+    body = json.dumps({"version": MARKER_VERSION, **fields}).encode()
     checksum = f"{crc32c.crc32c(body):08x}\n".encode()
     write_file_atomically(disk, f"{directory}/{MARKER_FILE}", body + b"\n" + checksum)
 
@@ -67,5 +67,5 @@ def read_marker(disk: Disk, directory: str) -> dict[str, str] | None:
         return None
     if checksum != f"{crc32c.crc32c(body):08x}\n".encode():
         return None
-    facts: dict[str, str] = json.loads(body)
-    return facts if facts.pop("version", "") == MARKER_VERSION else None
+    fields: dict[str, str] = json.loads(body)
+    return fields if fields.pop("version", "") == MARKER_VERSION else None

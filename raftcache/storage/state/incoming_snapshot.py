@@ -134,7 +134,7 @@ class IncomingCheckpoint:
             header = self._parser.complete()
             if header.meta != self._meta or header.digest != self._digest:
                 raise Corruption(
-                    f"announced was a snapshot at {self._meta.index}, {header.meta.index} came, or other bytes"
+                    f"the snapshot at index {header.meta.index} is not the one that was announced for index {self._meta.index}"
                 )
         except RaftCacheError as error:
             self.abandon()

@@ -199,7 +199,7 @@ class StateStore:
             self.drop_marker()
         if marked and not self.resumed:
             path = marker if proof is None else f"{self.directory}/live"
-            self._checkpoints.on_damage(path, f"{marker} does not vouch for the live state, which is rebuilt")
+            self._checkpoints.on_damage(path, f"{marker} does not match the live state, which is therefore rebuilt")
         while (newest := self._checkpoints.newest()) is not None:
             try:
                 if newest.format != self.format:
@@ -685,7 +685,7 @@ class StateStore:
                 copy.release()
             return partial(on_done, target)
 
-        self._tasks.start("backup copy", work, partial(give_up, "its replica moved on"))
+        self._tasks.start("backup copy", work, partial(give_up, "its replica's state was closed or replaced"))
 
     # --- Receiving ------------------------------------------------------------------------------------------------
 

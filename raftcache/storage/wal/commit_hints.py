@@ -28,12 +28,12 @@ def save_commit_hints(disk: Disk, directory: str, cluster: ClusterId, commit_hin
 
     It ignores I/O errors, because without hints a restarted node just waits for a leader.
     """
-    facts = {
+    fields = {
         "version": COMMIT_HINTS_VERSION,
         "cluster": cluster,
-        "replicas": {str(replica): mark for replica, mark in commit_hints.items()},
+        "replicas": {str(replica): hint for replica, hint in commit_hints.items()},
     }
-    body = json.dumps(facts).encode()
+    body = json.dumps(fields).encode()
     try:
         file = disk.open(f"{directory}/{COMMIT_HINTS_FILE}", create=True)
         try:
@@ -54,11 +54,11 @@ def load_commit_hints(disk: Disk, directory: str, cluster: ClusterId) -> CommitH
         body, checksum, *_ = read_file(disk, f"{directory}/{COMMIT_HINTS_FILE}").split(b"\n", 2)
         if checksum != b"%08x" % crc32c(body):
             return {}
-        facts = json.loads(body)
-        if (facts["version"], facts["cluster"]) != (COMMIT_HINTS_VERSION, cluster):
+        fields = json.loads(body)
+        if (fields["version"], fields["cluster"]) != (COMMIT_HINTS_VERSION, cluster):
             return {}
         return {
-            ReplicaId(int(replica)): (Index(index), Term(term)) for replica, (index, term) in facts["replicas"].items()
+            ReplicaId(int(replica)): (Index(index), Term(term)) for replica, (index, term) in fields["replicas"].items()
         }
     except (OSError, Corruption, ValueError, KeyError):
         return {}

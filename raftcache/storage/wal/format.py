@@ -493,7 +493,7 @@ def decode_records(content: bytes, batch: WalBatchHeader, path: str) -> list[Wal
             raise ValueError(f"a record ends at {at}, its batch at {batch.end}")
     except (struct.error, IndexError, ValueError, RaftCacheError) as error:
         raise Corruption(
-            f"{path}, offset {at}: the batch has the right checksum and a senseless record ({error}); "
+            f"{path}, offset {at}: the batch has a valid checksum but a malformed record ({error}); "
             "a defect of the release that wrote it",
             metadata={"file": path, "offset": str(at)},
         ) from error

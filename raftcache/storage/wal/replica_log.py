@@ -127,10 +127,10 @@ class ReplicaLog:
 
         The term at `start_index` is known.
         """
-        place = index - self.start_index - 1
-        if 0 <= place < len(self._terms):
-            return Term(self._terms[place])
-        return self.start_term if place == -1 else None
+        position = index - self.start_index - 1
+        if 0 <= position < len(self._terms):
+            return Term(self._terms[position])
+        return self.start_term if position == -1 else None
 
     def snapshot(self) -> SnapshotMeta | None:
         """Returns the newest checkpoint that can be sent to a follower, as set by `set_snapshot`, or None."""
@@ -186,12 +186,12 @@ class ReplicaLog:
         A restart needs them (Thesis §4.1).
         """
         found = []
-        place = self._kinds.find(EntryKind.CONFIGURATION, max(0, after - self.start_index))
-        while place >= 0:
-            index = Index(self.start_index + 1 + place)
+        position = self._kinds.find(EntryKind.CONFIGURATION, max(0, after - self.start_index))
+        while position >= 0:
+            index = Index(self.start_index + 1 + position)
             [entry] = self.entries(index, Index(index + 1), 0)
             found.append((index, decode_configuration(entry.data)))
-            place = self._kinds.find(EntryKind.CONFIGURATION, place + 1)
+            position = self._kinds.find(EntryKind.CONFIGURATION, position + 1)
         return found
 
     def index_keeping(self, bytes_max: int, *, upto: Index) -> Index:
@@ -219,10 +219,10 @@ class ReplicaLog:
         """Returns the first index range `[lo, hi)` of consecutive entries that lie in the WAL segment with this
         number.
         """
-        for place, (lo, found) in enumerate(self._runs):
+        for position, (lo, found) in enumerate(self._runs):
             if found == segment:
-                last_run = place + 1 == len(self._runs)
-                return lo, Index(self.last_index() + 1) if last_run else self._runs[place + 1][0]
+                last_run = position + 1 == len(self._runs)
+                return lo, Index(self.last_index() + 1) if last_run else self._runs[position + 1][0]
         raise AssertionError(f"replica {self.replica} has no entry in segment {segment}")
 
     def end(self) -> LogEnd:
@@ -345,13 +345,15 @@ class ReplicaLog:
         `segment`.
         """
         count = len(lengths)
-        place = first_index - self.start_index - 1
-        assert place >= 0, f"replica {self.replica}: moved entry {first_index} is compacted"
-        assert place + count <= len(self._terms), f"replica {self.replica}: moved {count} entries from {first_index} on"
+        position = first_index - self.start_index - 1
+        assert position >= 0, f"replica {self.replica}: moved entry {first_index} is compacted"
+        assert position + count <= len(self._terms), (
+            f"replica {self.replica}: moved {count} entries from {first_index} on"
+        )
         for length in lengths:
-            self._offsets[place] = offset
+            self._offsets[position] = offset
             offset += length
-            place += 1
+            position += 1
         self._set_run(first_index, Index(first_index + count), segment)
 
     def forget_through(self, index: Index) -> None:
@@ -368,12 +370,20 @@ class ReplicaLog:
         lost = self.unreadable
         while lost < self.last_index() and not self._is_readable(Index(lost + 1)):
             lost = Index(lost + 1)
-        place = lost - self.start_index
+        position = lost - self.start_index
         rest = ReplicaLog(self.replica, self.shard, cache=self._cache, find_segment=self._find_segment)
-        rest.start_index, rest.start_term = lost, Term(self._terms[place - 1])
+        rest.start_index, rest.start_term = lost, Term(self._terms[position - 1])
         if lost < self.last_index():
-            rest._terms, rest._kinds, rest._lengths = self._terms[place:], self._kinds[place:], self._lengths[place:]
-            rest._offsets, rest._crcs, rest.data_bytes = self._offsets[place:], self._crcs[place:], sum(rest._lengths)
+            rest._terms, rest._kinds, rest._lengths = (
+                self._terms[position:],
+                self._kinds[position:],
+                self._lengths[position:],
+            )
+            rest._offsets, rest._crcs, rest.data_bytes = (
+                self._offsets[position:],
+                self._crcs[position:],
+                sum(rest._lengths),
+            )
             first = rest.first_index()
             rest._runs = [(first, self.segment_of(first)), *[run for run in self._runs if run[0] > first]]
         self._truncate_from(self.unreadable)
@@ -407,18 +417,23 @@ class ReplicaLog:
 
         Raises: `ValueError` if the log has other entries at these indexes.
         """
-        place = first_index - self.start_index - 1
-        if place < 0 or place + len(terms) > len(self._terms):
+        position = first_index - self.start_index - 1
+        if position < 0 or position + len(terms) > len(self._terms):
             raise ValueError(f"moved entries [{first_index}, {first_index + len(terms)}) are not in the log")
         for term, kind, length, crc in zip(terms, kinds, lengths, crcs, strict=True):
-            if self.segment_of(Index(self.start_index + 1 + place)) != UNKNOWN_SEGMENT and self._terms[place] != term:
-                raise ValueError(f"entry {self.start_index + 1 + place} has term {self._terms[place]}, moved as {term}")
-            self.data_bytes += length - self._lengths[place]
-            self._terms[place] = term
-            self._kinds[place] = kind
-            self._lengths[place] = length
-            self._crcs[place] = crc
-            place += 1
+            if (
+                self.segment_of(Index(self.start_index + 1 + position)) != UNKNOWN_SEGMENT
+                and self._terms[position] != term
+            ):
+                raise ValueError(
+                    f"entry {self.start_index + 1 + position} has term {self._terms[position]}, moved as {term}"
+                )
+            self.data_bytes += length - self._lengths[position]
+            self._terms[position] = term
+            self._kinds[position] = kind
+            self._lengths[position] = length
+            self._crcs[position] = crc
+            position += 1
 
     # --- Inside --------------------------------------------------------------------------------------------------------
 
@@ -435,8 +450,8 @@ class ReplicaLog:
         self._runs = [(Index(index + 1), UNKNOWN_SEGMENT)] if entries else []
 
     def _truncate_from(self, index: Index) -> None:
-        place = index - self.start_index - 1
-        assert place >= 0, (
+        position = index - self.start_index - 1
+        assert position >= 0, (
             f"replica {self.replica}: entry {index} is at or below the start of the log, {self.start_index}"
         )
         cached_from = self.last_index() - len(self._cached)
@@ -445,8 +460,14 @@ class ReplicaLog:
         dropped = self._cached[max(0, index - 1 - cached_from) :]
         del self._cached[len(self._cached) - len(dropped) :]
         self._cache.release(dropped)
-        self.data_bytes -= sum(self._lengths[place:])
-        del self._terms[place:], self._kinds[place:], self._lengths[place:], self._offsets[place:], self._crcs[place:]
+        self.data_bytes -= sum(self._lengths[position:])
+        del (
+            self._terms[position:],
+            self._kinds[position:],
+            self._lengths[position:],
+            self._offsets[position:],
+            self._crcs[position:],
+        )
         while self._runs and self._runs[-1][0] >= index:
             self._runs.pop()
 
@@ -463,7 +484,7 @@ class ReplicaLog:
             runs.append((hi, after))
         runs += [run for run in self._runs if run[0] > hi]
         # Neighbours in the same segment are one run.
-        self._runs = [run for place, run in enumerate(runs) if place == 0 or runs[place - 1][1] != run[1]]
+        self._runs = [run for position, run in enumerate(runs) if position == 0 or runs[position - 1][1] != run[1]]
 
     def _read(self, lo: Index, hi: Index) -> list[LogEntry]:
         """Reads and verifies the entries `[lo, hi)` from the segment files, with one read call for each group of nearby
@@ -496,13 +517,13 @@ class ReplicaLog:
             # The bad sector may hold any of them, or lie in between.
             return [self._read(Index(each), Index(each + 1))[0] for each in range(lo, hi)]
         found = []
-        for place in range(lo - base, hi - base):
-            offset = self._offsets[place]
-            data = content[offset - start : offset - start + self._lengths[place]]
-            index = Index(base + place)
-            if len(data) != self._lengths[place] or crc32c(data) != self._crcs[place]:
+        for position in range(lo - base, hi - base):
+            offset = self._offsets[position]
+            data = content[offset - start : offset - start + self._lengths[position]]
+            index = Index(base + position)
+            if len(data) != self._lengths[position] or crc32c(data) != self._crcs[position]:
                 raise self._damaged(segment, offset, index, "is not what was written")
-            found.append(LogEntry(Term(self._terms[place]), index, _KINDS[self._kinds[place]], data))
+            found.append(LogEntry(Term(self._terms[position]), index, _KINDS[self._kinds[position]], data))
         return found
 
     def _is_readable(self, index: Index) -> bool:

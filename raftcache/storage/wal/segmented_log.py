@@ -196,8 +196,8 @@ class SegmentedLog:
     @property
     def free_bytes(self) -> int:
         """The bytes that can be written without allocating another segment."""
-        room = sum(spare.size for spare in self.spares)
-        return room if self.current is None else room + self.current.size - self.offset - RESERVED_TAIL_BYTES
+        free = sum(spare.size for spare in self.spares)
+        return free if self.current is None else free + self.current.size - self.offset - RESERVED_TAIL_BYTES
 
     def reserve_space(self, sizes: Sequence[int], *, use_reserve: bool = True) -> None:
         """Makes sure that batches of these padded `sizes` can be appended in this order, and allocates segments if
@@ -210,10 +210,10 @@ class SegmentedLog:
         assert self.current is not None, "the log has not begun"
         if self.full and not use_reserve and self.free_bytes - sum(sizes) < self._config.segment_bytes // 2:
             raise self._no_space()
-        room = self.current.size - self.offset - RESERVED_TAIL_BYTES
+        free = self.current.size - self.offset - RESERVED_TAIL_BYTES
         used_spares = 0
         for size in sizes:
-            if size > room:
+            if size > free:
                 if used_spares == len(self.spares):
                     with self._creating:
                         # The thread that allocates ahead may just have finished.
@@ -229,8 +229,8 @@ class SegmentedLog:
                         spare.size = needed
                 except OSError as error:
                     self._refuse(error)
-                room = spare.size - needed + size
-            room -= size
+                free = spare.size - needed + size
+            free -= size
 
     def append(self, builder: WalBatchBuilder, *, reserve: int = RESERVED_TAIL_BYTES) -> tuple[int, int]:
         """Writes one batch without syncing it, and returns the number of its segment and its offset there.
@@ -300,14 +300,14 @@ class SegmentedLog:
         self._kept += [segment for segment in segments if segment.number in self.suspects]
         self._unlink([segment for segment in segments if segment not in self._kept])
 
-    def _unlink(self, doomed: Sequence[Segment]) -> None:
+    def _unlink(self, segments: Sequence[Segment]) -> None:
         try:
-            for segment in doomed:
+            for segment in segments:
                 # A file that is gone already is one kind of damage.
                 with contextlib.suppress(FileNotFoundError):
                     self._disk.unlink(segment.path)
                 self.stats.segments_deleted += 1
-            if doomed:
+            if segments:
                 self._disk.fsync_directory(self._directory)
         except OSError as error:
             self._fatal(f"{self._directory}: deleting segments: {error}")

@@ -396,8 +396,8 @@ class Wal:
         """
         self._tail.sync()
         # The hard-state files name the newest segment, or its loss would look like the end of the log.
-        rolled = self._tail.synced >> OFFSET_BITS > self._hard_state.watermark >> OFFSET_BITS
-        if self._hard_state.changed or rolled:
+        switched = self._tail.synced >> OFFSET_BITS > self._hard_state.watermark >> OFFSET_BITS
+        if self._hard_state.changed or switched:
             self._save_hard_state()
 
     def mark_synced(self, *, anyway: bool = False) -> None:
@@ -411,14 +411,14 @@ class Wal:
         self.sync()
         if anyway or self._tail.durable_watermark < self._tail.synced:
             self._save_hard_state()
-        marks = {
+        hints = {
             replica: (index, term)
             for replica, log in self._logs.items()
             if (term := log.term(index := log.committed)) is not None
         }
-        if marks != self._commit_hints:
-            save_commit_hints(self._disk, self._directory, self._tail.cluster, marks)
-            self._commit_hints = marks
+        if hints != self._commit_hints:
+            save_commit_hints(self._disk, self._directory, self._tail.cluster, hints)
+            self._commit_hints = hints
 
     def set_cluster(self, cluster: ClusterId) -> None:
         """Sets the cluster id that later segments and hard-state files carry, after the node has joined a cluster."""
@@ -719,7 +719,7 @@ class Wal:
                 assert write.replica in self._removed, f"replica {write.replica} has no log"
                 continue
             if write.snapshot is not None:
-                # An older one would drop entries that were acknowledged: a state that is behind its log is not mended so.
+                # An older one would drop entries that were acknowledged: that is no repair for a state behind its log.
                 assert write.snapshot.index >= log.start_index, (
                     f"replica {log.replica}: snapshot {write.snapshot.index} before the log's start, {log.start_index}"
                 )

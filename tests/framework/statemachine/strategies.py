@@ -70,7 +70,7 @@ SWAPS = st.builds(CompareAndSwap, KEYS, st.none() | VALUES, VALUES, RESERVED, RE
 INCREMENTS = st.builds(Increment, KEYS, I64, I64, NAMESPACES, RESERVED, TTL_KINDS, st.just(-(2**63)) | I64)
 APPENDS = st.builds(Append, KEYS, VALUES, RESERVED, TTL_KINDS, NAMESPACES, st.integers(0, 2**24))
 TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
-UPKEEP = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
+MAINTENANCE = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
 MANY_DELETES = st.builds(DeleteMany, st.lists(KEYS, max_size=3), REVISIONS, NAMESPACES)
 PICKS = (
     st.builds(PickKey, U64, NAMESPACES)
@@ -92,7 +92,17 @@ TRANSACTIONS |= st.one_of(
 )
 
 WRITES = (
-    PUTS | MANY_PUTS | DELETES | MANY_DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES | TRANSACTIONS | SYSTEM | UPKEEP
+    PUTS
+    | MANY_PUTS
+    | DELETES
+    | MANY_DELETES
+    | SWAPS
+    | INCREMENTS
+    | APPENDS
+    | TOUCHES
+    | TRANSACTIONS
+    | SYSTEM
+    | MAINTENANCE
 )
 OPERATIONS: st.SearchStrategy[Operation] = WRITES | GETS | SCANS | PICKS
 STAMPS = st.builds(SessionStamp, U64, U64, U64)

@@ -54,7 +54,7 @@ def shape(wal: Wal) -> object:
     return [[entry.index for entry in held(log)] for log in (wal.log(BUSY), *wal.remnants(BUSY))], wal.floor(BUSY)
 
 
-def vacate(wal: Wal) -> None:
+def evacuate(wal: Wal) -> None:
     for _ in range(100):
         if wal.evacuating:
             wal.preallocate()

@@ -68,9 +68,9 @@ def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
     except RaftCacheError:
         said = "refused"
     try:
-        audit = LiveStateCheck(machine.table)
-        while not audit.done:
-            audit.step()
+        scrub = LiveStateCheck(machine.table)
+        while not scrub.done:
+            scrub.step()
     except RaftCacheError:
         return "refused"
     return "denied damage to the scrub" if said == "refused" else said

@@ -43,7 +43,7 @@ class Loop:
             self._posted.get(timeout=PATIENCE_SECONDS)()
 
     def drain(self) -> None:
-        """What is there now; jobs in threads may post more."""
+        """What is there now; tasks in threads may post more."""
         while not self._posted.empty():
             self._posted.get()()
 
@@ -107,7 +107,7 @@ class Replica:
         return self
 
     def reopen(self) -> Index:
-        """A new life of the process: open, and apply the log from there. The index that was opened at."""
+        """Opens the state as a restarted process would, applies the log from there, and returns the opened index."""
         self.store = self.home.store(self.number)
         records = self.store.open()
         assert records is not None, "the replica never had a state"

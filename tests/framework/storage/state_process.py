@@ -1,10 +1,10 @@
 """A program that is killed, or whose files are damaged, while it keeps a state: `python -m tests.framework.storage.state_process`.
 
-    operations DIRECTORY STRIDE     a life that ends by SIGKILL before the n-th disk operation, for every STRIDE-th n
+    operations DIRECTORY STRIDE     a run that ends by SIGKILL before the n-th disk operation, for every STRIDE-th n
     flips DIRECTORY COUNT SEED      a bit of the live file changes; what does a checkpoint say?
     busy DIRECTORY                  flushes, checkpoints and installs without end, and says what it promised
 
-The first two run each life in a forked child. LMDB must not be forked, so this process itself never opens an
+The first two run each process in a forked child. LMDB must not be forked, so this process itself never opens an
 environment.
 """
 
@@ -88,11 +88,11 @@ class KillingFile(OsFile):
 
 
 def verify_here(self: SubprocessVerifier, path: str, task: BackgroundTask) -> VerifiedState:
-    """In place of a child process: these lives are short and many."""
+    """In place of a child process: these runs are short and many."""
     return verify(path)
 
 
-def life(home: Home, sender: Replica, say: Callable[[int], None]) -> None:
+def run_replica(home: Home, sender: Replica, say: Callable[[int], None]) -> None:
     """Every transition once. `say` is told the index that a start may not fall below."""
     replica = Replica(home)
     replica.bootstrap()
@@ -144,7 +144,7 @@ def in_child(work: Callable[[], int]) -> int:
 
 
 def killed_life(path: Path, kill_at: int) -> int:
-    """The life, on a disk that kills; the promise of the moment stands in the file `promised`."""
+    """The run, on a disk that kills; the promise of the moment stands in the file `promised`."""
     path.mkdir()
     (path / "sender").mkdir()
     (path / "data").mkdir()
@@ -154,7 +154,7 @@ def killed_life(path: Path, kill_at: int) -> int:
         (path / "promising").write_text(str(index))
         (path / "promising").rename(path / "promised")
 
-    life(Home.lmdb(path / "data", KillingDisk(kill_at)), sender, promise)
+    run_replica(Home.lmdb(path / "data", KillingDisk(kill_at)), sender, promise)
     return 0
 
 

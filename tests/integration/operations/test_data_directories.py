@@ -58,7 +58,7 @@ def test_nodes_that_all_moved_at_once_are_told_their_new_addresses(cluster: Clus
 
 
 def until_replaced(cluster: Cluster, node: Node, old: int) -> None:
-    """Until the node is a full member under a new id, has the key, and has deleted what it set aside."""
+    """Until the node is a full member under a new id, has the key, and has deleted its quarantined files."""
 
     def replaced() -> bool:
         return healthy(cluster) and old not in {each.node for each in cluster.info().nodes}
@@ -67,7 +67,7 @@ def until_replaced(cluster: Cluster, node: Node, old: int) -> None:
     assert {"n1": 2, "n2": 2, "n3": 2} == {each.name: each.replicas for each in cluster.info().nodes}
     with raftcache.Client(node.address, timeout=60) as client:
         assert client.get("k") is not None
-    wait_until(lambda: not list(node.data.glob("set-aside/*")), "the old data to be deleted")
+    wait_until(lambda: not list(node.data.glob("quarantine/*")), "the old data to be deleted")
 
 
 @pytest.mark.slow
@@ -90,7 +90,7 @@ def test_node_that_is_put_back_from_a_copy_is_replaced(cluster: Cluster, tmp_pat
     )
     node.start()
     until_replaced(cluster, node, old)
-    assert "an old copy" in str(node.events("directory_set_aside")[-1]["reason"])
+    assert "an old copy" in str(node.events("data_quarantined")[-1]["reason"])
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ def test_clone_does_no_harm_to_its_original(cluster: Cluster) -> None:
     wait_until(lambda: healthy(cluster), "the cluster to be healthy")
     assert members == {each.node: each.peer_address for each in cluster.info().nodes}
     assert "raftcache node replace" in clone.http("/readyz")[1]
-    assert (clone.data / "set-aside/1/log").exists()
+    assert (clone.data / "quarantine/1/log").exists()
 
 
 @pytest.mark.slow
@@ -161,7 +161,7 @@ def test_single_node_waits_for_its_log(tmp_path: Path) -> None:
         node.kill()
         away = (node.data / "log").rename(tmp_path / "away")
         node.start(wait=False)
-        wait_until(lambda: not node.running or (node.data / "set-aside").exists(), "the node to decide")
+        wait_until(lambda: not node.running or (node.data / "quarantine").exists(), "the node to decide")
         assert not node.running
         away.rename(node.data / "log")
         single.restart(node)

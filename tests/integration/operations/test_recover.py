@@ -105,13 +105,13 @@ def test_entry_that_is_damaged_everywhere_ends_the_shard(disks: list[Path]) -> N
 
 
 def test_directory_that_forgot_gives_its_data_but_proves_nothing(disks: list[Path]) -> None:
-    """One without hard state, and a known copy that was set aside."""
+    """One without hard state, and a known copy that was quarantined."""
     for path in disks[0].glob("log/hard_state.*"):
         path.unlink()
     BootHistory(OsDisk(), str(disks[1])).mark_stale("an old copy")
     quarantine(OsDisk(), str(disks[1]))
-    assert "set-aside/1 holds older data" in run(*disks, "--dry-run").stdout
-    for forgetful in (disks[0], disks[1] / "set-aside/1"):
+    assert "quarantine/1 holds older data" in run(*disks, "--dry-run").stdout
+    for forgetful in (disks[0], disks[1] / "quarantine/1"):
         values, missing = recovered(disks[2], forgetful)
         assert (VALUES, True) == (values, bool(missing))
 

@@ -22,7 +22,7 @@ FILES = [
     "open segment",
     "log/hard_state.b",
     "identity.json",
-    "lives.json.mirror",
+    "boots.json.mirror",
     "directory.json",
 ]
 

@@ -19,21 +19,21 @@ KEYS = st.sampled_from([b"%d" % number for number in range(8)])
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TRACES)
 @pytest.mark.parametrize(("policy", "kind", "points"), [("lru", EvictionPolicy, 0), ("lfu", TinyLfuPolicy, 2)])
-def test_a_ranking_hits_as_often_as_its_reference(
+def test_a_policy_hits_as_often_as_its_reference(
     name: str, policy: str, kind: type[EvictionPolicy], points: int
 ) -> None:
     """At 1, 10 and 50 % of the keys."""
     requests = trace(name, keys=1000, requests=6000)
     for capacity in (10, 100, 500):
-        ranking, hits = kind(), 0
-        ranking.resize(capacity, held=0)
+        policy, hits = kind(), 0
+        policy.resize(capacity, held=0)
         for key in requests:
-            if ranking.on_read(key):
+            if policy.on_read(key):
                 hits += 1
                 continue
-            ranking.on_write(key)
-            if ranking.queues.count > capacity:
-                ranking.discard(*ranking.victims(1))
+            policy.on_write(key)
+            if policy.queues.count > capacity:
+                policy.discard(*policy.victims(1))
         assert 100 * abs(hits - sum(REFERENCES[policy](requests, capacity))) <= points * len(requests)
 
 
@@ -45,8 +45,8 @@ def test_every_key_is_a_victim_once(steps: list[tuple[str, bytes]], capacity: in
     for step, key in steps:
         stays = step == "on_write" or (step == "on_read" and key in model)
         model = [each for each in model if each != key] + [key] * stays
-        for ranking in (recency, frequency):
-            getattr(ranking, step)(key)
+        for policy in (recency, frequency):
+            getattr(policy, step)(key)
         assert model == recency.victims(9) == list(recency.queues.walk())
         assert sorted(model) == sorted(frequency.victims(9))
         assert frequency.victims(9)[:2] == frequency.victims(2)

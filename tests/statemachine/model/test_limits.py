@@ -198,7 +198,7 @@ def test_stamps_that_make_no_sense_are_refused(stamp: SessionStamp) -> None:
     ],
 )
 def test_each_limit_may_be_what_the_format_holds_and_not_one_more(name: str, ceiling: int) -> None:
-    """Whoever sets a limit to its ceiling gets it."""
+    """A caller that sets a limit to its ceiling gets it."""
     assert ceiling == getattr(KvLimits(**{name: ceiling}), name)
     with pytest.raises(ConfigError, match=name):
         KvLimits(**{name: ceiling + 1})

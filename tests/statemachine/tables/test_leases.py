@@ -205,7 +205,7 @@ def test_a_read_knows_that_it_hid_a_lease_by_its_estimate() -> None:
 
 
 def test_keys_of_a_lease_and_work_of_an_entry_are_bounded() -> None:
-    """Keys that have left make room. A full lease is all that one entry removes."""
+    """Keys that have left make space. A full lease is all that one entry removes."""
     shard = LeasingShard()
     lease = shard.ask(GrantLease(b"t", 10)).lease
     shard.ask(GrantLease(b"t", 11))

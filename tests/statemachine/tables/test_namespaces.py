@@ -187,14 +187,14 @@ def test_a_dropped_namespace_refuses_everything_and_only_it_is_purged() -> None:
         ((6, 2), 2, False),
     ],
 )
-def test_an_allotment_replaces_only_the_one_before_it(stamp: tuple[int, int], epoch: int, taken: bool) -> None:
+def test_an_allocation_replaces_only_the_one_before_it(stamp: tuple[int, int], epoch: int, taken: bool) -> None:
     """Neither a deposed leader of the catalog, nor an old report, nor an old directory changes a shard."""
     shard = Shard()
     first = replace(shard.machine.namespaces.allocation, stamp=(5, 1), epoch=3)
     second = SetNamespaces(replace(first, stamp=stamp, epoch=epoch, shares=(*first.shares, whole(7, 8))))
     assert second == decode_operation(encode_operation(second))
     shard.run(SetNamespaces(first), second)
-    assert (second.allotment if taken else first) == shard.machine.namespaces.allocation
+    assert (second.allocation if taken else first) == shard.machine.namespaces.allocation
 
 
 @given(st.integers(1, 506))

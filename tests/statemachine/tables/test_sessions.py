@@ -208,7 +208,7 @@ def test_session_ids_come_from_the_log_position(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("reloaded", [False, True])
-def test_the_least_recently_used_session_makes_room(reloaded: bool) -> None:
+def test_the_least_recently_used_session_makes_space(reloaded: bool) -> None:
     """One session too many pushes out the one whose last command is the oldest, also after a reload."""
     shard = Shard(limits=KvLimits(sessions_max=3))
     first, second, third = (shard.open() for _ in range(3))
@@ -224,7 +224,7 @@ def test_the_least_recently_used_session_makes_room(reloaded: bool) -> None:
 
 
 def test_a_session_full_of_replies_takes_no_new_commands() -> None:
-    """Its retries still work, and acknowledging makes room."""
+    """Its retries still work, and acknowledging makes space."""
     shard = Shard(limits=KvLimits(session_reply_bytes_max=2 * (REPLY_OVERHEAD_BYTES + 11)))
     session = shard.open()
     for sequence in (1, 2):
@@ -328,7 +328,7 @@ def test_damaged_or_missing_sessions_stop_the_start(shard: Shard) -> None:
 
 
 def test_a_session_of_a_newer_release_stops_the_start(shard: Shard) -> None:
-    """It is not taken for damage, which would be mended by fetching it again: both versions are named."""
+    """It is not taken for damage, which would be repaired by fetching it again: both versions are named."""
     key = session_key(shard.open())
     shard.machine.flush()
     record = shard.records.get(key) or b""

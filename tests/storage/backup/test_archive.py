@@ -113,7 +113,7 @@ def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_pa
 def test_a_backup_that_has_lost_a_part_is_not_completed(
     shard: Shard, tmp_path: Path, lose: Callable[[Path], object]
 ) -> None:
-    """Somebody made room before the save was resumed."""
+    """Somebody made space before the save was resumed."""
     archive = BackupArchive(str(tmp_path), "one")
     store(archive, manifest := archive.begin(cluster=1, settings={}, now_ms=0), shard)
     lose(tmp_path / "one" / manifest.parts[0].file)

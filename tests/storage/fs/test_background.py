@@ -1,4 +1,4 @@
-"""Jobs beside the loop: their outcome comes back on it, once, or not at all after a cancel."""
+"""Tasks beside the loop: their outcome comes back on it, once, or not at all after a cancel."""
 
 import threading
 
@@ -31,8 +31,8 @@ def test_continuation_runs_on_the_loop_with_what_the_work_found(loop: Loop, back
     """The work may run anywhere; what follows runs where it was asked for."""
     seen: list[threading.Thread] = []
 
-    def work(job: BackgroundTask) -> Continuation:
-        job.check()
+    def work(task: BackgroundTask) -> Continuation:
+        task.check()
         return lambda: seen.append(threading.current_thread())
 
     BackgroundTasks(background, loop.post).start("test", work, do_nothing)
@@ -41,9 +41,9 @@ def test_continuation_runs_on_the_loop_with_what_the_work_found(loop: Loop, back
 
 
 def test_bug_in_the_work_is_raised_on_the_loop(loop: Loop, background: BackgroundRunner) -> None:
-    """An assertion that fails in a job stops its replica like any other, and does not vanish with a thread."""
+    """An assertion that fails in a task stops its replica like any other, and does not vanish with a thread."""
 
-    def work(job: BackgroundTask) -> Continuation:
+    def work(task: BackgroundTask) -> Continuation:
         raise AssertionError("a bug")
 
     BackgroundTasks(background, loop.post).start("test", work, do_nothing)
@@ -51,23 +51,23 @@ def test_bug_in_the_work_is_raised_on_the_loop(loop: Loop, background: Backgroun
         loop.run_until(lambda: False)
 
 
-def test_cancelled_job_has_ended_and_tells_whoever_waits(loop: Loop) -> None:
+def test_cancelled_task_has_ended_and_tells_its_owner(loop: Loop) -> None:
     """After `cancel_all` no work runs any more, its continuation never does, and the replacement does."""
     started = threading.Event()
     heard: list[str] = []
 
-    def work(job: BackgroundTask) -> Continuation:
+    def work(task: BackgroundTask) -> Continuation:
         started.set()
         try:
-            job.pause(3600)
+            task.pause(3600)
         finally:
             heard.append("ended")
         raise AssertionError("a pause ends at a cancel")
 
-    jobs = BackgroundTasks(ThreadRunner(loop.post), loop.post)
-    jobs.start("test", work, lambda: heard.append("cancelled"))
+    tasks = BackgroundTasks(ThreadRunner(loop.post), loop.post)
+    tasks.start("test", work, lambda: heard.append("cancelled"))
     started.wait()
-    jobs.cancel_all()
+    tasks.cancel_all()
 
     assert heard == ["ended"]
     loop.drain()
@@ -77,21 +77,21 @@ def test_cancelled_job_has_ended_and_tells_whoever_waits(loop: Loop) -> None:
 def test_continuation_that_was_posted_before_a_cancel_does_not_run(loop: Loop) -> None:
     """Work that had ended when it was cancelled is as if it had never been."""
     heard: list[str] = []
-    jobs = BackgroundTasks(InlineBackground(loop.post), loop.post)
-    jobs.start("test", lambda job: lambda: heard.append("done"), lambda: heard.append("cancelled"))
-    jobs.cancel_all()
+    tasks = BackgroundTasks(InlineBackground(loop.post), loop.post)
+    tasks.start("test", lambda task: lambda: heard.append("done"), lambda: heard.append("cancelled"))
+    tasks.cancel_all()
     loop.drain()
 
     assert heard == ["cancelled"]
 
 
-def test_job_that_was_cancelled_by_itself_is_not_told_of_again(loop: Loop) -> None:
-    """Whoever cancels one job knows it; a later `cancel_all` posts nothing for it."""
+def test_task_that_was_cancelled_by_itself_is_not_told_of_again(loop: Loop) -> None:
+    """A caller that cancels one task knows it; a later `cancel_all` posts nothing for it."""
     heard: list[str] = []
-    jobs = BackgroundTasks(InlineBackground(loop.post), loop.post)
-    job = jobs.start("test", lambda job: lambda: heard.append("done"), lambda: heard.append("cancelled"))
-    jobs.cancel(job)
-    jobs.cancel_all()
+    tasks = BackgroundTasks(InlineBackground(loop.post), loop.post)
+    task = tasks.start("test", lambda task: lambda: heard.append("done"), lambda: heard.append("cancelled"))
+    tasks.cancel(task)
+    tasks.cancel_all()
     loop.drain()
 
     assert heard == []

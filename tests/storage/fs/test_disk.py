@@ -260,7 +260,7 @@ def test_a_file_is_read_as_the_disk_holds_it() -> None:
 
 
 def test_a_full_disk_writes_what_fits_and_raises() -> None:
-    """ENOSPC at a byte capacity, for writes, allocation and growth; freeing makes room again."""
+    """ENOSPC at a byte capacity, for writes, allocation and growth; freeing makes space again."""
     disk = simulated(capacity_bytes=4 * PAGE_BYTES)
     file = disk.open("d/f", create=True)
     with pytest.raises(OSError, match="No space") as caught:
@@ -303,7 +303,7 @@ def test_flipped_bits_are_seen_by_readers_and_stay() -> None:
 
 
 def test_files_opened_before_a_crash_are_unusable() -> None:
-    """A handle is of one life of the machine."""
+    """A file handle is invalid after a crash of the host."""
     disk = simulated()
     file = disk.open("d/f", create=True)
     file.lock()

@@ -84,7 +84,7 @@ def test_state_reopens_in_a_process_without_free_descriptors(states: list[LmdbRe
 
 
 def test_failed_commit_is_met_by_its_own_state(states: list[LmdbRecords]) -> None:
-    """Not by the state that needed the room."""
+    """Not by the state that needed the space."""
     with pytest.raises(lmdb.MapFullError):
         states[3]._transaction.put(b"large", bytes(4 << 20))
     assert [b"0", b"1", b"2"] == [each.get(b"k") for each in states[:3]]

@@ -131,7 +131,7 @@ def test_verified_file_is_forgotten_by_the_page_cache(home: Home, monkeypatch: p
 
 @pytest.mark.slow
 def test_full_map_loses_the_state_and_a_larger_one_rebuilds_it(home: Home) -> None:
-    """The replica stops at the full map; opened with more room, it comes back by checkpoint and log."""
+    """The replica stops at the full map; opened with more space, it comes back by checkpoint and log."""
     replica = Replica(home)
     replica.store = home.store(1, lmdb=LmdbConfig(map_bytes=4 << 20))
     replica.bootstrap()
@@ -157,7 +157,7 @@ def test_first_state_begins_without_what_an_interrupted_one_left(tmp_path: Path)
         live.close(synced=True)
 
 
-def test_deleted_records_make_room_at_once(home: Home) -> None:
+def test_deleted_records_make_space_at_once(home: Home) -> None:
     """What a state takes is what its records take: a page that holds nothing any more is counted as free."""
     replica = Replica(home)
     replica.store = home.store(1, lmdb=LmdbConfig(map_bytes=16 << 20))
@@ -194,7 +194,7 @@ def test_state_rewritten_during_its_checkpoint_is_not_lost(tmp_path: Path) -> No
     assert 0.8 < taken / limit < 0.9
     copy = live.copy()
     rewrite()
-    with pytest.raises(StorageFull, match="gave way"):
+    with pytest.raises(StorageFull, match="was abandoned"):
         copy.stream_to(lambda block: rewrite(100))
     copy.release()
     for _ in range(50):
@@ -205,7 +205,7 @@ def test_state_rewritten_during_its_checkpoint_is_not_lost(tmp_path: Path) -> No
 
 @pytest.mark.slow
 def test_full_map_at_a_clean_stop_leaves_no_marker(home: Home) -> None:
-    """What could not be committed is not vouched for."""
+    """A state that could not be committed gets no clean-shutdown marker."""
     replica = Replica(home)
     replica.store = home.store(1, lmdb=LmdbConfig(map_bytes=4 << 20))
     replica.bootstrap()
@@ -337,7 +337,7 @@ def test_little_free_space_refuses_a_snapshot_before_it_comes(home: Home) -> Non
         store.begin_incoming(FIRST, size=1000, digest=b"")
 
 
-def test_checkpoint_without_room_is_not_begun(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_without_space_is_not_begun(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     """It would fill the disk, and the log would meet it first."""
     replica = Replica(home).bootstrap()
     replica.put_many({b"key%d" % number: bytes(1_000) for number in range(1_000)})
@@ -407,7 +407,7 @@ def test_kill_before_any_disk_operation_reopens_as_old_or_as_new(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("promises", [1, 4, 9])
-def test_kill_in_the_middle_of_a_busy_life_keeps_every_promise(tmp_path: Path, promises: int) -> None:
+def test_kill_in_the_middle_of_a_busy_run_keeps_every_promise(tmp_path: Path, promises: int) -> None:
     """Killed somewhere between flushes, copies and installs, it comes back at or above the last promised index."""
     command = [sys.executable, "-m", "tests.framework.storage.state_process", "busy", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
@@ -422,7 +422,7 @@ def test_kill_in_the_middle_of_a_busy_life_keeps_every_promise(tmp_path: Path, p
     replica.store.discard_live()
 
 
-def test_kept_marker_still_vouches_after_a_checkpoint(home: Home) -> None:
+def test_kept_marker_is_still_valid_after_a_checkpoint(home: Home) -> None:
     """Opening and copying change no byte of LMDB's file."""
     replica = Replica(home).bootstrap()
     replica.put(b"key", b"value")

@@ -134,7 +134,7 @@ def test_stream_with_an_oversized_header_is_refused_before_it_is_buffered() -> N
 
 
 def test_stream_that_goes_on_behind_its_end_is_refused_at_once() -> None:
-    """A peer cannot make us store more than was announced, and checked against the room that there is."""
+    """A peer cannot make us store more than was announced, and checked against the space that there is."""
     header = CheckpointHeader("f", HEADER.meta, 5, 99, 3, digest_of(b"abc"))
     encoded = header.encode()
     stream = STREAM_LENGTH.pack(len(encoded)) + encoded + b"abc"

@@ -21,7 +21,7 @@ Contents = dict[bytes, bytes]
 
 
 @dataclass
-class Life:
+class Run:
     """What a replica goes through, and what it may come back as at each moment."""
 
     home: Home
@@ -101,35 +101,35 @@ def sender_at_4() -> Replica:
 SENDER = sender_at_4()
 
 
-def live_until(operation: int | None, random: Random) -> tuple[Life, SimulatedDisk]:
-    """A life on a new disk that ends before `operation`, by a crash, or by itself if it has fewer."""
+def run_until(operation: int | None, random: Random) -> tuple[Run, SimulatedDisk]:
+    """A run on a new disk that ends before `operation`, by a crash, or by itself if it has fewer."""
     disk = SimulatedDisk(random)
     home = Home.memory(disk)
     disk.operations = 0
     disk.crash_at = operation
-    life = Life(home, SENDER)
+    run = Run(home, SENDER)
     try:
-        life.run()
+        run.run()
     except SimulatedCrash:
         disk.crash(random)
     else:
         disk.crash_at = None
-    return life, disk
+    return run, disk
 
 
-def check(life: Life, disk: SimulatedDisk) -> None:
+def check(run: Run, disk: SimulatedDisk) -> None:
     """Open what is there: exactly one of the possible states, and it adds up."""
     home = Home.memory(disk)
     replica = Replica(home)
     records = replica.store.open()
     if records is None:
-        assert 0 in life.possible, f"stopped in '{life.step}', the state is gone; possible were {sorted(life.possible)}"
+        assert 0 in run.possible, f"stopped in '{run.step}', the state is gone; possible were {sorted(run.possible)}"
         return
     replica.adopt(records)
     replica.verify()
     index = replica.machine.applied_index
-    assert index in life.possible, f"stopped in '{life.step}', came back at {index}, possible: {sorted(life.possible)}"
-    contents = life.possible[index]
+    assert index in run.possible, f"stopped in '{run.step}', came back at {index}, possible: {sorted(run.possible)}"
+    contents = run.possible[index]
     assert contents is not None
     assert {key: replica.get(key) for key in (b"a", b"b", b"c", b"d")} == {
         key: contents.get(key) for key in (b"a", b"b", b"c", b"d")
@@ -139,25 +139,25 @@ def check(life: Life, disk: SimulatedDisk) -> None:
     assert newest.index <= index
 
 
-OPERATIONS = live_until(None, Random(0))[1].operations
+OPERATIONS = run_until(None, Random(0))[1].operations
 
 
-def test_life_without_a_crash_ends_in_its_last_state() -> None:
+def test_run_without_a_crash_ends_in_its_last_state() -> None:
     """The scenario itself is sound: undisturbed, it comes to its end."""
-    life, disk = live_until(None, Random(0))
+    run, disk = run_until(None, Random(0))
 
-    assert life.step == "done"
-    assert sorted(life.possible) == [6]
+    assert run.step == "done"
+    assert sorted(run.possible) == [6]
     disk.crash(Random(1), power_cut=True)
-    check(life, disk)
+    check(run, disk)
 
 
 @settings(max_examples=80)
 @given(operation=st.integers(0, OPERATIONS - 1), seed=st.integers(0, 2**32))
 def test_crash_at_any_operation_reopens_as_old_or_as_new(operation: int, seed: int) -> None:
     """Whatever part of the un-synced writes and names survives, the state is one that was complete, and no older."""
-    life, disk = live_until(operation, Random(seed))
-    check(life, disk)
+    run, disk = run_until(operation, Random(seed))
+    check(run, disk)
 
 
 @settings(max_examples=60)
@@ -169,17 +169,17 @@ def test_crash_at_any_operation_reopens_as_old_or_as_new(operation: int, seed: i
 def test_crash_during_recovery_loses_nothing_either(operation: int, later: list[int], seed: int) -> None:
     """Starts that are themselves interrupted, again and again, come to the same states."""
     random = Random(seed)
-    life, disk = live_until(operation, random)
+    run, disk = run_until(operation, random)
     for offset in later:
         disk.crash_at = disk.operations + offset
         try:
-            check(life, disk)
+            check(run, disk)
         except SimulatedCrash:
-            if life.step == "close clean" or 5 in life.possible:
+            if run.step == "close clean" or 5 in run.possible:
                 # The interrupted start may have consumed the marker.
-                life.possible.setdefault(4, {b"a": b"5", b"b": b"2"})
+                run.possible.setdefault(4, {b"a": b"5", b"b": b"2"})
         disk.crash(random)
-    check(life, disk)
+    check(run, disk)
 
 
 def without_directory_sync(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,7 +193,7 @@ def without_file_sync(monkeypatch: pytest.MonkeyPatch) -> None:
 def with_marker_left_to_chance(monkeypatch: pytest.MonkeyPatch) -> None:
     def consume(disk: Disk, directory: str) -> None:
         sync = disk.fsync_directory
-        # Whoever syncs that directory later makes up for it.
+        # A caller that syncs that directory later makes up for it.
         monkeypatch.setattr(disk, "fsync_directory", lambda path: None if path == directory else sync(path))
         consume_marker(disk, directory)
 
@@ -208,5 +208,5 @@ def test_canary_is_found_dead(monkeypatch: pytest.MonkeyPatch, sabotage: Callabl
     with pytest.raises((AssertionError, Corruption)):
         for seed in range(20):
             for operation in reversed(range(OPERATIONS)):
-                life, disk = live_until(operation, Random(seed))
-                check(life, disk)
+                run, disk = run_until(operation, Random(seed))
+                check(run, disk)

@@ -167,7 +167,7 @@ def test_unreadable_checkpoint_is_reported_at_the_start(home: Home) -> None:
 
 
 def test_disk_that_cannot_remove_the_marker_keeps_the_state_closed(home: Home) -> None:
-    """A marker that cannot be consumed might vouch twice, so nothing is opened under it."""
+    """A marker that cannot be consumed might be trusted twice, so nothing is opened under it."""
     replica = Replica(home).bootstrap()
     replica.close_clean()
     disk_of(home).inject("unlink", errno.EIO, path_part="clean")

@@ -103,7 +103,7 @@ def test_resumed_state_can_become_a_checkpoint_at_once(home: Home) -> None:
 
 
 def test_marker_of_a_mixture_is_not_written(home: Home) -> None:
-    """Between two flushes the stored records are no state, so nothing may vouch for them."""
+    """Between two flushes the stored records are no state, so they get no clean-shutdown marker."""
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
     replica.machine.begin_storing()
@@ -115,7 +115,7 @@ def test_marker_of_a_mixture_is_not_written(home: Home) -> None:
     replica.store.discard_live()
 
 
-def test_damaged_marker_vouches_for_nothing(home: Home) -> None:
+def test_damaged_marker_is_ignored(home: Home) -> None:
     """A marker that fails its checksum is consumed and the state is rebuilt."""
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
@@ -129,7 +129,7 @@ def test_damaged_marker_vouches_for_nothing(home: Home) -> None:
 
 @pytest.mark.parametrize("damage", ["flipped", "longer", "shorter"])
 def test_live_file_that_changed_after_the_marker_is_discarded(home: Home, damage: str) -> None:
-    """The marker vouches for each byte of the live file and for no other file."""
+    """The marker covers each byte of the live file and matches no other file."""
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
     replica.close_clean()
@@ -336,7 +336,7 @@ def test_install_never_takes_what_another_checkpoint_prepared(monkeypatch: pytes
 
 
 def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home) -> None:
-    """Whoever drops it late, after it was handed over to be verified, takes nothing away; and it takes nothing more."""
+    """A caller that drops it late, after it was handed over to be verified, takes nothing away; and it takes nothing more."""
     sender = Replica(home, 1).bootstrap()
     receiver = Replica(home, 2)
     assert receiver.store.open() is None
@@ -473,7 +473,7 @@ def test_checkpoint_of_another_engine_is_fetched_anew(home: Home) -> None:
 
 
 def test_interrupted_work_is_reported_and_leaves_nothing_behind(home: Home) -> None:
-    """Whoever waits for a checkpoint hears of it exactly once, also where the state was discarded meanwhile."""
+    """A caller that waits for a checkpoint hears of it exactly once, also where the state was discarded meanwhile."""
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
     results = replica.begin_checkpoint()
@@ -484,7 +484,7 @@ def test_interrupted_work_is_reported_and_leaves_nothing_behind(home: Home) -> N
     assert len(results) == 1
     with pytest.raises(Corruption):
         incoming.add(b"x")
-    # The simulator's job was done at once, so its checkpoint may be there; a draft may not.
+    # The simulator's task was done at once, so its checkpoint may be there; a draft may not.
     assert set(names(home, "checkpoints")) <= {"1-1", "2-1"}
     replica.reopen()
     assert replica.get(b"a") == b"1"

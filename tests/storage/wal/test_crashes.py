@@ -78,7 +78,7 @@ def test_a_crash_at_each_single_operation_of_a_run_is_survived(seed: int) -> Non
 
 
 def test_what_a_killed_process_created_is_durable_before_the_next_one_builds_on_it() -> None:
-    """Killed at any operation of its life, then started, written to and synced; then the power fails: nothing is lost.
+    """Killed at any operation of its run, then started, written to and synced; then the power fails: nothing is lost.
 
     A file that the first process had renamed and not yet fsynced the directory of is seen by the second one, and used.
     """

@@ -42,7 +42,7 @@ def damaged_files(machine: Machine) -> list[str]:
 
 
 def filled_machine(seed: int) -> Machine:
-    """A log of several segments after a random workload, cleanly closed (so that all of it is vouched for)."""
+    """A log of several segments after a random workload, cleanly closed (so that all of it is known to be synced)."""
     machine = simulated_machine(seed)
     load = Workload(machine, Random(seed))
     for _ in range(60):
@@ -186,8 +186,8 @@ def test_a_torn_tail_may_hold_what_looks_like_a_batch() -> None:
     assert 2 == machine.open().log(R1).last_index()
 
 
-def test_zeros_in_the_very_last_unvouched_batch_are_taken_for_a_torn_tail() -> None:
-    """The stated limit: until something vouches for the last synced batch, zeros in its place cannot be told from a crash."""
+def test_zeros_in_the_very_last_unconfirmed_batch_are_taken_for_a_torn_tail() -> None:
+    """The stated limit: until the sync of the last batch is recorded, zeros in its place cannot be told from a crash."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -219,7 +219,7 @@ def test_marking_the_log_synced_closes_the_gap_at_the_tail() -> None:
     assert [path] == damaged_files(machine)
 
 
-def test_a_save_of_the_hard_state_vouches_for_the_log() -> None:
+def test_a_save_of_the_hard_state_confirms_the_log() -> None:
     """A vote that is synced with a batch makes later damage to that batch recognisable."""
     machine = simulated_machine()
     wal = machine.open()

@@ -85,7 +85,7 @@ def test_an_io_error_while_deleting_segments_is_fatal(operation: str) -> None:
         wal.delete_unneeded_segments()
 
 
-def test_a_full_disk_refuses_to_allocate_ahead_and_the_log_goes_on_in_its_room() -> None:
+def test_a_full_disk_refuses_to_allocate_ahead_and_the_log_goes_on_in_its_space() -> None:
     """ENOSPC while allocating a spare raises StorageFull and sets `full`; what fits is still written, votes too."""
     machine = simulated_machine()
     wal = started(machine)
@@ -103,7 +103,7 @@ def test_a_full_disk_refuses_to_allocate_ahead_and_the_log_goes_on_in_its_room()
 
 
 @pytest.mark.parametrize("spares", [0, 1])
-def test_a_write_without_room_is_refused_as_a_whole(spares: int) -> None:
+def test_a_write_without_space_is_refused_as_a_whole(spares: int) -> None:
     """A write that needs a segment that cannot be had changes nothing: not the log, not its index, not the hard state. Nor
     where the first of the segments that it needs is there."""
     machine = simulated_machine()
@@ -126,7 +126,7 @@ def test_a_write_without_room_is_refused_as_a_whole(spares: int) -> None:
 
 
 def test_a_full_disk_can_be_freed() -> None:
-    """With no room left at all, a removal still lets old segments be renounced and deleted, and the log goes on."""
+    """With no space left at all, a removal still lets old segments be released and deleted, and the log goes on."""
     machine = simulated_machine(config=WalConfig(segment_bytes=16 << 10, batch_bytes_max=8 << 10))
     wal = started(machine)
     for lo in range(1, 100, 10):
@@ -150,7 +150,7 @@ def test_a_full_disk_can_be_freed() -> None:
 
 
 def test_housekeeping_on_a_full_disk_waits_without_an_error() -> None:
-    """Entries that hold old segments cannot be moved without room; `relocate_oldest` leaves them and says `full`."""
+    """Entries that hold old segments cannot be moved without space; `relocate_oldest` leaves them and says `full`."""
     machine = simulated_machine()
     wal = started(machine)
     wal.create(ReplicaId(2), ShardId(1), None)
@@ -174,7 +174,7 @@ def test_housekeeping_on_a_full_disk_waits_without_an_error() -> None:
 
 
 def test_creating_a_replica_on_a_full_disk_is_refused_or_done_never_half() -> None:
-    """Either the replica exists with room for its votes, or nothing was written."""
+    """Either the replica exists with space for its votes, or nothing was written."""
     machine = simulated_machine()
     wal = machine.open()
     disk_of(machine).capacity_bytes = 0
@@ -302,7 +302,7 @@ def test_the_production_handler_exits_with_70(
 
 @pytest.mark.interpreted
 def test_the_default_handler_is_the_production_one(tmp_path: Path) -> None:
-    """Whoever forgets to pass a handler gets the safe one."""
+    """A caller that forgets to pass a handler gets the safe one."""
     wal = Wal.open(OsDisk(), f"{tmp_path}/log", SMALL, (CLUSTER, NODE))
     wal.close()
     assert inspect.signature(Wal.open).parameters["fatal"].default is exit_process

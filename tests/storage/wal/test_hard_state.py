@@ -212,9 +212,9 @@ def test_a_pair_that_contradicts_itself_is_refused() -> None:
 
 
 @pytest.mark.parametrize("replicas", [2000, 5459])
-def test_room_is_reserved_before_it_is_needed(replicas: int) -> None:
-    """On a full disk votes of the replicas that exist are saved; room for more is refused before anything changes. Also for
-    as many as leave no room for the checksum in a file that has room for all else."""
+def test_space_is_reserved_before_it_is_needed(replicas: int) -> None:
+    """On a full disk votes of the replicas that exist are saved; space for more is refused before anything changes. Also for
+    as many as leave no space for the checksum in a file that has space for all else."""
     disk, directory = simulated()
     files = create(disk, directory)
     files.reserve(replicas)

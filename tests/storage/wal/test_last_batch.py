@@ -1,4 +1,4 @@
-"""The newest batch of the log, for which nothing vouches: damage is told from a write that a crash has torn."""
+"""The newest batch of the log, whose sync nothing has recorded yet: damage is told from a write that a crash has torn."""
 
 from itertools import product
 
@@ -12,11 +12,11 @@ from tests.framework.storage.damaged_logs import (
     IDLE,
     append,
     damaged_files,
+    evacuate,
     logged,
     place,
     shape,
     used_bytes,
-    vacate,
 )
 from tests.framework.storage.log_model import disk_of, entries, entry, write
 
@@ -90,7 +90,7 @@ def test_a_damaged_last_batch_leaves_open_floors_until_the_log_is_refilled() -> 
     for replica in (BUSY, IDLE):
         wal.set_floor(replica, None)
     wal.sync()
-    vacate(wal)
+    evacuate(wal)
     assert ([[1, 2, 3, 4, 5, 6, 7, 8, 9]], None) == shape(machine.open())
     assert set() == damaged_files(machine)
 

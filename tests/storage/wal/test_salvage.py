@@ -22,12 +22,12 @@ from tests.framework.storage.damaged_logs import (
     IDLE,
     append,
     damaged_files,
+    evacuate,
     held,
     logged,
     place,
     shape,
     used_bytes,
-    vacate,
 )
 from tests.framework.storage.log_model import CLUSTER, NODE, Machine, disk_of, entries, simulated_machine, write
 
@@ -59,7 +59,7 @@ def test_floor_and_remnants_survive_a_power_cut_at_each_step_of_the_repair() -> 
         disk.crash_at = disk.operations + crash_at
         finished = True
         try:
-            vacate(machine.open())
+            evacuate(machine.open())
         except SimulatedCrash:
             finished = False
         disk.crash(Random(crash_at), power_cut=True)
@@ -129,7 +129,7 @@ def test_a_flipped_bit_in_moved_entries_costs_few_of_them() -> None:
     wal.create(BUSY, ShardId(1), None)
     wal.write([write(BUSY, entries(1, 151, 1, 500))])
     wal.mark_damaged(1, WalDamage(machine.segment_paths()[0], 0, "a scrub has found damage"))
-    vacate(wal)
+    evacuate(wal)
     machine.flip(*place(machine, 70))
     wal = machine.open()
     lost_bytes = 150 * 500 - sum(log.data_bytes for log in (wal.log(BUSY), *wal.remnants(BUSY)))
@@ -155,7 +155,7 @@ def test_swapped_segments_lose_nothing() -> None:
     first, *_, last = machine.segment_paths()
     for path, content in ((first, machine.read(last)), (last, machine.read(first))):
         machine.overwrite(path, content)
-    vacate(machine.open())
+    evacuate(machine.open())
     assert ([list(range(1, 61))], None) == shape(machine.open())
 
 
@@ -168,7 +168,7 @@ def test_a_running_log_is_cut_at_entries_that_cannot_be_read() -> None:
     with pytest.raises(Corruption):
         held(wal.log(BUSY))
     wal.cut_at_damage(BUSY)
-    vacate(wal)
+    evacuate(wal)
     assert ([[1, 2], [5, 6], [8, 9]], (1, 9)) == shape(wal) == shape(machine.open())
 
 
@@ -184,7 +184,7 @@ def test_entries_that_a_running_log_gave_up_may_come_back() -> None:
     machine, _ = logged()
     wal, where = machine.open(), place(machine, 4)
     cut_while_running(machine, wal, 4)
-    vacate(wal)
+    evacuate(wal)
     machine.flip(*where)
     wal = machine.open()
     wal.reattach_remnants(BUSY)
@@ -303,7 +303,7 @@ def test_after_any_damage_a_log_is_whole_or_has_a_floor_that_covers_it(seeds: ra
                     assert (end, whole) == (log.end(), found[len(found) - len(whole) :]), seed
                 if dice.random() < 0.7:
                     wal.set_floor(replica, None)
-            vacate(wal)
+            evacuate(wal)
             assert damaged_files(machine) <= {segment.path for segment in wal._tail._kept}, seed
 
 
@@ -333,7 +333,7 @@ def test_segment_that_comes_back_is_used_again(fault: str, index: int) -> None:
             disk_of(machine).inject("pread", errno.EIO, path_part=path, times=1000)
         elif fault == "second half":
             machine.overwrite(path, content[: offset + 1])
-        vacate(machine.open())
+        evacuate(machine.open())
         files.append(len(machine.segment_paths()))
         assert fault == "missing" or disk_of(machine).size_of(path) > offset
     assert files[2] <= files[1]
@@ -346,7 +346,7 @@ def test_segment_that_comes_back_is_used_again(fault: str, index: int) -> None:
     wal.reattach_remnants(BUSY)
     for replica in wal.replicas():
         wal.set_floor(replica, None)
-    vacate(wal)
+    evacuate(wal)
     wal.delete_unneeded_segments()
     assert not machine.disk.exists(path)
     assert ([list(range(1, 61))], None) == shape(machine.open())

@@ -23,14 +23,14 @@ class SetNamespaces(SystemOperation):
     Result: a `WriteResult`, which fails if the allocation is out of date.
     """
 
-    allotment: QuotaAllocation
+    allocation: QuotaAllocation
 
     def execute(self, namespaces: NamespaceTable) -> bool:
         """Adopts the new allocation if it directly succeeds the shard's current one, and returns whether it did.
 
         An older allocation would bring dropped namespaces back.
         """
-        new, old = self.allotment, namespaces.allocation
+        new, old = self.allocation, namespaces.allocation
         if new.stamp[0] < old.stamp[0] or new.stamp[1] != old.stamp[1] + 1 or new.epoch < old.epoch:
             return False
         namespaces.adopt(new)
@@ -39,22 +39,22 @@ class SetNamespaces(SystemOperation):
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         if not internal:
             raise InvalidRequest("SetNamespaces is a command of the cluster itself; clients cannot send it")
-        shares = self.allotment.shares
+        shares = self.allocation.shares
         if not shares or shares[0].namespace.number != DEFAULT_NAMESPACE:
             raise InvalidRequest("the namespaces of a shard begin with the default one")
         return SHARD_WIDE
 
     def request_bytes(self) -> int:
-        return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.allotment.shares))
+        return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.allocation.shares))
 
     def encode(self, writer: FieldWriter) -> None:
-        writer.write(body=(self.allotment.encode(),))
+        writer.write(body=(self.allocation.encode(),))
 
     @staticmethod
     def decode(reader: FieldReader) -> "SetNamespaces":
         reader.allow(STAMPED)
-        allotment, reader.at = read_allocation(reader.data, reader.at)
-        return SetNamespaces(allotment)
+        allocation, reader.at = read_allocation(reader.data, reader.at)
+        return SetNamespaces(allocation)
 
 
 @dataclass(slots=True)

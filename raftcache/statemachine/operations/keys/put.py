@@ -148,7 +148,7 @@ class PutMany(Operation):
         keys, values = self.keys, self.values
         if not keys or len(keys) != len(values):
             raise InvalidRequest(
-                f"many puts have {len(keys)} keys and {len(values)} values; they have as many, and one at least"
+                f"the batch of puts has {len(keys)} keys and {len(values)} values; it needs at least one key, and one value for each"
             )
         # All at once; one by one only to find the one that is wrong.
         if not all_fit(keys, values, limits):

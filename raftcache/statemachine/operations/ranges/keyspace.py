@@ -64,8 +64,8 @@ class CountKeys(KeyspaceRead):
 
     def read(self, table: KeyTable) -> Result:
         used = table.namespaces.usage(self.namespace)
-        activity = table.namespaces.stats.get(self.namespace) or NamespaceStats()
-        counts = [used.keys, used.expiring, used.record_bytes, activity.expirations, activity.evictions]
+        stats = table.namespaces.stats.get(self.namespace) or NamespaceStats()
+        counts = [used.keys, used.expiring, used.record_bytes, stats.expirations, stats.evictions]
         return TransactionResult(table.revision, True, [IncrementResult(table.revision, count) for count in counts])
 
     def encode(self, writer: FieldWriter) -> None:
@@ -108,15 +108,17 @@ class ListKeys(KeyspaceRead):
         """Adds the live keys from the cursor `lo` on to `page` until a limit is reached, and returns the cursor of the
         next page.
         """
-        met = size = last = 0
-        for place, key in order.keys.since(self.lo):
-            if place >= self.hi:
+        visited = size = last = 0
+        for cursor, key in order.keys.since(self.lo):
+            if cursor >= self.hi:
                 break
-            if place != last and (len(page.entries) >= self.limit or met >= PAGE_KEYS_MAX or size >= PAGE_BYTES_MAX):
-                return place
+            if cursor != last and (
+                len(page.entries) >= self.limit or visited >= PAGE_KEYS_MAX or size >= PAGE_BYTES_MAX
+            ):
+                return cursor
             entry = table.stored(key, self.namespace)
-            assert entry is not None, f"{key[:80]!r} has a place, and no record"
-            met, size, last = met + 1, size + len(entry.value), place
+            assert entry is not None, f"{key[:80]!r} has a cursor, and no record"
+            visited, size, last = visited + 1, size + len(entry.value), cursor
             if table.if_alive(entry) is not None:
                 entry.value = b""
                 page.entries.append(entry)
