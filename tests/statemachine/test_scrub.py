@@ -74,12 +74,12 @@ def test_pass_ends_though_keys_arrive_faster_than_it_reads() -> None:
         ("value", "checksum"),
         ("session", "checksum"),
         ("vanished", "hides keys"),
-        ("older version", "written last"),
+        ("older version", "outdated versions"),
         ("not indexed", "disagrees with the expiry index"),
         ("indexed twice", "the expiry index has"),
         ("leased", "disagrees with the expiry index"),
         ("separator", "by a scan only"),
-        ("count", "count other keys"),
+        ("count", "key counts of the namespaces"),
     ],
 )
 def test_damage_is_found(damage: str, finding: str) -> None:
