@@ -135,7 +135,7 @@ CEILINGS = KvLimits(
 
 
 def check_ranges(ranges: tuple[tuple[Slot, Slot], ...]) -> None:
-    """Slot ranges `[lo, hi)` must be non-empty, ascending and disjoint. Raises: `InvalidRequest`."""
+    """Raises `InvalidRequest` unless the slot ranges `[lo, hi)` are non-empty, ascending and disjoint."""
     before = 0
     for lo, hi in ranges:
         if not before <= lo < hi <= SLOT_COUNT:

@@ -173,7 +173,9 @@ class SessionTable:
     def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
         assert 0 <= shard < 1 << SHARD_BITS, f"shard {shard} does not fit into a session's id"
         self.last_number = last_number
-        """The number in the id of the newest session, open or not; 0 before the first. The owner stores it."""
+        """The number in the id of the last session that was opened, or 0 if there was none. The state machine stores
+        it.
+        """
         self._shard = shard
         self._limits = limits
         self._sessions: dict[int, ShardSession] = {}

@@ -29,7 +29,7 @@ class WriteSet:
         self._keys = keys
         self._namespace = namespace
         self.revision = Revision(keys.revision + 1)
-        """What the command's writes will carry, if there are any: the shard's revision plus 1."""
+        """The revision that the command's writes get, if there are any: the shard's revision plus 1."""
         self.writes: dict[bytes, bytes | None] = {}
         """The new value of each written key, in the order of the operations. None means that the key is deleted."""
         self._lifetimes: dict[bytes, Lifetime] = {}

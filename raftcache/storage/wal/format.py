@@ -266,7 +266,7 @@ class EntriesRecord:
     offset: int
     """The offset of the first entry's data in the segment file. The other entries follow without gaps."""
     previous_term: Term
-    """The term of the entry before the first."""
+    """The term of the log entry just before this record's first entry."""
     remnant: bool = False
     """Whether these moved entries are not part of the log, because they lie behind a gap that damage has left."""
 
