@@ -27,14 +27,13 @@ from raftcache.shard.cache.namespace_usage import (
     ReplicaNamespaceUsage,
     ReplicaUsageReport,
     newest_by_shard,
+    node_usage,
     read_reports,
-    write_reports,
 )
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.request import CallbackSink, ReplySink, Request
-from raftcache.shard.rpc.answers import unwrap
-from raftcache.shard.rpc.kinds import KIND_NAMESPACES
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NodeNamespaceUsage
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import SetNamespaces
@@ -49,7 +48,6 @@ HOLDINGS_PER_TICK: Final = 64
 keeps the allocator's share of CPU time constant.
 """
 RPC_TIMEOUT_NS: Final = 1_000 * MS
-_LEADERS: Final = b'{"leaders": true}'
 
 
 @dataclass(slots=True, eq=False)
@@ -108,19 +106,19 @@ class QuotaAllocator:
         """
         registry, clock = self._registry, self._env.clock
         others = sorted(node for node in registry.metadata.nodes if node != registry.node)
-        round_ = self._round = UsageRound(set(others), read_reports(write_reports(registry, clock, _LEADERS)))
+        round_ = self._round = UsageRound(set(others), read_reports(node_usage(registry, clock, leaders_only=True)))
         deadline_ns = clock.monotonic_ns() + RPC_TIMEOUT_NS
         for node in others:
             on_reply = partial(self._on_reply, round_, node)
-            self._env.network.request(node, KIND_NAMESPACES, _LEADERS, on_reply, deadline_ns)
+            self._env.rpc.call(node, NAMESPACE_USAGE, True, on_reply, deadline_ns)
         self._maybe_end_round(round_)
 
-    def _on_reply(self, round_: UsageRound, node: NodeId, payload: bytes | RaftCacheError) -> None:
+    def _on_reply(self, round_: UsageRound, node: NodeId, usage: NodeNamespaceUsage | RaftCacheError) -> None:
         round_.awaited.discard(node)
-        if isinstance(payload, bytes) and payload:
+        if not isinstance(usage, RaftCacheError):
             try:
-                round_.reports += read_reports(unwrap(payload))
-            except (ValueError, KeyError, TypeError, struct.error, RaftCacheError) as error:
+                round_.reports += read_reports(usage)
+            except (ValueError, TypeError, struct.error) as error:
                 self._env.observer.event("bad_request_from_node", from_node=node, error=repr(error))
         self._maybe_end_round(round_)
 

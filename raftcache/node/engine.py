@@ -48,7 +48,7 @@ from raftcache.shard.cache.clock_sync import ClockSync
 from raftcache.shard.cache.eviction import Evictor
 from raftcache.shard.cache.expiry import KeyExpirer
 from raftcache.shard.cache.namespace_gc import NamespaceGc
-from raftcache.shard.cache.namespace_usage import write_reports
+from raftcache.shard.cache.namespace_usage import node_usage
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.election_events import report_role_change
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
@@ -58,8 +58,9 @@ from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.quiesce import Quiescer
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.raft_groups.replica_gc import led_groups
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
-from raftcache.shard.reconcile.metadata_cache import DIRECTORY, MetadataCache
+from raftcache.shard.reconcile.metadata_cache import METADATA_DOCUMENT, MetadataCache
 from raftcache.shard.reconcile.reconciler import Reconciler
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.repair.consistency_check import ConsistencyCheck
@@ -72,28 +73,11 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
+from raftcache.shard.rpc import messages as rpcs
 from raftcache.shard.rpc.answers import OnRequest, as_document, at_once
 from raftcache.shard.rpc.kinds import (
-    KIND_COMPARE,
-    KIND_COPY,
-    KIND_DIFFERS,
-    KIND_ENTRIES,
-    KIND_FORWARD,
-    KIND_HEARTBEAT,
-    KIND_HISTORY,
-    KIND_HOLDINGS,
-    KIND_LEADER,
     KIND_LEADING,
     KIND_LOAD,
-    KIND_NAMESPACES,
-    KIND_RANKING,
-    KIND_READ_COPY,
-    KIND_READS,
-    KIND_RELEASE_COPY,
-    KIND_SLOT_HASHES,
-    KIND_TIME,
-    KIND_WATCHED,
-    KIND_WILLING,
 )
 from raftcache.shard.state.backups import BackupCopies
 from raftcache.shard.state.checkpoints import Checkpointer
@@ -170,7 +154,7 @@ class Engine:
         self.scrub = Scrubber(env, self.registry, self.log, self.lifecycle, self.log_repair, files)
         self.metadata_cache = MetadataCache(env, self.registry, self.lifecycle, save_metadata)
         self.replicated_metadata = ReplicatedDocument(
-            DIRECTORY, self.metadata_cache, env, self.registry, self.router.submit
+            METADATA_DOCUMENT, self.metadata_cache, env, self.registry, self.router.submit
         )
         self.quota_allocator = QuotaAllocator(env, self.registry, self.router.submit)
         self.load_reporter = LoadReporter(
@@ -199,29 +183,34 @@ class Engine:
 
     def _answers(self) -> dict[int, OnRequest]:
         return {
-            KIND_FORWARD: self.router.on_forwarded,
-            DIRECTORY.asked: at_once(self.replicated_metadata.on_asked),
-            DIRECTORY.pushed: at_once(self.replicated_metadata.on_pushed),
-            KIND_NAMESPACES: as_document(partial(write_reports, self.registry, self._clock)),
-            KIND_LEADER: at_once(self.registry.on_find_leader),
             KIND_LEADING: at_once(self.job_runner.on_leading_asked),
-            KIND_WILLING: at_once(self.leader_transfers.on_health_request),
-            KIND_COPY: as_document(self.backups.on_copy),
-            KIND_READ_COPY: at_once(self.backups.on_read),
-            KIND_RELEASE_COPY: as_document(self.backups.on_release),
             KIND_LOAD: as_document(self.load_reporter.report),
-            KIND_HEARTBEAT: self.quiescer.on_heartbeat,
-            KIND_TIME: at_once(self.clock_sync.on_asked),
-            KIND_READS: at_once(self.evictions.read_gossip.on_told),
-            KIND_HOLDINGS: as_document(self.log_refill.on_holdings_asked),
-            KIND_ENTRIES: at_once(self.log_refill.on_entries_asked),
-            KIND_RANKING: self.evictions.warmup.on_asked,
-            KIND_COMPARE: self.consistency_check.on_asked,
-            KIND_SLOT_HASHES: at_once(self.consistency_check.slot_diff.on_asked),
-            KIND_HISTORY: self.watches.fetcher.on_asked,
-            KIND_WATCHED: at_once(self.watches.fetcher.on_watched),
-            KIND_DIFFERS: self.consistency_check.on_differs,
         }
+
+    def _serve_rpcs(self) -> None:
+        """Registers the part that serves each RPC. Until then, other nodes get `Unavailable` for them."""
+        serve, serve_deferred = self._env.rpc.serve, self._env.rpc.serve_deferred
+        serve_deferred(rpcs.FORWARD, self.router.on_forwarded)
+        serve(rpcs.FIND_LEADER, self.registry.known_leader)
+        serve_deferred(rpcs.COALESCED_HEARTBEAT, self.quiescer.on_heartbeat)
+        serve(rpcs.PEER_HEALTH, self.leader_transfers.on_health_request)
+        serve(rpcs.GROUP_MEMBERS, partial(led_groups, self.registry))
+        serve(rpcs.PULL_METADATA, self.replicated_metadata.changes_since)
+        serve(rpcs.PUSH_METADATA, self.replicated_metadata.apply_changes)
+        serve(rpcs.READ_CLOCKS, self.clock_sync.read_clocks)
+        serve(rpcs.GOSSIP_READS, self.evictions.read_gossip.on_keys_read)
+        serve_deferred(rpcs.EVICTION_ORDER, self.evictions.warmup.on_page_request)
+        serve(rpcs.NAMESPACE_USAGE, partial(node_usage, self.registry, self._clock))
+        serve_deferred(rpcs.FETCH_HISTORY, self.watches.fetcher.on_history_request)
+        serve(rpcs.PUSH_COMMITS, self.watches.fetcher.on_push_request)
+        serve_deferred(rpcs.STATE_SUMMARY, self.consistency_check.on_summary_request)
+        serve_deferred(rpcs.REPORT_DIVERGENCE, self.consistency_check.on_verdict)
+        serve(rpcs.SLOT_HASHES, self.consistency_check.slot_diff.saved_hashes)
+        serve(rpcs.LOG_SPANS, self.log_refill.on_spans_request)
+        serve(rpcs.LOG_ENTRIES, self.log_refill.on_entries_request)
+        serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_copy)
+        serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
+        serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
 
     # --- Life ---------------------------------------------------------------------------------------------------------
 
@@ -237,6 +226,7 @@ class Engine:
             # The catalog's metadata may be newer than the saved copy.
             self.replicated_metadata.on_applied(catalog)
         self.lifecycle.match_metadata_soon()
+        self._serve_rpcs()
         self._start_timers()
 
     def close(self) -> None:

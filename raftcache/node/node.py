@@ -32,7 +32,7 @@ from raftcache.errors import (
     UnsupportedVersion,
 )
 from raftcache.feature_level import NEWEST
-from raftcache.ids import ClusterId, NodeId
+from raftcache.ids import ClusterId, NodeId, ReplicaId
 from raftcache.node.engine import Engine
 from raftcache.node.relay import Relay
 from raftcache.node.status import local_status
@@ -41,19 +41,15 @@ from raftcache.shard.raft_groups.bootstrap import create_first_replicas
 from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.shard.reconcile.replicated_document import unpack_document
 from raftcache.shard.request import Reply, ReplySink, Request
-from raftcache.shard.routing.forwarding import encode_refusals
 from raftcache.shard.rpc.answers import INIT_UNDER_WAY, OnRequest, Respond, as_document, wrap, wrap_error
 from raftcache.shard.rpc.kinds import (
-    KIND_FORWARD,
     KIND_IDENTIFY,
     KIND_INIT,
     KIND_JOIN,
-    KIND_RELAY,
     KIND_REQUIRE_LEVEL,
     KIND_STATUS,
-    KIND_TRANSFER,
-    KINDS_WITHOUT_CLUSTER,
 )
+from raftcache.shard.rpc.messages import TRANSFER_LEADER, TransferLeaderRequest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.wal.wal import Wal
@@ -155,11 +151,9 @@ class Node:
         self._files = files
         self._notices = notices
         self.relay = Relay(self.node, env, self.require_engine)
+        env.rpc.serve(TRANSFER_LEADER, self._transfer)
         self._handlers: dict[int, OnRequest] = {
-            KIND_RELAY: self.relay.on_request,
-            KIND_FORWARD: self._refuse_forwarded,
             KIND_STATUS: as_document(self._status),
-            KIND_TRANSFER: as_document(self._transfer),
             KIND_REQUIRE_LEVEL: as_document(self._require_level),
             KIND_IDENTIFY: as_document(self._identify),
             KIND_INIT: self._on_init,
@@ -279,21 +273,15 @@ class Node:
         answer = self._handlers.get(kind)
         if self.engine is not None:
             answer = self.engine.answers.get(kind, answer)
+        if answer is None:
+            self.env.rpc.on_request(from_node, kind, payload, respond)
+            return
         try:
-            if answer is not None:
-                answer(from_node, payload, respond)
-            elif self.engine is None and kind not in KINDS_WITHOUT_CLUSTER:
-                respond(b"")
-            else:
-                respond(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {kind}")))
+            answer(from_node, payload, respond)
         except (ValueError, KeyError, TypeError, AttributeError, struct.error, RaftCacheError) as error:
             observer = self.env.observer
             observer.event("bad_request_from_node", from_node=from_node, error=str(error) or repr(error))
             respond(b"")
-
-    def _refuse_forwarded(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Answers forwarded client requests with `Unavailable`, because the engine has not started yet."""
-        respond(encode_refusals(payload, Unavailable(f"node {self.node} is starting")))
 
     def _status(self, payload: bytes) -> dict[str, Any]:
         """Returns the status of this node and its replicas for `raftcache status`. Raises: `Unavailable` outside a
@@ -310,9 +298,9 @@ class Node:
         status["codes"] = status.get("codes", {}) | coded
         return status | {"notices": [*status.get("notices", ()), *engine.backups.notices(), *coded]}
 
-    def _transfer(self, payload: bytes) -> dict[str, Any]:
+    def _transfer(self, request: TransferLeaderRequest) -> ReplicaId:
         """Begins the leader transfer that another node has requested for an operator."""
-        return self.require_engine().leader_transfers.on_transfer_request(json.loads(payload))
+        return self.require_engine().leader_transfers.on_transfer_request(request)
 
     def _require_level(self, payload: bytes) -> dict[str, Any]:
         """Durably records that no release below the requested feature level may start on this node's data again.

@@ -7,19 +7,27 @@ the message had no effect. Nothing is retried here.
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
+from msgspec import Struct
+
+from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.engine import Engine
 from raftcache.shard.env import Env
-from raftcache.shard.rpc.answers import Respond
-from raftcache.shard.rpc.kinds import KIND_RELAY
-from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
+from raftcache.shard.rpc.declaration import Rpc
 
 RelayCallback = Callable[[bytes | RaftCacheError], None]
 """A callback that gets the response to a relayed message, or the error."""
 
-_RESPONSE: Final = b"+"
-_ERROR: Final = b"-"
+
+class RelayMessage(Struct, array_like=True):
+    """An opaque message from a gateway to its counterpart on another node. `topic` selects the handler."""
+
+    topic: bytes
+    body: bytes
+
+
+RELAY: Final = Rpc(51, RelayMessage, bytes, timeout_ms=1000, request_bytes_max=None)
+"""Delivers a gateway's message, and returns its handler's response. The caller's deadline replaces the timeout."""
 
 
 class Relay:
@@ -34,6 +42,8 @@ class Relay:
         """
         self.node = node
         self._network = env.network
+        self._rpc = env.rpc
+        self._rpc.serve_deferred(RELAY, self._on_request)
         self._clock = env.clock
         self.require_engine = running
         """A function that returns this node's engine, and raises `Unavailable` outside a cluster."""
@@ -80,8 +90,7 @@ class Relay:
         if node == self.node:
             self._handle(topic, message, done)
         else:
-            payload = topic + b" " + message
-            self._network.request(node, KIND_RELAY, payload, lambda response: done(_unwrap(response)), deadline_ns)
+            self._rpc.call(node, RELAY, RelayMessage(topic, message), done, deadline_ns)
 
     def send_to_leader(
         self, shard: ShardId, topic: bytes, message: bytes, done: RelayCallback, deadline_ns: int
@@ -100,12 +109,8 @@ class Relay:
         else:
             self.send(leader, topic, message, answered, deadline_ns)
 
-    def on_request(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Handles a relayed message from another node: passes it to the handler of its topic, and sends back the
-        response.
-        """
-        topic, _, message = payload.partition(b" ")
-        self._handle(topic, message, lambda outcome: respond(_wrap(outcome)))
+    def _on_request(self, from_node: NodeId, message: RelayMessage, respond: RelayCallback) -> None:
+        self._handle(message.topic, message.body, respond)
 
     def _handle(self, topic: bytes, message: bytes, done: RelayCallback) -> None:
         handler = self.handlers.get(topic)
@@ -113,19 +118,3 @@ class Relay:
             done(Unavailable(f"node {self.node} does not serve {topic!r} yet"))
         else:
             handler(message, done)
-
-
-def _wrap(outcome: bytes | RaftCacheError) -> bytes:
-    return _RESPONSE + outcome if isinstance(outcome, bytes) else _ERROR + encode_outcome(outcome)
-
-
-def _unwrap(response: bytes | RaftCacheError) -> bytes | RaftCacheError:
-    if isinstance(response, RaftCacheError):
-        return response
-    if response.startswith(_RESPONSE):
-        return response[1:]
-    try:
-        error = decode_outcome(response[1:]) if response.startswith(_ERROR) else None
-    except (ValueError, UnsupportedVersion):
-        error = None
-    return error if isinstance(error, RaftCacheError) else OutcomeUnknown("the other node's answer could not be read")

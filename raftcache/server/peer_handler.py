@@ -78,7 +78,7 @@ class NodePeerHandler:
     def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
         if self.host is None:
             # The node is not built yet. Say so at once, so that the caller need not wait for its deadline.
-            respond(b"")
+            respond(Unavailable("this node is starting"))
             return
         self.host.on_request(from_node, kind, payload, respond)
 

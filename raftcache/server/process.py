@@ -35,6 +35,7 @@ from raftcache.gateway.grpc.services import SERVICES
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.net.addresses import format_address
 from raftcache.node.admin.event_replication import EventReplicator
+from raftcache.node.admin.model import EXAMINE_NODE
 from raftcache.node.node import Node
 from raftcache.server.http import server
 from raftcache.server.http.console import WebConsole
@@ -58,8 +59,8 @@ from raftcache.server.system_facts import FactsCollector
 from raftcache.server.telemetry import NodeTelemetry, open_telemetry
 from raftcache.shard.env import Env
 from raftcache.shard.routing.hot_keys import KeySampler
-from raftcache.shard.rpc.answers import as_document
-from raftcache.shard.rpc.kinds import KIND_EXAMINE, KIND_IDENTIFY, KIND_INIT, KIND_JOIN
+from raftcache.shard.rpc.endpoint import RpcEndpoint
+from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_INIT, KIND_JOIN
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
@@ -307,6 +308,7 @@ class NodeProcess:
             clock=self._clock,
             random=random.Random(secrets.randbits(64)),
             network=network,
+            rpc=RpcEndpoint(entry.node, network, self._clock, reporting.observer),
             scheduler=scheduler,
             open_state=open_state,
             disk_free=lambda: self._disk.free_bytes(data.path),
@@ -323,7 +325,7 @@ class NodeProcess:
         host = Node(env, home, entry=entry, version=VERSION, build=BUILD, notices=notices, siblings=siblings)
         examination = FactsCollector(config, self._clock, self._memory, self._certificates)
         examine = partial(examination.on_request, host, lambda: render(reporting.metrics.registry)[1])
-        host.serve(KIND_EXAMINE, as_document(examine))
+        env.rpc.serve(EXAMINE_NODE, examine)
         self._event_copies = EventReplicator(host, reporting.journal)
         return host
 

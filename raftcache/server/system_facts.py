@@ -4,7 +4,6 @@ A free-text setting leaves the node only if `PUBLIC_TEXTS` lists it. So a secret
 by default.
 """
 
-import json
 import os
 import platform
 import shutil
@@ -12,7 +11,6 @@ import statistics
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +18,7 @@ from raftcache.clock import NS_PER_MS, Clock
 from raftcache.config.load import section_fields, section_names, setting_of
 from raftcache.config.settings import Config, SettingType
 from raftcache.errors import Unavailable
+from raftcache.node.admin.model import NodeExamination
 from raftcache.node.node import Node
 from raftcache.server.system import open_files
 from raftcache.server.system.memory import MemoryMonitor, memory_reserve
@@ -47,7 +46,7 @@ class FactsCollector:
         self._memory = memory
         self._certificates = certificates
 
-    def on_request(self, host: Node, metrics: Callable[[], bytes], payload: bytes) -> dict[str, Any]:
+    def on_request(self, host: Node, metrics: Callable[[], bytes], with_metrics: bool) -> NodeExamination:
         """Serves the RPC that examines this node: returns its facts and, on request, its metrics. It writes nothing to
         disk; the fsync time comes from the log writer. Raises: `Unavailable`.
         """
@@ -59,7 +58,7 @@ class FactsCollector:
         facts.sync_ms = engine.log.latency.current_ns() / NS_PER_MS
         others = [node for node in engine.metadata.nodes if node != host.node]
         facts.unreachable = [str(node) for node in others if not host.network.connected(node)]
-        return {"facts": asdict(facts), "metrics": metrics().decode() if json.loads(payload)["metrics"] else ""}
+        return NodeExamination(facts, metrics().decode() if with_metrics else "")
 
     def collect_before_start(self) -> NodeFacts:
         """Returns the facts of a machine on which no node runs yet. It times a few fsyncs of a temporary file in the

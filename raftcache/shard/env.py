@@ -16,6 +16,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import InstallSnapshot, Message
 from raftcache.shard.observer import Observer
+from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import EngineSettings
 from raftcache.shard.timers import Timers
 from raftcache.statemachine.model.limits import KvLimits
@@ -133,6 +134,8 @@ class Env:
     clock: Clock
     random: random_module.Random
     network: Network
+    rpc: RpcEndpoint
+    """Calls and serves the typed RPCs between nodes, over `network`."""
     scheduler: Scheduler
     open_state: Callable[[ReplicaId, ShardId], StateStore]
     """Returns the store that holds the live state and the checkpoints of a replica."""

@@ -43,6 +43,7 @@ from raftcache.transport.requests import (
     RPC_HEADER_BYTES,
     ResponseStatus,
     decode_request,
+    encode_error,
     encode_goodbye,
     encode_response,
 )
@@ -385,7 +386,14 @@ class InboundConnection:
         elif self._unanswered > self._local.settings.requests_in_flight_max:
             self._respond(request_id, ResponseStatus.OVERLOADED, b"")
         else:
-            self._local.handler.on_request(node, kind, body, partial(self._respond, request_id, ResponseStatus.OK))
+            self._local.handler.on_request(node, kind, body, partial(self._on_served, request_id))
+
+    def _on_served(self, request_id: int, outcome: bytes | RaftCacheError) -> None:
+        """Sends the handler's response to a request, or its error."""
+        if isinstance(outcome, RaftCacheError):
+            self._respond(request_id, ResponseStatus.ERROR, encode_error(outcome))
+        else:
+            self._respond(request_id, ResponseStatus.OK, outcome)
 
     def _respond(self, request_id: int, status: ResponseStatus, payload: bytes) -> None:
         """Queues the response to a request, in several frames if it is larger than one. A response that exceeds the

@@ -44,8 +44,10 @@ MISSED_PINGS_MAX = 3
 to connect.
 """
 
-Respond = Callable[[bytes], None]
-"""Answers one request, once, now or later. Does nothing where the connection has ended meanwhile."""
+Respond = Callable[[bytes | RaftCacheError], None]
+"""Sends the response to one request, or an error in its place. It must be called once, now or later, and does nothing
+if the connection has closed meanwhile.
+"""
 OnReply = Callable[[bytes | RaftCacheError], None]
 """The callback of a request. It is called once, with the response or an error; a `definite` error means that the
 request had no effect.
@@ -109,7 +111,7 @@ class PeerHandler(Protocol):
 
     def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None: ...
 
-    def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
+    def on_request(self, from_node: NodeId, rpc_number: int, payload: bytes, respond: Respond) -> None:
         """Serves an RPC request. The handler must call `respond` exactly once, now or later; otherwise the caller waits
         until its deadline.
         """

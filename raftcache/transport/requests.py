@@ -24,7 +24,9 @@ from raftcache.errors import (
     ProtocolError,
     RaftCacheError,
     Unavailable,
+    UnsupportedVersion,
 )
+from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
 from raftcache.transport.codec import Payload
 from raftcache.transport.frames import FrameType
 from raftcache.transport.local_node import OnReply
@@ -57,6 +59,8 @@ class ResponseStatus(IntEnum):
     """
     PART = 4
     """The payload is the next part of a response that is larger than a frame. The last part has the final status."""
+    ERROR = 5
+    """The node responded with an error, and the payload is its reason, message and metadata."""
 
 
 def encode_request(request_id: int, kind: int, payload: bytes) -> RpcFrame:
@@ -84,9 +88,23 @@ def decode_response(payload: Payload) -> tuple[int, ResponseStatus, bytes]:
     if len(payload) < _RESPONSE.size:
         raise ProtocolError(f"a response of {len(payload)} bytes has no head")
     request_id, number = _RESPONSE.unpack_from(payload)
-    if number > ResponseStatus.PART:
+    if number > ResponseStatus.ERROR:
         raise ProtocolError(f"a response has the unknown status {number}")
     return request_id, ResponseStatus(number), bytes(payload[_RESPONSE.size :])
+
+
+def encode_error(error: RaftCacheError) -> bytes:
+    """Returns the body of a response with the status `ERROR`. Errors in forwarded replies have the same encoding."""
+    return encode_outcome(error)
+
+
+def decode_error(body: bytes) -> RaftCacheError:
+    """Returns the error in a response with the status `ERROR`, or `OutcomeUnknown` if it cannot be read."""
+    try:
+        error = decode_outcome(body)
+    except (ValueError, UnsupportedVersion) as malformed:
+        return OutcomeUnknown(f"a node responded with an error that cannot be read: {malformed}")
+    return error if isinstance(error, RaftCacheError) else OutcomeUnknown("a node responded with a malformed error")
 
 
 def encode_goodbye(last_request_id: int) -> bytes:
@@ -156,18 +174,22 @@ class InFlightRequests:
 
         Raises: `ProtocolError` if the frame is malformed, or names a request that was never sent.
         """
-        request_id, status, answer = decode_response(payload)
+        request_id, status, body = decode_response(payload)
         if request_id > self._last_id:
             raise ProtocolError(f"{self._peer} answers request {request_id}; the last one was {self._last_id}")
         if status is ResponseStatus.PART:
-            self._on_part(request_id, answer)
+            self._on_part(request_id, body)
             return
         waiting = self._waiting.pop(request_id, None)
         if waiting is None:
             return
+        if waiting.parts is not None:
+            body = bytes(waiting.parts) + body
         match status:
             case ResponseStatus.OK:
-                waiting.on_reply(answer if waiting.parts is None else bytes(waiting.parts) + answer)
+                waiting.on_reply(body)
+            case ResponseStatus.ERROR:
+                waiting.on_reply(decode_error(body))
             case ResponseStatus.OVERLOADED:
                 waiting.on_reply(Overloaded(f"{self._peer} has too many requests in flight"))
             case ResponseStatus.NOT_INITIALISED:

@@ -19,12 +19,12 @@ from raftcache.errors import Corruption
 from raftcache.ids import ClusterId, NodeId, ShardId
 from raftcache.server.node_files import read_metadata
 from raftcache.shard.reconcile import document_store, replicated_document
-from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
+from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA, DocumentChanges
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, Scan, ScanResult
 from tests.framework.fakes.disk import SimulatedCrash
 from tests.framework.nodes.cluster import CATALOG, DATA, InProcessCluster, InProcessNode, RecordedRpc
 
-SPREADING = (KIND_DIRECTORY, KIND_DIRECTORY_PUSH)
+SPREADING = (PULL_METADATA.number, PUSH_METADATA.number)
 
 
 def entry(number: int) -> NodeMetadata:
@@ -103,7 +103,7 @@ def test_node_that_missed_changes_catches_up(missed: int, way: str, monkeypatch:
         grow(leader)
     nodes.tick()
     assert 1 == nodes[4].engine.metadata.epoch
-    allowed = {"push": KIND_DIRECTORY_PUSH, "question": KIND_DIRECTORY}.get(way)
+    allowed = {"push": PUSH_METADATA.number, "question": PULL_METADATA.number}.get(way)
     nodes.hold_calls = lambda call: call.kind in SPREADING and call.kind != allowed
     last = grow(nodes[4] if way == "catalog" else leader)
     nodes.until(lambda: all(last == node.engine.metadata for node in nodes), "equal directories")
@@ -155,10 +155,13 @@ def test_patches_from_before_a_whole_document_are_not_passed_on() -> None:
     nodes.lead(CATALOG)
     nodes.hold_calls = lambda call: call.kind in SPREADING
     second = grow(nodes[4])
-    asking.on_pushed(replicated_document.pack_document(second))
-    whole, question = replicated_document.pack_document(grow(nodes[1])), document_store.EPOCH.pack(second.epoch)
-    relay.on_pushed(whole)
-    assert whole == relay.on_asked(question)
+    asking.apply_changes(DocumentChanges(second.epoch, whole=second.encode()))
+    third = grow(nodes[1])
+    whole = DocumentChanges(third.epoch, whole=third.encode())
+    relay.apply_changes(whole)
+    assert whole == relay.changes_since(second.epoch)
     last = grow(nodes[4])
-    asking.on_pushed(relay.on_asked(question))
+    changes = relay.changes_since(second.epoch)
+    assert changes is not None
+    asking.apply_changes(changes)
     assert last == nodes[5].engine.metadata

@@ -26,7 +26,7 @@ from raftcache.errors import NotLeader, OutcomeUnknown, PreconditionFailed, Unav
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.server.http.readiness import readiness_checks
-from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
+from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, administer, voters
 from tests.framework.nodes.job_cluster import ASKED, FIRST, SPARE, cluster, file
@@ -358,7 +358,7 @@ def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
     """The node leads nothing, and would still accept a leadership."""
     nodes = cluster()
     nodes.hold_calls = lambda call: (
-        call.kind in (KIND_DIRECTORY, KIND_DIRECTORY_PUSH) and SPARE in (call.origin.node, call.target)
+        call.kind in (PULL_METADATA.number, PUSH_METADATA.number) and SPARE in (call.origin.node, call.target)
     )
     file(nodes, DrainSpec((SPARE,)))
     nodes.tick(10)

@@ -11,14 +11,14 @@ import pytest
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import Unavailable
-from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
+from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env, Network, OnReply
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.replica_gc import POLL_EVERY_TICKS, ReplicaGc
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.answers import wrap
-from raftcache.shard.rpc.kinds import KIND_LEADER, KIND_STATUS
+from raftcache.shard.rpc.endpoint import RpcEndpoint
+from raftcache.shard.rpc.messages import FIND_LEADER, GROUP_MEMBERS, GroupMembers
 from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.fakes.clock import ManualClock
@@ -54,19 +54,21 @@ def surroundings(questions: Questions, scheduler: Scheduler | None = None) -> En
     def nothing(*_: object) -> None:
         raise AssertionError("this part uses no disk, and cannot end the process")
 
+    clock, observer, network = ManualClock(), Recorder(), cast(Network, questions)
     return Env(
         settings=EngineSettings(),
         limits=KvLimits(),
-        clock=ManualClock(),
+        clock=clock,
         random=random.Random(1),
-        network=cast(Network, questions),
+        network=network,
+        rpc=RpcEndpoint(HERE, network, clock, observer),
         scheduler=scheduler or Scheduler(),
         open_state=nothing,  # type: ignore[arg-type]
         cpu_ns=lambda: 0,
         memory_free=nothing,  # type: ignore[arg-type]
         disk_free=nothing,  # type: ignore[arg-type]
         fatal=nothing,  # type: ignore[arg-type]
-        observer=Recorder(),
+        observer=observer,
     )
 
 
@@ -120,24 +122,24 @@ def test_leader_that_nobody_knows_is_asked_for_once_at_a_time() -> None:
         for _ in range(3):
             places.update_leader_hint(SHARD, None, found.append)
         (asked,) = questions.asked
-        assert KIND_LEADER == asked.kind
+        assert FIND_LEADER.number == asked.kind
         questions.asked.clear()
-        asked.answer((expected or 0).to_bytes(8, "little"))
+        asked.answer(FIND_LEADER.response.encode(expected))
         assert expected == places.remote_leader(SHARD)
     assert [SHARD] == found
 
 
 @pytest.mark.parametrize(
-    ("told", "left"),
+    ("groups", "left"),
     [
-        ({}, True),
-        ({"commit": 8}, False),
-        ({"configured": 10}, False),
-        ({"role": "follower"}, False),
-        ({"voters_outgoing": [5]}, False),
+        ([GroupMembers(SHARD, [ReplicaId(1)], Index(1), commit=Index(9))], True),
+        ([GroupMembers(SHARD, [ReplicaId(1)], Index(1), commit=Index(8))], False),
+        ([GroupMembers(SHARD, [ReplicaId(1)], Index(10), commit=Index(9))], False),
+        ([GroupMembers(SHARD, [ReplicaId(1), ReplicaId(5)], Index(1), commit=Index(9))], False),
+        ([], False),
     ],
 )
-def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(told: dict[str, object], left: bool) -> None:
+def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(groups: list[GroupMembers], left: bool) -> None:
     """A leader that was replaced without noticing may never have heard of it."""
     questions, news = Questions(), list[bool]()
     places = ReplicaRegistry(directory().nodes[HERE], directory(), surroundings(questions))
@@ -147,12 +149,11 @@ def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(told: dict[st
     departures.start_timers()
     unlisted = {ReplicaId(5): SHARD}
     assert [] == departures.collectable(unlisted)
-    assert [(2, KIND_STATUS), (3, KIND_STATUS)] == [(asked.node, asked.kind) for asked in questions.asked]
-    report = {"shard": SHARD, "role": "leader", "commit": 9, "last": 10, "configured": 1}
-    report |= {"voters": [1], "voters_outgoing": [], "learners": []}
-    report |= told
+    assert [(2, GROUP_MEMBERS.number), (3, GROUP_MEMBERS.number)] == [
+        (asked.node, asked.kind) for asked in questions.asked
+    ]
     questions.asked[0].answer(Unavailable("it is down"))
-    questions.asked[1].answer(wrap({"replicas": [report]}))
+    questions.asked[1].answer(GROUP_MEMBERS.response.encode(groups))
     assert (departures.collectable(unlisted), news) == (([5], [True]) if left else ([], []))
     questions.asked.clear()
     for _ in range(POLL_EVERY_TICKS):

@@ -140,7 +140,7 @@ def test_node_that_is_not_built_yet_answers_and_takes_no_snapshot() -> None:
     made.host = None
     answers: list[bytes] = []
     made.on_request(TWO, 1, b"anything", answers.append)
-    assert [b""] == answers
+    assert [Unavailable] == [type(answer) for answer in answers]
     made.on_messages(TWO, [])
     made.on_disconnected(TWO)
     meta = SnapshotMeta(Index(1), Term(1), Configuration())

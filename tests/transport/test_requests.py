@@ -9,6 +9,7 @@ from raftcache.errors import (
     RESPONSE_DROPPED,
     BatchTooLarge,
     DeadlineExpired,
+    NotLeader,
     OutcomeUnknown,
     Overloaded,
     RaftCacheError,
@@ -23,6 +24,7 @@ from raftcache.transport.local_node import Respond
 from raftcache.transport.requests import (
     RPC_HEADER_BYTES,
     ResponseStatus,
+    decode_error,
     decode_request,
     encode_goodbye,
     encode_response,
@@ -342,3 +344,23 @@ async def test_peer_that_does_not_read_its_answers_is_no_longer_read() -> None:
             for connection in one.network._listener.connections:
                 await connection.closed.wait()
         assert traffic.bytes_sent < 60 * MIB
+
+
+async def test_error_of_a_handler_arrives_with_its_class_message_and_metadata() -> None:
+    """It takes the place of the response, and the link stays up."""
+    async with rig() as net:
+        one, two = await net.pair()
+        two.answering = False
+        asking = asyncio.ensure_future(one.ask(2, b"x"))
+        await two.until(lambda: bool(two.unanswered))
+        two.unanswered[0](NotLeader("ask node 3", metadata={"leader_node": "3"}))
+        with pytest.raises(NotLeader, match="ask node 3") as raised:
+            await asking
+        assert {"leader_node": "3"} == raised.value.metadata
+        assert one.network.connected(TWO)
+
+
+@pytest.mark.parametrize("body", [b"", b"\xff" * 20, b"\1" * 20])
+def test_error_that_cannot_be_read_leaves_the_outcome_unknown(body: bytes) -> None:
+    """Its request has been served in some way."""
+    assert isinstance(decode_error(body), OutcomeUnknown)

@@ -13,7 +13,6 @@ An open cluster accepts a restore if it holds no keys and no leases. Its revisio
 restore are higher.
 """
 
-import json
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -25,15 +24,20 @@ from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR, JobState
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
-from raftcache.errors import InvalidRequest, OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable
+from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.peer_client import PeerClient, wait_for_callback
 from raftcache.node.node import Node
 from raftcache.shard.request import CallbackSink, Reply, Request
-from raftcache.shard.rpc.answers import unwrap
-from raftcache.shard.rpc.kinds import KIND_COPY, KIND_READ_COPY, KIND_RELEASE_COPY
+from raftcache.shard.rpc.messages import (
+    MAKE_BACKUP_COPY,
+    READ_BACKUP_COPY,
+    RELEASE_BACKUP_COPY,
+    MakeCopyRequest,
+    ReadCopyRequest,
+    ReleaseCopyRequest,
+)
 from raftcache.shard.settings import MS
-from raftcache.shard.state.backups import DATA
 from raftcache.statemachine.model.lease_records import FENCES, LEASES
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
@@ -71,8 +75,8 @@ class BackupAdmin:
         """
         self._check_copy(backup, shard, node)
         index_min = (await self._read_barrier(shard)).index
-        response = await self._peers.ask(node, KIND_COPY, {"backup": backup, "shard": shard, "index_min": index_min})
-        return response["copy"], response["age_ms"]
+        status = await self._peers.call(node, MAKE_BACKUP_COPY, MakeCopyRequest(backup, shard, index_min))
+        return status.copy, status.age_ms
 
     async def read(self, backup: int, shard: ShardId, node: NodeId, *, copy: int, offset: int) -> bytes:
         """Returns the next bytes of a shard's backup copy on `node`, from `offset` on. Empty bytes mean that the caller
@@ -81,16 +85,12 @@ class BackupAdmin:
         Raises: `PreconditionFailed` if the copy is gone or damaged.
         """
         self._check_copy(backup, shard, node)
-        payload = json.dumps({"backup": backup, "shard": shard, "copy": copy, "offset": offset}).encode()
-        response = await self._peers.ask_bytes(node, KIND_READ_COPY, payload, REQUEST_TIMEOUT_NS)
-        if not response.startswith(DATA):
-            raise OutcomeUnknown(f"node {node} answered {unwrap(response)} instead of data")
-        return response[len(DATA) :]
+        return await self._peers.call(node, READ_BACKUP_COPY, ReadCopyRequest(backup, shard, copy, offset))
 
     async def release(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Tells `node` to delete the copy of the shard that it made for the backup."""
         self._check_copy(backup, shard, node)
-        await self._peers.ask(node, KIND_RELEASE_COPY, {"backup": backup, "shard": shard})
+        await self._peers.call(node, RELEASE_BACKUP_COPY, ReleaseCopyRequest(backup, shard))
 
     def _check_copy(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Validates a request to copy a shard. Raises: `InvalidRequest` for an invalid backup id or an unknown shard or

@@ -37,7 +37,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.feature_level import NEWEST
-from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ReplicaId, ShardId, Slot
+from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ShardId, Slot
 from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.bootstrap import INIT_TIMEOUT_NS, ClusterBootstrap
 from raftcache.node.admin.diagnostics import DiagnosticsAdmin
@@ -55,8 +55,8 @@ from raftcache.shard.rpc.kinds import (
     KIND_JOIN,
     KIND_REQUIRE_LEVEL,
     KIND_STATUS,
-    KIND_TRANSFER,
 )
+from raftcache.shard.rpc.messages import TRANSFER_LEADER, TransferLeaderRequest
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 
@@ -342,9 +342,7 @@ class ClusterAdmin:
             raise Unavailable(f"shard {shard} has no leader to hand over")
         if target is not None and listed.leader_node == target:
             return f"node {engine.metadata.display_name(target)} leads shard {shard} already"
-        document = {"shard": shard, "target": str(target or 0)}
-        response = await self._peers.ask(listed.leader_node, KIND_TRANSFER, document)
-        to = ReplicaId(response["to"])
+        to = await self._peers.call(listed.leader_node, TRANSFER_LEADER, TransferLeaderRequest(shard, target))
         give_up_ns = self._node.clock.monotonic_ns() + TRANSFER_TIMEOUT_NS
         while self._node.clock.monotonic_ns() < give_up_ns:
             await asyncio.sleep(POLL_SECONDS)

@@ -4,15 +4,15 @@ needs a quorum.
 
 import asyncio
 from dataclasses import asdict
-from typing import Any
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.ids import NodeId
 from raftcache.node.admin.event_replication import keeper_nodes
+from raftcache.node.admin.model import EXAMINE_NODE, NodeExamination
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
-from raftcache.shard.rpc.kinds import KIND_EVENTS, KIND_EXAMINE
+from raftcache.shard.rpc.kinds import KIND_EVENTS
 from raftcache.telemetry.events import EventFilter, JournalEvent
 from raftcache.telemetry.journal import BYTES_MAX, newest_lines
 
@@ -55,14 +55,14 @@ class DiagnosticsAdmin:
             return others | here
         return set(metadata.nodes) | here
 
-    async def examine(self, node: NodeId, *, metrics: bool) -> dict[str, Any]:
+    async def examine(self, node: NodeId, *, metrics: bool) -> NodeExamination:
         """Asks a node for the facts about its settings and machine, and with `metrics` also for its metrics.
 
         Raises: `InvalidRequest` for an unknown node; another `RaftCacheError` if it does not respond.
         """
         if node not in self._node.require_engine().metadata.nodes:
             raise InvalidRequest(f"the cluster has no node {node}; `raftcache node list` names them")
-        return await self._peers.ask(node, KIND_EXAMINE, {"metrics": metrics})
+        return await self._peers.call(node, EXAMINE_NODE, metrics)
 
 
 def _decode_events(newest_first: list[str], metadata: ClusterMetadata) -> list[JournalEvent]:

@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from raftcache.catalog.jobs import Job
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.admin.findings import Finding
+from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.tables.namespaces import Namespace
+from raftcache.telemetry.facts import NodeFacts
 
 
 @dataclass(slots=True)
@@ -157,3 +159,16 @@ class NamespaceInfo:
     misses: int = 0
     evictions: int = 0
     expirations: int = 0
+
+
+@dataclass(slots=True)
+class NodeExamination:
+    """The facts about one node and its host, for `raftcache doctor` and support bundles."""
+
+    facts: NodeFacts
+    metrics: str
+    """The node's metrics in Prometheus' text format; empty unless they were requested."""
+
+
+EXAMINE_NODE = Rpc(78, bool, NodeExamination, timeout_ms=1500)
+"""Returns the facts about the receiver. If the request is True, its metrics are included."""

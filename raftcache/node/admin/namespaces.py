@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
@@ -19,7 +19,7 @@ from raftcache.node.admin.model import NamespaceInfo, ShareInfo
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
-from raftcache.shard.rpc.kinds import KIND_NAMESPACES
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NodeNamespaceUsage
 from raftcache.shard.settings import MS
 from raftcache.statemachine.tables.namespaces import Eviction, Namespace
 
@@ -113,17 +113,17 @@ class NamespaceAdmin:
 
         Returns the lowest epoch of the namespace list among the nodes that responded, and their reports.
         """
-        responses: list[dict[str, Any]] = []
+        responses: list[NodeNamespaceUsage] = []
 
         async def ask(node: NodeId) -> None:
             with suppress(RaftCacheError):
-                responses.append(await self._peers.ask(node, KIND_NAMESPACES, {"leaders": leaders}))
+                responses.append(await self._peers.call(node, NAMESPACE_USAGE, leaders))
 
         nodes = list(self._node.require_engine().metadata.nodes)
         async with asyncio.TaskGroup() as group:
             for node in nodes:
                 group.create_task(ask(node), name=f"namespaces of {node}")
-        epoch = min([response["epoch"] for response in responses], default=0)
+        epoch = min([response.epoch for response in responses], default=0)
         return epoch, [report for response in responses for report in read_reports(response)]
 
     def _shards(self) -> set[ShardId]:

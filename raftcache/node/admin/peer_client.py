@@ -23,6 +23,7 @@ from raftcache.ids import NodeId
 from raftcache.net.addresses import parse_address
 from raftcache.node.node import Node
 from raftcache.shard.rpc.answers import unwrap
+from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
 from raftcache.shard.rpc.kinds import KIND_IDENTIFY
 from raftcache.shard.settings import MS
 
@@ -41,6 +42,14 @@ class PeerClient:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+
+    async def call(self, node: NodeId, rpc: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Calls an RPC on a node of the cluster, which may be this one, and returns its response.
+
+        Raises: the error of the handler; `Unavailable` if the request was not sent; `OutcomeUnknown` if it got no response.
+        """
+        response: ResponseT = await wait_for_callback(partial(self._node.env.rpc.call, node, rpc, request))
+        return response
 
     async def ask(
         self, node: NodeId, kind: int, document: dict[str, Any], timeout_ns: int = RPC_TIMEOUT_NS

@@ -18,7 +18,6 @@ The shard time is not steered towards the wall clocks, because a majority of wro
 Caveat: a voter that runs but does not respond counts as down.
 """
 
-import struct
 from dataclasses import dataclass, field
 from functools import partial
 from statistics import median_high, median_low
@@ -30,7 +29,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.kinds import KIND_TIME
+from raftcache.shard.rpc.messages import READ_CLOCKS, ClockReading
 from raftcache.shard.settings import MS
 
 POLL_EVERY_NS: Final = 10_000 * MS
@@ -45,11 +44,6 @@ ESTIMATES_AGREE_MS: Final = 100
 """How far a voter's estimate of the shard time may drift while the shard is quiesced. Clocks that differ by 50 ppm cost
 two entries an hour.
 """
-
-_QUESTION = struct.Struct("<Q")
-"""Replica."""
-_ANSWER = struct.Struct("<qQQQ")
-"""Wall clock, estimate, `ShardClock.log_term`, `ShardClock.leader_time_ms`."""
 
 
 @dataclass(slots=True)
@@ -116,13 +110,13 @@ class ClockSync:
         poll = self._polls[replica.shard] = ClockPoll(term, self._clock.monotonic_ns())
         self._poll_voters(replica, poll)
 
-    def on_asked(self, payload: bytes) -> bytes:
-        """The answer to `KIND_TIME`. Raises: `struct.error`."""
-        replica = self._registry.replicas.get(_QUESTION.unpack(payload)[0])
+    def read_clocks(self, replica_id: ReplicaId) -> ClockReading:
+        """Returns this node's wall clock, and the shard time at the replica. It serves the RPC `READ_CLOCKS`."""
+        replica = self._registry.replicas.get(replica_id)
         if replica is None:
-            return _ANSWER.pack(self._clock.wall_ms(), 0, 0, 0)
+            return ClockReading(self._clock.wall_ms())
         time, now_ns = replica.clock, self._clock.monotonic_ns()
-        return _ANSWER.pack(self._clock.wall_ms(), time.now_ms(now_ns), time.log_term, time.leader_time_ms(now_ns))
+        return ClockReading(self._clock.wall_ms(), time.now_ms(now_ns), time.log_term, time.leader_time_ms(now_ns))
 
     def _poll_voters(self, replica: Replica, poll: ClockPoll) -> None:
         """Requests the clocks of the voters that have not responded and have no request in flight."""
@@ -132,26 +126,29 @@ class ClockSync:
         poll.waiting.update(voters)
         deadline_ns = self._clock.monotonic_ns() + self._timeout_ns
         for voter in voters:
-            node, on_reply = self._registry.node_of(voter), partial(self._on_response, replica, poll, voter)
+            node, on_response = self._registry.node_of(voter), partial(self._on_response, replica, poll, voter)
             if voter == replica.replica_id:
-                on_reply(self.on_asked(_QUESTION.pack(voter)))
+                on_response(self.read_clocks(voter))
             elif node is None:
-                on_reply(b"")
+                on_response(None)
             else:
-                self._env.network.request(node, KIND_TIME, _QUESTION.pack(voter), on_reply, deadline_ns)
+                self._env.rpc.call(node, READ_CLOCKS, voter, on_response, deadline_ns)
 
-    def _on_response(self, replica: Replica, poll: ClockPoll, voter: ReplicaId, answer: bytes | RaftCacheError) -> None:
+    def _on_response(
+        self, replica: Replica, poll: ClockPoll, voter: ReplicaId, reading: ClockReading | RaftCacheError | None
+    ) -> None:
+        """Adds a voter's clocks to the poll, if it has responded, and finishes the poll if that is now possible."""
         poll.waiting.discard(voter)
         if not replica.is_leader or replica.raft.term != poll.term:
             return
-        if isinstance(answer, bytes) and len(answer) == _ANSWER.size:
-            wall_ms, estimate_ms, log_term, counted_ms = _ANSWER.unpack(answer)
+        if isinstance(reading, ClockReading):
+            estimate_ms, counted_ms = reading.estimate_ms, reading.leader_time_ms
             now_ms = -(-self._clock.monotonic_ns() // MS)
-            poll.walls_ms[voter] = wall_ms - now_ms
+            poll.walls_ms[voter] = reading.wall_ms - now_ms
             if counted_ms:
                 poll.counted_ms.append(counted_ms - now_ms)
             # An estimate is never ahead of its own log, and this voter's log has all commands of the leader's.
-            if log_term == poll.term:
+            if reading.log_term == poll.term:
                 poll.estimates_ms.append(estimate_ms - now_ms)
                 poll.has_continuous_estimate = poll.has_continuous_estimate or 0 < counted_ms <= estimate_ms
             if replica.is_quiesced:

@@ -87,7 +87,7 @@ class Evictor:
         lifecycle: ReplicaLifecycle,
         proposals: InternalProposals,
     ) -> None:
-        self.warmup = EvictionWarmup(env, registry, lifecycle, learned=ready_queue.add)
+        self.warmup = EvictionWarmup(env, registry, lifecycle, on_progress=ready_queue.add)
         self.read_gossip = ReadGossip(env, registry)
         self.stalls = 0
         """How often a shard's writes were stalled for eviction; exported as a metric."""
@@ -202,11 +202,11 @@ def _choose_victims(table: KeyTable, namespace: int, most: int, *, urgent: bool)
     if table.namespaces.evicting[namespace] is Eviction.TTL:
         return table.expiries.evictable(namespace, UNLIMITED, most), table.expiries.complete
     keys = table.expiries.evictable(namespace, table.clock_ms, most)
-    ranking = table.eviction_policies.get(namespace)
-    if ranking is None:
+    policy = table.eviction_policies.get(namespace)
+    if policy is None:
         return keys, False
     most -= len(keys)
-    if not (ranking.complete or urgent):
-        most = min(most, ranking.backfilled // LEARNED_PER_VICTIM)
-        ranking.backfilled -= most * LEARNED_PER_VICTIM
-    return keys + ranking.victims(most), ranking.complete
+    if not (policy.complete or urgent):
+        most = min(most, policy.backfilled // LEARNED_PER_VICTIM)
+        policy.backfilled -= most * LEARNED_PER_VICTIM
+    return keys + policy.victims(most), policy.complete

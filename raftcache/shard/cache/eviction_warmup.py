@@ -17,18 +17,17 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from struct import Struct
 from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId, ReplicaId
-from raftcache.shard.cache.read_gossip import TIMEOUT_NS, encode_keys, peers_of, read_keys
+from raftcache.shard.cache.read_gossip import peers_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.answers import Respond
-from raftcache.shard.rpc.kinds import KIND_RANKING
+from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
 from raftcache.shard.settings import MS
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, TinyLfuPolicy
 from raftcache.statemachine.model.layout import data_prefix, decode_record
@@ -46,9 +45,6 @@ _POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {
     Eviction.LRU: EvictionPolicy,
     Eviction.LFU: TinyLfuPolicy,
 }
-_QUESTION = Struct(">QI?")
-"""The receiver's replica, a namespace, and whether to begin anew. The answer: `_MORE`, keys, and a merit for each; or nothing."""
-_MORE: Final = b"\1"
 
 
 @dataclass(slots=True)
@@ -60,7 +56,7 @@ class WarmupTask:
     replica: Replica
     table: KeyTable
     namespace: int
-    ranking: EvictionPolicy
+    policy: EvictionPolicy
     revision: int
     """The shard's revision when the warm-up began."""
     sources: list[tuple[ReplicaId, NodeId]]
@@ -79,15 +75,15 @@ class EvictionWarmup:
     """
 
     def __init__(
-        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, learned: Callable[[Replica], None]
+        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, on_progress: Callable[[Replica], None]
     ) -> None:
-        """The callback is called with a replica whenever its eviction order has gained keys, and so may have more
+        """`on_progress` is called with a replica whenever its eviction order has gained keys, and so may have more
         victims.
         """
         self._env = env
         self._registry = registry
         self._lifecycle = lifecycle
-        self._on_progress = learned
+        self._on_progress = on_progress
         self._tasks: deque[WarmupTask] = deque()
         """The unfinished warm-ups, served round-robin.
         Invariant: if there are any, one step or one request is under way for the first.
@@ -111,29 +107,29 @@ class EvictionWarmup:
         """Creates, drops and resizes the replica's eviction orders, so that they match the policies and shares of its
         namespaces. A new order starts to warm up.
         """
-        namespaces, rankings = table.namespaces, table.eviction_policies
+        namespaces, policies = table.namespaces, table.eviction_policies
         wanted = {
-            number: _POLICY_CLASSES[policy]
-            for number, policy in namespaces.evicting.items()
-            if policy in _POLICY_CLASSES
+            number: _POLICY_CLASSES[eviction]
+            for number, eviction in namespaces.evicting.items()
+            if eviction in _POLICY_CLASSES
         }
-        for number in [number for number, ranking in rankings.items() if type(ranking) is not wanted.get(number)]:
-            del rankings[number]
+        for number in [number for number, policy in policies.items() if type(policy) is not wanted.get(number)]:
+            del policies[number]
         for number, kind in wanted.items():
-            if number not in rankings and (replica.is_clock_synced or replica.staleness.caught_up_ns is not None):
-                rankings[number] = kind()
+            if number not in policies and (replica.is_clock_synced or replica.staleness.caught_up_ns is not None):
+                policies[number] = kind()
                 self._begin(replica, table, number)
-            if number in rankings:
-                rankings[number].resize(namespaces.capacity(number), held=namespaces.usage(number).keys)
+            if number in policies:
+                policies[number].resize(namespaces.capacity(number), held=namespaces.usage(number).keys)
 
     # --- Warming up ---------------------------------------------------------------------------------------------------
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
-        ranking = table.eviction_policies[namespace]
-        ranking.complete = not table.namespaces.usage(namespace).keys
-        if not ranking.complete:
+        policy = table.eviction_policies[namespace]
+        policy.complete = not table.namespaces.usage(namespace).keys
+        if not policy.complete:
             sources = sorted(peers_of(replica, self._registry), key=lambda peer: peer[0] != replica.raft.leader)
-            self._tasks.append(WarmupTask(replica, table, namespace, ranking, table.revision, sources, deque()))
+            self._tasks.append(WarmupTask(replica, table, namespace, policy, table.revision, sources, deque()))
             if len(self._tasks) == 1:
                 self._env.scheduler.call_soon(self._step)
 
@@ -142,7 +138,7 @@ class EvictionWarmup:
         replica, table = task.replica, task.table
         if replica.stopped or replica.machine is None or self._registry.replicas.get(replica.replica_id) is not replica:
             return False
-        return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.ranking
+        return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.policy
 
     def _step(self) -> None:
         """Advances the first warm-up by one request or one batch of keys, and schedules the next step."""
@@ -161,29 +157,28 @@ class EvictionWarmup:
                 self._on_progress(task.replica)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(task.replica, error)
-            if not task.ranking.complete:
+            if not task.policy.complete:
                 self._tasks.append(task)
         self._tasks.popleft()
         if self._tasks:
             self._env.scheduler.call_soon(self._step)
 
     def _request_page(self, task: WarmupTask) -> None:
-        network, (peer, node) = self._env.network, task.sources[0]
-        question = _QUESTION.pack(peer, task.namespace, not task.copying)
-        deadline_ns = self._env.clock.monotonic_ns() + TIMEOUT_NS
-        network.request(node, KIND_RANKING, question, partial(self._on_page, task, node), deadline_ns)
-        network.flush()
+        peer, node = task.sources[0]
+        request = EvictionOrderRequest(peer, task.namespace, not task.copying)
+        self._env.rpc.call(node, EVICTION_ORDER, request, partial(self._on_page, task, node))
+        self._env.network.flush()
 
-    def _on_page(self, task: WarmupTask, node: NodeId, answer: bytes | RaftCacheError) -> None:
+    def _on_page(self, task: WarmupTask, node: NodeId, page: list[tuple[bytes, int]] | RaftCacheError) -> None:
+        """Takes a page of keys from `node`, or moves on to the next source if it has none, and continues the warm-up."""
         self._env.scheduler.call_soon(self._step)
-        if isinstance(answer, RaftCacheError):
+        if isinstance(page, RaftCacheError):
             # Every warm-up waits while one request times out, so none of them tries this node again.
             for each in self._tasks:
                 each.copying = each.copying and each.sources[0][1] != node
                 each.sources = [source for source in each.sources if source[1] != node]
-        elif answer.startswith(_MORE):
-            keys, end = read_keys(answer, len(_MORE))
-            task.received.extend(zip(keys, answer[end:], strict=True))
+        elif page:
+            task.received.extend(page)
             task.copying = True
         else:
             task.sources = [] if task.copying else task.sources[1:]
@@ -191,48 +186,49 @@ class EvictionWarmup:
 
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
-    def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Answers a `KIND_RANKING`. Raises: `struct.error`."""
-        replica_id, namespace, anew = _QUESTION.unpack(payload)
-        replica = self._registry.replicas.get(replica_id)
-        ranking = (
-            None
-            if replica is None or replica.machine is None
-            else replica.machine.table.eviction_policies.get(namespace)
-        )
-        respond(self._next_page(from_node, ranking, anew=anew) if ranking is not None and ranking.complete else b"")
+    def on_page_request(
+        self, from_node: NodeId, request: EvictionOrderRequest, respond: OnResponse[list[tuple[bytes, int]]]
+    ) -> None:
+        """Responds with the next keys of a replica's eviction order, if that is complete. It serves `EVICTION_ORDER`."""
+        replica = self._registry.replicas.get(request.replica)
+        machine = replica.machine if replica is not None else None
+        policy = machine.table.eviction_policies.get(request.namespace) if machine is not None else None
+        if policy is None or not policy.complete:
+            respond([])
+        else:
+            respond(self._next_page(from_node, policy, from_start=request.from_start))
 
-    def _next_page(self, node: NodeId, ranking: EvictionPolicy, *, anew: bool) -> bytes:
-        begun = self._exports.pop((node, ranking), None)
-        if begun is None and not anew:
-            return b""
-        walk = ranking.queues.walk() if anew or begun is None else begun[0]
-        keys = list(islice(walk, STEP_KEYS))
-        if not keys:
-            return b""
-        self._exports[node, ranking] = walk, self._env.clock.monotonic_ns()
-        return _MORE + encode_keys(keys) + bytes([ranking.score(key) for key in keys])
+    def _next_page(self, node: NodeId, policy: EvictionPolicy, *, from_start: bool) -> list[tuple[bytes, int]]:
+        """Returns the next keys, with their scores, of the eviction order that `node` is copying; none at its end."""
+        begun = self._exports.pop((node, policy), None)
+        if begun is None and not from_start:
+            return []
+        walk = policy.queues.walk() if from_start or begun is None else begun[0]
+        page = [(key, policy.score(key)) for key in islice(walk, STEP_KEYS)]
+        if page:
+            self._exports[node, policy] = walk, self._env.clock.monotonic_ns()
+        return page
 
 
 def _add_received(task: WarmupTask) -> None:
     """Adds a batch of the keys received from another replica to the eviction order, skipping those that are not stored
     here or have a lease. Raises: `Corruption`, `StateLost`.
     """
-    ranking, size = task.ranking, 0
+    policy, size = task.policy, 0
     while task.received and size < STEP_BYTES:
-        key, merit = task.received.popleft()
+        key, score = task.received.popleft()
         entry = task.table.stored(key, task.namespace)
         if entry is not None and not entry.lease:
             size += len(entry.value)
-            ranking.add_copied(key, merit)
+            policy.add_copied(key, score)
 
 
 def _add_stored(task: WarmupTask) -> None:
     """Adds the next batch of stored records to the eviction order, and marks the order complete after the last one.
     Raises: `Corruption`, `StateLost`.
     """
-    ranking, namespace, size = task.ranking, task.namespace, 0
-    if ranking.queues.count < task.table.namespaces.usage(namespace).keys:
+    policy, namespace, size = task.policy, task.namespace, 0
+    if policy.queues.count < task.table.namespaces.usage(namespace).keys:
         records = task.table.records.scan(data_prefix(namespace) + task.next_key, data_prefix(namespace + 1))
         for count, (record_key, record) in enumerate(records):
             entry = decode_record(record_key, record)
@@ -241,5 +237,5 @@ def _add_stored(task: WarmupTask) -> None:
                 return
             size += len(record)
             if not entry.lease:
-                ranking.add_found(entry.key, max(0, task.revision - entry.mod_revision))
-    ranking.complete = True
+                policy.add_found(entry.key, max(0, task.revision - entry.mod_revision))
+    policy.complete = True

@@ -1,12 +1,12 @@
 """Reports how much of each namespace the replicas on a node hold, for quota allocation and for statistics."""
 
-import json
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from raftcache.clock import Clock
 from raftcache.ids import ShardId
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.rpc.messages import EncodedReplicaUsage, NodeNamespaceUsage
 from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, QuotaShare, read_allocation
 
 WANTED_FOR_MS: Final = 10_000
@@ -40,33 +40,34 @@ class ReplicaUsageReport:
     """The usage of each namespace, by namespace number."""
 
 
-def write_reports(registry: ReplicaRegistry, clock: Clock, payload: bytes) -> dict[str, Any]:
-    """The answer: the epoch of this node's list, and its replicas that own slots, or only the `leaders` among them."""
-    leaders_only, now_ns = json.loads(payload)["leaders"], clock.monotonic_ns()
-    reports = []
+def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> NodeNamespaceUsage:
+    """Returns the namespace usage of this node's replicas that own slots, or of only the leaders among them."""
+    now_ns, replicas = clock.monotonic_ns(), []
     for replica in registry.replicas.values():
         machine = replica.machine
         if machine is not None and machine.ranges and not replica.stopped and (replica.is_leader or not leaders_only):
             namespaces, now_ms = machine.namespaces, replica.clock.now_ms(now_ns)
-            rows = [_row(namespaces, number, now_ms) for number in namespaces.shares]
-            reports.append([replica.shard, machine.applied_index, namespaces.allocation.encode().hex(), rows])
-    return {"epoch": registry.metadata.namespaces.epoch, "reports": reports}
+            rows = [_counters(namespaces, number, now_ms) for number in namespaces.shares]
+            replicas.append(
+                EncodedReplicaUsage(replica.shard, machine.applied_index, namespaces.allocation.encode(), rows)
+            )
+    return NodeNamespaceUsage(registry.metadata.namespaces.epoch, replicas)
 
 
-def _row(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]:
+def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]:
     used, of = namespaces.usage(number), namespaces.stats[number]
     wanted = [of.wanted_bytes, of.wanted_keys] if now_ms - of.wanted_ms < WANTED_FOR_MS else [0, 0]
     return [used.record_bytes, used.keys, of.hits, of.misses, of.evictions, of.expirations, *wanted, int(of.exhausted)]
 
 
-def read_reports(document: dict[str, Any]) -> list[ReplicaUsageReport]:
-    """The inverse of `write_reports`. Raises: `ValueError`, `KeyError`, `TypeError`, `struct.error`."""
+def read_reports(usage: NodeNamespaceUsage) -> list[ReplicaUsageReport]:
+    """Returns the decoded report of each replica. Raises: `ValueError`, `TypeError` or `struct.error` if one is malformed."""
     reports = []
-    for shard, applied_index, encoded, rows in document["reports"]:
-        allotment, _ = read_allocation(bytes.fromhex(encoded), 0)
-        pairs = zip(allotment.shares, rows, strict=True)
-        holdings = {share.namespace.number: ReplicaNamespaceUsage(share, *map(int, row)) for share, row in pairs}
-        reports.append(ReplicaUsageReport(ShardId(int(shard)), int(applied_index), allotment, holdings))
+    for replica in usage.replicas:
+        allocation, _ = read_allocation(replica.allocation, 0)
+        pairs = zip(allocation.shares, replica.counters, strict=True)
+        namespaces = {share.namespace.number: ReplicaNamespaceUsage(share, *row) for share, row in pairs}
+        reports.append(ReplicaUsageReport(replica.shard, replica.applied_index, allocation, namespaces))
     return reports
 
 

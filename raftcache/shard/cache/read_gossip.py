@@ -11,7 +11,6 @@ Rules of this file:
 """
 
 from functools import partial
-from struct import Struct
 from typing import Final
 
 from raftcache.errors import RaftCacheError
@@ -20,10 +19,8 @@ from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.kinds import KIND_READS
-from raftcache.shard.settings import MS
+from raftcache.shard.rpc.messages import GOSSIP_READS, KeysRead
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.key_column import encode_column, read_column
 
 KEYS_PER_MESSAGE: Final = 512
 """A message is sent as soon as this many keys are collected. The receiver handles them in less than a millisecond."""
@@ -33,11 +30,6 @@ slower.
 """
 MESSAGES_IN_FLIGHT_MAX: Final = 8
 """The most unacknowledged messages to one peer. Further ones are dropped."""
-TIMEOUT_NS: Final = 1_000 * MS
-
-_SECTION = Struct(">QI")
-"""The receiver's replica and a namespace. Keys follow."""
-_COUNT = Struct(">I")
 
 
 class ReadGossip:
@@ -46,8 +38,7 @@ class ReadGossip:
     """
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
-        self._clock = env.clock
-        self._network = env.network
+        self._rpc = env.rpc
         self._registry = registry
         self._reads: dict[tuple[Replica, int], list[bytes]] = {}
         """The keys that were read and are not sent yet, by replica and namespace."""
@@ -78,50 +69,33 @@ class ReadGossip:
         self._send()
 
     def _send(self) -> None:
-        messages: dict[NodeId, list[bytes]] = {}
+        """Sends the collected reads, in one message to each node that has a replica of their shards."""
+        messages: dict[NodeId, list[KeysRead]] = {}
         for (replica, namespace), keys in self._reads.items():
-            encoded = encode_keys(keys)
             for peer, node in peers_of(replica, self._registry):
-                messages.setdefault(node, []).extend((_SECTION.pack(peer, namespace), encoded))
+                messages.setdefault(node, []).append(KeysRead(peer, namespace, keys))
         self._reads, self._count = {}, 0
-        for node, parts in messages.items():
+        for node, message in messages.items():
             if self._in_flight.setdefault(node, 0) < MESSAGES_IN_FLIGHT_MAX:
                 self._in_flight[node] += 1
-                deadline_ns = self._clock.monotonic_ns() + TIMEOUT_NS
-                self._network.request(node, KIND_READS, b"".join(parts), partial(self._on_sent, node), deadline_ns)
+                self._rpc.call(node, GOSSIP_READS, message, partial(self._on_sent, node))
 
-    def _on_sent(self, node: NodeId, outcome: bytes | RaftCacheError) -> None:
+    def _on_sent(self, node: NodeId, outcome: RaftCacheError | None) -> None:
         self._in_flight[node] -= 1
 
-    def on_told(self, payload: bytes) -> None:
-        """Takes a `KIND_READS`. Raises: `struct.error`."""
-        at = 0
-        while at < len(payload):
-            replica_id, namespace = _SECTION.unpack_from(payload, at)
-            keys, at = read_keys(payload, at + _SECTION.size)
-            replica = self._registry.replicas.get(replica_id)
-            if (
-                replica is not None
-                and replica.machine is not None
-                and namespace in replica.machine.table.eviction_policies
-            ):
-                ranking = replica.machine.table.eviction_policies[namespace]
-                for key in keys:
-                    ranking.on_read(key)
+    def on_keys_read(self, message: list[KeysRead]) -> None:
+        """Counts keys that another node has read as used in this node's replicas. It serves the RPC `GOSSIP_READS`."""
+        for read in message:
+            replica = self._registry.replicas.get(read.replica)
+            if replica is None or replica.machine is None:
+                continue
+            policy = replica.machine.table.eviction_policies.get(read.namespace)
+            if policy is not None:
+                for key in read.keys:
+                    policy.on_read(key)
 
 
 def peers_of(replica: Replica, registry: ReplicaRegistry) -> list[tuple[ReplicaId, NodeId]]:
     """Returns the members of the replica's Raft group that are on other nodes, each with its node."""
     members = [(peer, registry.node_of(peer)) for peer in sorted(members_of(replica.raft.configuration))]
     return [(peer, node) for peer, node in members if node is not None and node != registry.node]
-
-
-def encode_keys(keys: list[bytes]) -> bytes:
-    """Count, lengths, keys."""
-    return _COUNT.pack(len(keys)) + encode_column(keys)
-
-
-def read_keys(data: bytes, at: int) -> tuple[list[bytes], int]:
-    """The inverse of `encode_keys`, and where they end. Raises: `struct.error`."""
-    (count,) = _COUNT.unpack_from(data, at)
-    return read_column(data, at + _COUNT.size, count)

@@ -11,27 +11,24 @@ Rules of this file:
 - a leadership goes to the preferred replica only if the log there is not much slower than here (`log_latency`).
 """
 
-import struct
 from collections import Counter
 from functools import partial
-from typing import Any
 
 from raftcache.catalog.metadata import NodeState, ShardMetadata
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId, Term
-from raftcache.shard.env import Env, OnReply
+from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower, may_return_to_preferred, outpaces
 from raftcache.shard.raft_groups.log_writer import LogWriter
-from raftcache.shard.raft_groups.peer_health import ASSUMED_HEALTH, PeerHealth, PeerHealthMonitor
+from raftcache.shard.raft_groups.peer_health import ASSUMED_HEALTH, PeerHealthMonitor
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import VISIT_QUIESCED_EVERY_TICKS, ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.kinds import KIND_WILLING
+from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth, TransferLeaderRequest
 from raftcache.shard.settings import MS
 
-HEALTH_TIMEOUT_NS = 2_000 * MS
 TO_PREFERRED_EVERY_TICKS = 5
 """Ticks between two transfers to a preferred replica. At two a second per node, 64 leaderships return within a minute
 of a restart, without a thundering herd.
@@ -58,8 +55,6 @@ DRAINS_MAX = 3
 """How often a node that is shutting down transfers the leadership of one shard. If it keeps coming back, the other
 nodes are shutting down too, so it stays.
 """
-
-_REPLICA = struct.Struct("<Q")
 
 
 class LeaderTransfers:
@@ -150,13 +145,13 @@ class LeaderTransfers:
         self._ready_queue.add(replica)
         return to
 
-    def on_transfer_request(self, document: dict[str, Any]) -> dict[str, Any]:
+    def on_transfer_request(self, request: TransferLeaderRequest) -> ReplicaId:
         """Serves an operator's request to transfer a shard's leadership to a given node, or to any voter. The response
         names the target replica.
 
         Raises: `NotLeader` if this node does not lead the shard; `PreconditionFailed` if there is no suitable target.
         """
-        shard, target = ShardId(int(document["shard"])), NodeId(int(document["target"]))
+        shard, target = request.shard, request.target
         replica = self._registry.local(shard)
         if replica is None or not replica.is_leader:
             raise self._registry.not_leader_error(shard)
@@ -180,7 +175,7 @@ class LeaderTransfers:
         to = self.transfer(replica, to, reason="an operator asked")
         if to == NO_REPLICA:
             raise PreconditionFailed(f"shard {shard} has no other live voter to hand over to")
-        return {"to": to}
+        return to
 
     def drain(self) -> int:
         """Starts to transfer every leadership away because this node is shutting down, and returns how many are still
@@ -224,8 +219,9 @@ class LeaderTransfers:
             if node in self._unwilling:
                 continue
             self._checking_preferred = True
-            self._request_health(
+            self._env.rpc.call(
                 node,
+                PEER_HEALTH,
                 preferred,
                 partial(self._on_preferred_health, shard.shard, node, preferred, registry.metadata.epoch),
             )
@@ -247,13 +243,14 @@ class LeaderTransfers:
         )
 
     def _on_preferred_health(
-        self, shard_id: ShardId, node: NodeId, preferred: ReplicaId, epoch: int, response: bytes | RaftCacheError
+        self, shard_id: ShardId, node: NodeId, preferred: ReplicaId, epoch: int, response: PeerHealth | RaftCacheError
     ) -> None:
         """Handles the health that a shard's preferred node has reported. It transfers the leadership there, or backs
         off if that node declines or is slow.
         """
         self._checking_preferred = False
-        registry, there = self._registry, PeerHealth.decode(response)
+        registry = self._registry
+        there = response if isinstance(response, PeerHealth) else ASSUMED_HEALTH
         if not there.accepts_leadership or not may_return_to_preferred(
             here=self._latency.report(), preferred=there.latency
         ):
@@ -332,7 +329,9 @@ class LeaderTransfers:
         """
         if candidates:
             node, peer = candidates[0]
-            self._request_health(node, peer, partial(self._on_candidate_health, replica, peer, candidates[1:]))
+            self._env.rpc.call(
+                node, PEER_HEALTH, peer, partial(self._on_candidate_health, replica, peer, candidates[1:])
+            )
 
     def _stays_in_group(self, replica: Replica, peer: ReplicaId) -> bool:
         """Returns whether the cluster metadata keeps `peer` in `replica`'s group. A replica that is to be removed
@@ -349,7 +348,7 @@ class LeaderTransfers:
         replica: Replica,
         peer: ReplicaId,
         others: list[tuple[NodeId, ReplicaId]],
-        response: bytes | RaftCacheError,
+        response: PeerHealth | RaftCacheError,
     ) -> None:
         """Handles the health that `peer`'s node has reported. It transfers the leadership to `peer` if that node is a
         better place, and otherwise asks the next of `others`.
@@ -357,7 +356,7 @@ class LeaderTransfers:
         here = self._registry.replicas.get(replica.replica_id) is replica
         if not here or not replica.is_leader or replica.raft.lead_transferee != NO_REPLICA:
             return
-        there = PeerHealth.decode(response)
+        there = response if isinstance(response, PeerHealth) else ASSUMED_HEALTH
         if there.accepts_leadership and self._is_better_node(there) and replica.raft.is_transfer_candidate(peer):
             state = "drained" if self._is_drained(self._registry.node) else "slow"
             self.transfer(replica, peer, reason=self._space_guard.write_refusal or f"this node is {state}")
@@ -375,24 +374,18 @@ class LeaderTransfers:
 
     # --- What other nodes ask ---------------------------------------------------------------------------------------------
 
-    def _request_health(self, node: NodeId, replica_id: ReplicaId, on_reply: OnReply) -> None:
-        """Requests the `PeerHealth` of `node`, including whether its replica `replica_id` can lead."""
-        deadline_ns = self._env.clock.monotonic_ns() + HEALTH_TIMEOUT_NS
-        self._env.network.request(node, KIND_WILLING, _REPLICA.pack(replica_id), on_reply, deadline_ns)
-
-    def on_health_request(self, payload: bytes) -> bytes:
+    def on_health_request(self, replica_id: ReplicaId) -> PeerHealth:
         """Serves the RPC that asks for this node's `PeerHealth`, including whether the named replica would accept a
         leadership.
 
         Raises: `struct.error` if the payload is malformed.
         """
-        replica = self._registry.replicas.get(ReplicaId(_REPLICA.unpack_from(payload)[0]))
+        replica = self._registry.replicas.get(replica_id)
         able = replica is not None and not replica.stopped and replica.raft.promotable() and not replica.is_replaying
         space_guard = self._space_guard
-        health = PeerHealth(
+        return PeerHealth(
             able and self.accepts_leadership,
             self._latency.report(),
             not space_guard.write_refusal,
             not space_guard.refuses_deletes,
         )
-        return health.encode()

@@ -15,9 +15,9 @@ Rules of this file:
 
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
 
 from raftcache.clock import Clock
+from raftcache.shard.rpc.messages import LatencyReport
 from raftcache.shard.settings import MS
 
 SLOW_NS = 100 * MS
@@ -46,19 +46,6 @@ because short latencies vary more and a leader's log is busier than a follower's
 factor and of `OUTPACED_NS`.
 """
 _UNMEASURED = -1
-
-
-class LatencyReport(NamedTuple):
-    """The write latency of a node's log, as it reports it to other nodes."""
-
-    current_ns: int
-    """The running mean of recent syncs, or the age of an unfinished sync if that is more."""
-    worst_ns: int
-    """The highest latency of the last 30 s."""
-    steady_ns: int = 0
-    """The shortest of the last few syncs, without the CPU time that the process used meanwhile."""
-    measured: bool = False
-    """Whether the log has been synced a few times since the node started. Before that it only looks fast."""
 
 
 class LogLatency:

@@ -12,20 +12,18 @@ when the full replica is too far behind to reach them.
 
 from __future__ import annotations
 
-import struct
 from dataclasses import dataclass
 from functools import partial
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ReplicaId
+from raftcache.ids import NO_REPLICA, NodeId, ReplicaId
 from raftcache.raft.quorum import VoteResult, joint_vote
 from raftcache.shard.env import Env
-from raftcache.shard.raft_groups.log_latency import LatencyReport
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.kinds import KIND_WILLING
+from raftcache.shard.rpc.messages import PEER_HEALTH, PeerHealth
 from raftcache.shard.settings import MS
 
 POLL_EVERY_TICKS = 10
@@ -33,38 +31,6 @@ POLL_EVERY_TICKS = 10
 bytes.
 """
 POLL_TIMEOUT_NS = 1_000 * MS
-
-ZERO_LATENCY = LatencyReport(0, 0)
-_PEER_HEALTH = struct.Struct("<?QQQ???")
-NO_REPLICA_NAMED = bytes(8)
-"""The payload of a health request that asks only about the node, and not about one of its replicas."""
-
-
-@dataclass(slots=True, frozen=True)
-class PeerHealth:
-    """What a node reports about its fitness to lead and to store writes."""
-
-    accepts_leadership: bool = False
-    """Whether the node accepts leader transfers, and the replica named in the request is able to lead."""
-    latency: LatencyReport = ZERO_LATENCY
-    """The write latency of the node's log."""
-    accepts_writes: bool = True
-    """Whether the node has enough free disk space and memory for writes."""
-    accepts_deletes: bool = True
-    """Whether the node's log still has space for deletes."""
-
-    def encode(self) -> bytes:
-        return _PEER_HEALTH.pack(self.accepts_leadership, *self.latency, self.accepts_writes, self.accepts_deletes)
-
-    @staticmethod
-    def decode(response: bytes | RaftCacheError) -> PeerHealth:
-        """Decodes the response to a health request. An error or a malformed response gives the defaults, which decline
-        leadership.
-        """
-        if isinstance(response, RaftCacheError) or len(response) != _PEER_HEALTH.size:
-            return PeerHealth()
-        willing, now_ns, worst_ns, steady_ns, measured, has_space_guard, takes_deletes = _PEER_HEALTH.unpack(response)
-        return PeerHealth(willing, LatencyReport(now_ns, worst_ns, steady_ns, measured), has_space_guard, takes_deletes)
 
 
 ASSUMED_HEALTH = PeerHealth()
@@ -90,6 +56,7 @@ class PeerHealthMonitor:
         self._space_guard = space_guard
         self._probes: dict[ReplicaId, StallProbe] = {}
         self._network = env.network
+        self._rpc = env.rpc
         self._clock = env.clock
         self._registry = registry
         self._ready_queue = ready_queue
@@ -120,13 +87,11 @@ class PeerHealthMonitor:
         deadline_ns = self._clock.monotonic_ns() + POLL_TIMEOUT_NS
         for node in sorted(registry.metadata.nodes):
             if node != registry.node and self._network.connected(node):
-                self._network.request(
-                    node, KIND_WILLING, NO_REPLICA_NAMED, partial(self._on_response, node), deadline_ns
-                )
+                self._rpc.call(node, PEER_HEALTH, NO_REPLICA, partial(self._on_response, node), deadline_ns)
 
-    def _on_response(self, node: NodeId, response: bytes | RaftCacheError) -> None:
+    def _on_response(self, node: NodeId, response: PeerHealth | RaftCacheError) -> None:
         if not isinstance(response, RaftCacheError):
-            self.peers[node] = PeerHealth.decode(response)
+            self.peers[node] = response
 
     def _check_quorum_space(self, replica: Replica, probe: StallProbe | None) -> None:
         """Sets whether the leader `replica` refuses writes, and even deletes, because no majority of its voters has

@@ -25,8 +25,8 @@ from raftcache.shard.raft_groups.coalesced_heartbeats import QuiescedFollowers, 
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.reconciler import Reconciler
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.answers import Respond
-from raftcache.shard.rpc.kinds import KIND_HEARTBEAT
+from raftcache.shard.rpc.endpoint import OnResponse
+from raftcache.shard.rpc.messages import COALESCED_HEARTBEAT
 
 
 class Quiescer:
@@ -36,7 +36,7 @@ class Quiescer:
 
     def __init__(self, env: Env, registry: ReplicaRegistry, reconciler: Reconciler) -> None:
         settings = self._settings = env.settings
-        self._clock, self._network = env.clock, env.network
+        self._clock, self._network, self._rpc = env.clock, env.network, env.rpc
         self._registry = registry
         self._reconciler = reconciler
         self._timeout_ns = settings.election_timeout_ticks * settings.tick_ns
@@ -71,8 +71,8 @@ class Quiescer:
             self._sent = {node: groups for node, groups in self._sent.items() if groups.reachable or groups.unreachable}
             for node, groups in self._sent.items():
                 on_reply = partial(self._on_response, groups)
-                self._network.request(
-                    node, KIND_HEARTBEAT, groups.encode_heartbeat(), on_reply, now_ns + self._timeout_ns
+                self._rpc.call(
+                    node, COALESCED_HEARTBEAT, groups.encode_heartbeat(), on_reply, now_ns + self._timeout_ns
                 )
 
     def _is_idle(self, replica: Replica) -> bool:
@@ -158,7 +158,7 @@ class Quiescer:
 
     # --- Followers ----------------------------------------------------------------------------------------------------
 
-    def on_heartbeat(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
+    def on_heartbeat(self, from_node: NodeId, payload: bytes, respond: OnResponse[bytes]) -> None:
         """Serves a coalesced heartbeat from `from_node`. It counts as a Raft heartbeat for each follower that it names,
         and idle ones quiesce. The response lists the followers whose state differs from what it says.
 

@@ -10,7 +10,6 @@ Rules of this file:
 - wrong knowledge here costs a refusal and a retry, and never more, because the Raft groups themselves decide.
 """
 
-import struct
 from collections.abc import Callable, Sequence
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
@@ -20,20 +19,12 @@ from raftcache.ids import NO_REPLICA, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.kinds import KIND_LEADER
-from raftcache.shard.settings import MS
+from raftcache.shard.rpc.messages import FIND_LEADER
 
-FIND_LEADER_TIMEOUT_NS = 1_000 * MS
-"""The timeout of the RPC that asks another node for a shard's leader. It equals an election timeout; after it, another
-node is asked.
-"""
 VISIT_QUIESCED_EVERY_TICKS = 25
 """Periodic work visits a quiesced replica once in this many ticks (2.5 s), and leaves it quiesced. The number is odd,
 so that work that runs at every second tick still visits all replicas.
 """
-
-_SHARD = struct.Struct("<I")
-_NODE = struct.Struct("<Q")
 
 
 class ReplicaRegistry:
@@ -58,7 +49,7 @@ class ReplicaRegistry:
         self._timers = env.timers
         self._shards_end = 0
         self._network = env.network
-        self._clock = env.clock
+        self._rpc = env.rpc
         self._random = env.random
         self._by_shard: dict[ShardId, Replica] = {}
         self._replica_nodes: dict[ReplicaId, NodeId] = {}
@@ -253,23 +244,10 @@ class ReplicaRegistry:
             return
         self._finding_leader.add(shard)
 
-        def on_reply(payload: bytes | RaftCacheError) -> None:
+        def on_response(leader: NodeId | RaftCacheError | None) -> None:
             self._finding_leader.discard(shard)
-            if isinstance(payload, RaftCacheError) or len(payload) != _NODE.size:
-                return
-            (number,) = _NODE.unpack(payload)
-            if number and number != self.node:
-                self._leader_hints[shard] = NodeId(number)
+            if isinstance(leader, int) and leader != self.node:
+                self._leader_hints[shard] = leader
                 on_found(shard)
 
-        deadline_ns = self._clock.monotonic_ns() + FIND_LEADER_TIMEOUT_NS
-        self._network.request(nearest, KIND_LEADER, _SHARD.pack(shard), on_reply, deadline_ns)
-
-    def on_find_leader(self, payload: bytes) -> bytes:
-        """Serves the RPC that asks who leads a shard. The response is the leader's node id, or 0 if this node does not
-        know it.
-
-        Raises: `struct.error` if the payload is malformed.
-        """
-        (shard,) = _SHARD.unpack(payload)
-        return _NODE.pack(self.known_leader(ShardId(shard)) or 0)
+        self._rpc.call(nearest, FIND_LEADER, shard, on_response)

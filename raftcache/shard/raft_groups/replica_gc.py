@@ -13,23 +13,19 @@ Rules of this file:
 - while the group has no leader, nothing is destroyed, and the group is asked again.
 """
 
-import json
 from collections.abc import Callable
-from typing import Any
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId, ShardId
+from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.rpc.answers import unwrap
-from raftcache.shard.rpc.kinds import KIND_STATUS
-from raftcache.shard.settings import MS
+from raftcache.shard.rpc.messages import GROUP_MEMBERS, GroupMembers
 
 POLL_EVERY_TICKS = 10
 """Ticks between two polls of the groups of unlisted replicas. The first poll is made at once, and settles most
 cases.
 """
-POLL_TIMEOUT_NS = 2_000 * MS
 
 
 class ReplicaGc:
@@ -39,8 +35,7 @@ class ReplicaGc:
 
     def __init__(self, env: Env, registry: ReplicaRegistry, on_left: Callable[[], None]) -> None:
         """`on_left` is called when a group has confirmed a removal. `collectable` then returns that replica."""
-        self._network = env.network
-        self._clock = env.clock
+        self._rpc = env.rpc
         self._registry = registry
         self._on_left = on_left
         self._timers = env.timers
@@ -73,34 +68,38 @@ class ReplicaGc:
         metadata = self._registry.metadata
         shards = sorted(set(self.unconfirmed.values()) & metadata.shards.keys())
         nodes = {placed.node for shard in shards for placed in metadata.shards[shard].replicas}
-        payload = json.dumps({"shards": shards}).encode()
-        deadline_ns = self._clock.monotonic_ns() + POLL_TIMEOUT_NS
         for node in sorted(nodes - {self._registry.node}):
-            self._network.request(node, KIND_STATUS, payload, self._on_response, deadline_ns)
+            self._rpc.call(node, GROUP_MEMBERS, shards, self._on_response)
 
-    def _on_response(self, response: bytes | RaftCacheError) -> None:
+    def _on_response(self, response: list[GroupMembers] | RaftCacheError) -> None:
         if isinstance(response, RaftCacheError):
-            return
-        try:
-            reports = unwrap(response)["replicas"]
-        except (RaftCacheError, KeyError):
             return
         left = {
             replica
             for replica, shard in self.unconfirmed.items()
-            for report in reports
-            if report["shard"] == shard and self._has_left(replica, report)
+            for group in response
+            if group.shard == shard and self._has_left(replica, group)
         }
         if left:
             self._left |= left
             self._on_left()
 
-    def _has_left(self, replica_id: ReplicaId, report: dict[str, Any]) -> bool:
-        """Returns whether `report`, the status of another replica of the shard, comes from an up-to-date leader whose
-        committed configuration lacks `replica_id`.
+    def _has_left(self, replica_id: ReplicaId, group: GroupMembers) -> bool:
+        """Returns whether the group's leader has committed a configuration without the replica, and has committed at least
+        as much as that replica knows of.
         """
         replica = self._registry.replicas.get(replica_id)
         known = replica.raft.commit if replica is not None else 0
-        needed = max(known, report["configured"])
-        members = {*report["voters"], *report["voters_outgoing"], *report["learners"]}
-        return report["role"] == "leader" and report["commit"] >= needed and replica_id not in members
+        return group.commit >= max(known, group.configuration_index) and replica_id not in group.members
+
+
+def led_groups(registry: ReplicaRegistry, shards: list[ShardId]) -> list[GroupMembers]:
+    """Returns the members of those of `shards` that this node leads. It serves the RPC `GROUP_MEMBERS`."""
+    groups = []
+    for shard in shards:
+        replica = registry.local(shard)
+        if replica is not None and replica.is_leader:
+            raft = replica.raft
+            members = sorted(members_of(raft.configuration))
+            groups.append(GroupMembers(shard, members, raft.configuration_index, raft.commit))
+    return groups

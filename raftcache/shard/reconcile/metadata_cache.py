@@ -12,9 +12,9 @@ from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import DocumentKind
-from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH
+from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 
-DIRECTORY = DocumentKind(METADATA_KEY, KIND_DIRECTORY, KIND_DIRECTORY_PUSH)
+METADATA_DOCUMENT = DocumentKind(METADATA_KEY, pull=PULL_METADATA, push=PUSH_METADATA)
 
 
 class MetadataCache:

@@ -21,11 +21,14 @@ from typing import Generic, Protocol, TypeVar
 
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD, NodeId, Slot
-from raftcache.shard.env import Env, OnReply
+from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.document_store import EPOCH, DocumentStore, VersionedDocument
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import CallbackSink, ReplySink, Request
+from raftcache.shard.rpc.declaration import Rpc
+from raftcache.shard.rpc.endpoint import ignore_response
+from raftcache.shard.rpc.messages import DocumentChanges
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Get, GetResult, Operation, Scan, ScanResult, TransactionResult
@@ -36,14 +39,11 @@ UPDATE_ATTEMPTS_MAX = 10
 """The most compare-and-swap attempts of one update. Each lost race means that another change has succeeded."""
 PULL_EVERY_TICKS = 20
 """The ticks between two pulls, so a node that missed a push tries to catch up within 2 s."""
-PUSH_TIMEOUT_NS = 2_000 * MS
 RECENT_PATCHES_MAX = 64
 """The number of recent patches kept in memory for other nodes: those of a few busy seconds."""
 PATCH_BYTES_MAX = 1 << 20
 """The most bytes of patches in one message. Beyond that, the whole document is sent."""
 
-_PATCH = b"\n"
-"""Stands before each patch of a message, after the epoch of the last one. No document begins with it, no patch contains it."""
 
 ReadCatalog = Callable[[Get | Scan, Callable[[object], None]], None]
 """A function that runs a read on the catalog, and calls its callback with the result or the error."""
@@ -98,14 +98,14 @@ class DocumentCache(Protocol[D]):
 
 @dataclass(slots=True, frozen=True)
 class DocumentKind:
-    """Which document it is, in the catalog and between nodes."""
+    """What identifies one replicated document: its key in the catalog, and the RPCs that spread it."""
 
     key: bytes
-    """In the catalog's system namespace."""
-    asked: int
-    """The kind of request (`kinds`) that tells the asking node's epoch, and is answered by a newer document or nothing."""
-    pushed: int
-    """The kind of request that brings a new document."""
+    """The document's main key, in the catalog's system namespace."""
+    pull: Rpc[int, DocumentChanges | None]
+    """The RPC that `ReplicatedDocument.changes_since` serves."""
+    push: Rpc[DocumentChanges, int | None]
+    """The RPC that `ReplicatedDocument.apply_changes` serves."""
 
 
 class ReplicatedDocument(Generic[D]):
@@ -327,65 +327,63 @@ class ReplicatedDocument(Generic[D]):
 
         self._refresh(lambda operation, on_result: on_result(machine.read(operation, SHARD_WIDE)), done)
 
-    def on_asked(self, payload: bytes) -> bytes:
-        """Another node tells the epoch of its copy: answer with what it lacks. Raises: `struct.error`."""
-        return self._changes_since(EPOCH.unpack(payload)[0])
-
-    def on_pushed(self, payload: bytes) -> bytes:
-        """A document or patches from another node; old ones are ignored. Where the patches do not reach back to the copy, the
-        answer is its epoch. Raises: see `DocumentCache.decode`."""
-        if len(payload) <= EPOCH.size:
-            return b""
-        data, epoch = unpack_document(payload)
-        if not data.startswith(_PATCH):
-            self._apply_full_document(data, epoch)
-            return b""
-        self._apply_patches(data.split(_PATCH)[1:], epoch)
-        return EPOCH.pack(self._cache.newest.epoch) if self._cache.newest.epoch < epoch else b""
-
-    def _changes_since(self, epoch: int) -> bytes:
-        """The message for a node that has this epoch; empty if it lacks nothing."""
+    def changes_since(self, epoch: int) -> DocumentChanges | None:
+        """Returns what a node with the document of `epoch` lacks: recent patches if they reach back to it, or else the
+        whole document. Returns None if it lacks nothing.
+        """
         newest = self._cache.newest
         behind = newest.epoch - epoch
         if behind <= 0:
-            return b""
+            return None
         if self._recent_epoch == newest.epoch and behind <= len(self._recent_patches):
-            patches = _PATCH.join(self._recent_patches[-behind:])
-            if len(patches) <= PATCH_BYTES_MAX:
-                return EPOCH.pack(newest.epoch) + _PATCH + patches
-        return pack_document(newest)
+            patches = self._recent_patches[-behind:]
+            if sum(map(len, patches)) <= PATCH_BYTES_MAX:
+                return DocumentChanges(newest.epoch, patches=patches)
+        return DocumentChanges(newest.epoch, whole=newest.encode())
+
+    def apply_changes(self, changes: DocumentChanges) -> int | None:
+        """Applies changes from another node to the cached copy, unless they are old or cannot be decoded.
+
+        Returns the copy's epoch if the patches do not reach back to it, so that the sender can send more; otherwise None.
+        """
+        try:
+            if changes.patches:
+                self._apply_patches(changes.patches, changes.epoch)
+            else:
+                self._apply_full_document(changes.whole, changes.epoch)
+        except (ValueError, KeyError, TypeError, AttributeError, RaftCacheError) as error:
+            # They are malformed, or from a newer release. The next pull tries another node.
+            self._report(error)
+            return None
+        epoch = self._cache.newest.epoch
+        return epoch if changes.patches and epoch < changes.epoch else None
 
     def _push(self) -> None:
+        """Sends the changes since the last push to all other nodes."""
         epoch = self._cache.newest.epoch
         # A new leader does not know what the last one pushed. Nodes that lack more than the recent patches say so.
-        payload = self._changes_since(max(self._pushed_epoch, epoch - max(1, len(self._recent_patches))))
+        changes = self.changes_since(max(self._pushed_epoch, epoch - max(1, len(self._recent_patches))))
+        assert changes is not None, f"epoch {epoch} was pushed already"
         self._pushed_epoch = epoch
         for node in sorted(self._registry.metadata.nodes):
             if node != self._registry.node:
-                self._request(node, self._kind.pushed, payload, partial(self._on_push_response, node))
+                self._env.rpc.call(node, self._kind.push, changes, partial(self._on_push_response, node))
 
-    def _on_push_response(self, node: NodeId, answer: bytes | RaftCacheError) -> None:
-        if isinstance(answer, bytes) and len(answer) == EPOCH.size:
-            self._request(node, self._kind.pushed, self.on_asked(answer), lambda _: None)
+    def _on_push_response(self, node: NodeId, epoch: int | RaftCacheError | None) -> None:
+        """Sends a node that was too far behind for the pushed patches everything since its `epoch`."""
+        if isinstance(epoch, int) and (changes := self.changes_since(epoch)) is not None:
+            self._env.rpc.call(node, self._kind.push, changes, ignore_response)
 
     def _pull(self) -> None:
+        """Requests newer changes from a random other node."""
         others = [node for node in self._registry.nodes() if node != self._registry.node]
         if others:
             node = self._env.random.choice(others)
-            self._request(node, self._kind.asked, EPOCH.pack(self._cache.newest.epoch), self._on_pulled)
+            self._env.rpc.call(node, self._kind.pull, self._cache.newest.epoch, self._on_pulled)
 
-    def _on_pulled(self, payload: bytes | RaftCacheError) -> None:
-        if isinstance(payload, RaftCacheError):
-            return
-        try:
-            self.on_pushed(payload)
-        except (ValueError, KeyError, TypeError, AttributeError, RaftCacheError) as error:
-            # Of a newer release, or nonsense: the next node is asked in two seconds.
-            self._report(error)
-
-    def _request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply) -> None:
-        deadline_ns = self._env.clock.monotonic_ns() + PUSH_TIMEOUT_NS
-        self._env.network.request(node, kind, payload, on_reply, deadline_ns)
+    def _on_pulled(self, changes: DocumentChanges | RaftCacheError | None) -> None:
+        if isinstance(changes, DocumentChanges):
+            self.apply_changes(changes)
 
     def _report(self, error: Exception) -> None:
         self._env.observer.event(

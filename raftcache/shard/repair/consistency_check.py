@@ -15,10 +15,9 @@ Rules of this file:
 - an error counts as no response.
 """
 
-import struct
 from collections import Counter
 from functools import partial
-from typing import Final
+from typing import TypeVar
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId
@@ -29,9 +28,14 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.repair.slot_diff import SlotDiff
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.answers import Respond
-from raftcache.shard.rpc.kinds import KIND_COMPARE, KIND_DIFFERS
-from raftcache.shard.settings import MS
+from raftcache.shard.rpc.endpoint import OnResponse, ignore_response
+from raftcache.shard.rpc.messages import (
+    REPORT_DIVERGENCE,
+    STATE_SUMMARY,
+    DivergenceVerdict,
+    StateSummary,
+    StateSummaryRequest,
+)
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.statemachine.machine import StateMachine
 
@@ -39,28 +43,8 @@ COMPARE_EVERY_TICKS = 50
 """The ticks between two checks of a shard (5 s), if its log has grown. A check costs each replica half a millisecond of
 CPU time and two small messages.
 """
-COMPARE_TIMEOUT_NS: Final = 4_000 * MS
-"""Less than the interval, so that rounds do not overlap."""
 
-_QUESTION = struct.Struct("<QQQQ")
-"""Shard, replica, index, and the last index at which this leader found the replica's state to be right."""
-_STATE = struct.Struct("<QQQQQ16s")
-"""Index, revision, clock, records, sessions, hash."""
-_TABLES_BYTES: Final = 24
-"""The size of `StateMachine.table_hashes`, which follow `_STATE` in an answer."""
-_PARTS: Final = {
-    "revision": (8, 16),
-    "clock": (16, 24),
-    "record_count": (24, 32),
-    "session_count": (32, 40),
-    "records": (40, 56),
-    "sessions": (56, 64),
-    "namespaces": (64, 72),
-    "ownership": (72, 80),
-}
-"""Where each stands in an answer. Leases, locks and expiries are records."""
-_VERDICT = struct.Struct("<QQQ?")
-"""Shard, replica, index, and whether a majority disagrees with the replica (otherwise nobody knows who is right)."""
+_State = TypeVar("_State")
 
 
 class ReplicaDiverged(Exception):
@@ -118,29 +102,29 @@ class ConsistencyCheck:
         members = members_of(replica.raft.configuration)
         if self._all_agreed_at.get(shard) == index or len(members) < 2:
             return
-        states: dict[ReplicaId, bytes] = {}
+        states: dict[ReplicaId, StateSummary] = {}
         missing = set(members)
-        size = _STATE.size + _TABLES_BYTES
 
-        def answered(member: ReplicaId, answer: bytes | RaftCacheError) -> None:
+        def on_response(member: ReplicaId, summary: StateSummary | RaftCacheError | None) -> None:
             missing.discard(member)
-            if isinstance(answer, bytes) and len(answer) == size and _STATE.unpack_from(answer)[0] == index:
-                states[member] = answer
+            if isinstance(summary, StateSummary) and summary.index == index:
+                states[member] = summary
             if not missing and self._registry.replicas.get(replica.replica_id) is replica and replica.is_leader:
                 self._compare(replica, index, states)
 
-        deadline_ns = self._env.clock.monotonic_ns() + COMPARE_TIMEOUT_NS
         for member in members:
-            node, on_reply = self._registry.node_of(member), partial(answered, member)
-            question = _QUESTION.pack(shard, member, index, self._matched_majority_at.get(member, 0))
-            if member == replica.replica_id:
-                self.on_asked(self._registry.node, question, on_reply)
-            elif node is None:
-                on_reply(b"")
+            node = self._node_of(replica, member)
+            if node is None:
+                on_response(member, None)
             else:
-                self._env.network.request(node, KIND_COMPARE, question, on_reply, deadline_ns)
+                request = StateSummaryRequest(shard, member, index, self._matched_majority_at.get(member, Index(0)))
+                self._env.rpc.call(node, STATE_SUMMARY, request, partial(on_response, member))
 
-    def _compare(self, replica: Replica, index: Index, states: dict[ReplicaId, bytes]) -> None:
+    def _node_of(self, leader: Replica, member: ReplicaId) -> NodeId | None:
+        """Returns the node of a member of the leader's group, or None if it is unknown."""
+        return self._registry.node if member == leader.replica_id else self._registry.node_of(member)
+
+    def _compare(self, replica: Replica, index: Index, states: dict[ReplicaId, StateSummary]) -> None:
         """Compares the members' state summaries at `index`, emits the result as an event, and notifies the replicas
         that differ.
         """
@@ -157,7 +141,11 @@ class ConsistencyCheck:
         differing = sorted(member for member, state in states.items() if state != right)
         if right is None:
             self.undecided[replica.shard] = differing
-        parts = [part for part, (lo, hi) in _PARTS.items() if len({state[lo:hi] for state in states.values()}) > 1]
+        parts = [
+            part
+            for part in StateSummary.__struct_fields__
+            if len({getattr(each, part) for each in states.values()}) > 1
+        ]
         self._observer.event(
             "replicas_differ",
             shard=replica.shard,
@@ -166,54 +154,66 @@ class ConsistencyCheck:
             certain=right is not None,
             parts=parts,
         )
-        deadline_ns = self._env.clock.monotonic_ns() + COMPARE_TIMEOUT_NS
         if "records" in parts:
-            self.slot_diff.report(replica.shard, index, sorted(states), deadline_ns)
+            self.slot_diff.report(replica.shard, index, sorted(states))
         # This replica last: the verdict may end its leadership.
         for member in sorted(differing, key=lambda member: member == replica.replica_id):
-            verdict = _VERDICT.pack(replica.shard, member, index, right is not None)
-            node = self._registry.node_of(member)
-            if member == replica.replica_id:
-                self.on_differs(self._registry.node, verdict, lambda _: None)
-            elif node is not None:
-                self._env.network.request(node, KIND_DIFFERS, verdict, lambda _: None, deadline_ns)
+            if (node := self._node_of(replica, member)) is not None:
+                verdict = DivergenceVerdict(replica.shard, member, index, certain=right is not None)
+                self._env.rpc.call(node, REPORT_DIVERGENCE, verdict, ignore_response)
 
     # --- Every replica's part -----------------------------------------------------------------------------------------
 
-    def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Answers with the replica's state at the named index, as soon as that is applied."""
-        del from_node
-        shard, replica_id, index, right = _QUESTION.unpack(payload)
-        replica = self._registry.replicas.get(replica_id)
-        if replica is None or replica.shard != shard or replica.machine is None or replica.stopped:
-            respond(b"")
+    def on_summary_request(
+        self, from_node: NodeId, request: StateSummaryRequest, respond: OnResponse[StateSummary | None]
+    ) -> None:
+        """Responds with the summary of a replica's state once it has applied the given index. It serves `STATE_SUMMARY`."""
+        replica = self._registry.replicas.get(request.replica)
+        if replica is None or replica.shard != request.shard or replica.machine is None or replica.stopped:
+            respond(None)
             return
         for suspects in (self._rebuilt_at, self._verified_at):
-            if right > suspects.get(replica_id, right):
-                del suspects[replica_id]
-        if replica.machine.applied_index < index:
+            if request.matched_at > suspects.get(request.replica, request.matched_at):
+                del suspects[request.replica]
+        if replica.machine.applied_index < request.index:
             # Do not respond from within apply: the response may lead to this replica being stopped.
             call_soon = self._env.scheduler.call_soon
-            replica.compare_at = index, lambda machine: call_soon(partial(respond, self._answer(machine)))
+            replica.compare_at = request.index, lambda machine: call_soon(partial(respond, self._summarize(machine)))
         elif replica.machine.mid_entry:
-            respond(b"")  # It is past the index, and half an entry is the state at no index.
+            respond(None)  # It is past the index, and a half-applied entry is not the state at any index.
         else:
-            respond(self._answer(replica.machine))
+            respond(self._summarize(replica.machine))
 
-    def _answer(self, machine: StateMachine) -> bytes:
+    def _summarize(self, machine: StateMachine) -> StateSummary:
+        """Returns the summary of the current state, and saves its per-slot hashes in case it turns out to differ."""
         self.slot_diff.save_hashes(machine)
-        return _state(machine) + machine.table_hashes()
+        tables = machine.table_hashes()
+        return StateSummary(
+            index=machine.applied_index,
+            revision=machine.revision,
+            clock=machine.clock_ms,
+            record_count=machine.record_count,
+            session_count=machine.session_count,
+            records=machine.state_hash.to_bytes(16, "little"),
+            sessions=tables[:8],
+            namespaces=tables[8:16],
+            ownership=tables[16:],
+        )
 
-    def on_differs(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """The leader says that a replica of this node differs from others."""
-        shard, replica_id, index, certain = _VERDICT.unpack(payload)
-        respond(b"")
+    def on_verdict(self, from_node: NodeId, verdict: DivergenceVerdict, respond: OnResponse[None]) -> None:
+        """Handles the leader's finding that a replica here differs from others. It serves `REPORT_DIVERGENCE`.
+
+        If a majority disagrees with the replica, it is rebuilt from a snapshot, or stopped if that was done before. Without a
+        majority it verifies its own state by taking a checkpoint.
+        """
+        replica_id, index = verdict.replica, verdict.index
+        respond(None)
         replica = self._registry.replicas.get(replica_id)
         if replica is None or replica.machine is None or replica.stopped:
             return
-        if self._registry.known_leader(shard) != from_node:
+        if self._registry.known_leader(verdict.shard) != from_node:
             return
-        if not certain:
+        if not verdict.certain:
             # If no checkpoint can be taken now, the leader's next check repeats the verdict.
             busy = self._checkpointer.running or is_disk_starved(self._env)
             if replica_id not in self._verified_at and not busy:
@@ -232,20 +232,9 @@ class ConsistencyCheck:
             self._lifecycle.rebuild(replica, f"at index {index} it differs from that of the majority", from_peers=True)
 
 
-def state_of_majority(states: dict[ReplicaId, bytes], voters: tuple[ReplicaId, ...]) -> bytes | None:
+def state_of_majority(states: dict[ReplicaId, _State], voters: tuple[ReplicaId, ...]) -> _State | None:
     """Returns the state that more than half of *all* voters have, counting those that did not respond, or None if there
     is no such state.
     """
     counts = Counter(states[voter] for voter in voters if voter in states)
     return next((state for state, count in counts.items() if 2 * count > len(voters)), None)
-
-
-def _state(machine: StateMachine) -> bytes:
-    return _STATE.pack(
-        machine.applied_index,
-        machine.revision,
-        machine.clock_ms,
-        machine.record_count,
-        machine.session_count,
-        machine.state_hash.to_bytes(16, "little"),
-    )

@@ -18,30 +18,31 @@ Rules of this file:
 - a node responds from its write-ahead log, even for a replica that is not running.
 """
 
-import json
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import members_of
 from raftcache.raft.log_repair import OPEN_END, RepairFetch, TermSpan, next_fetch, spans_of
-from raftcache.raft.messages import Append, LogEntry
-from raftcache.shard.env import Env, OnReply
+from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.answers import unwrap
-from raftcache.shard.rpc.kinds import KIND_ENTRIES, KIND_HOLDINGS
-from raftcache.shard.settings import MS
+from raftcache.shard.rpc.messages import (
+    LOG_ENTRIES,
+    LOG_SPANS,
+    LogEntriesRequest,
+    LogSpans,
+    LogSpansRequest,
+    SpanFields,
+)
 from raftcache.storage.wal.replica_log import ReplicaLog, read_span, spans_in
-from raftcache.transport.codec import decode_message, encode_message
 
 QUERY_EVERY_TICKS = 3
-ASK_TIMEOUT_NS = 2_000 * MS
 HELP_TICKS = 10 * QUERY_EVERY_TICKS
 """For how many ticks an intact replica joins in the refill after a replica in limbo has queried it."""
 SPANS_MAX = 10_000
@@ -59,7 +60,7 @@ class _Refill:
     """The peers to which a query is in flight."""
     fetching: bool = False
     helps_until_tick: int = 0
-    in_limbo: bool = False
+    log_incomplete: bool = False
     """Whether the replica lacked entries at the last step. A change is reported as an event."""
 
 
@@ -118,40 +119,41 @@ class LogRefill:
         when the refill is over.
         """
         replica, raft, observer = refill.replica, refill.replica.raft, self._env.observer
-        if raft.log_incomplete and not refill.in_limbo:
+        if raft.log_incomplete and not refill.log_incomplete:
             observer.event("limbo_entered", shard=replica.shard, last_index=raft.last_index)
-        elif refill.in_limbo and not raft.log_incomplete:
+        elif refill.log_incomplete and not raft.log_incomplete:
             observer.event("limbo_left", shard=replica.shard, last_index=raft.last_index)
-        refill.in_limbo = raft.log_incomplete
+        refill.log_incomplete = raft.log_incomplete
         if raft.vote_floor is None and not (self._timers.now < refill.helps_until_tick and raft.may_repair_log()):
             return False
         if self._timers.is_due(QUERY_EVERY_TICKS, offset_ticks=1):
-            question = {
-                "end": [raft.log.last_term, raft.last_index],
-                "commit": raft.commit,
-                "limbo": raft.log_incomplete,
-            }
             for peer in self._peers(replica):
                 if peer not in refill.queried:
-                    refill.queried.add(peer)
-                    self._ask(replica, peer, KIND_HOLDINGS, question, partial(self._on_spans, refill, peer))
+                    self._query(refill, peer)
         if raft.may_repair_log() and not refill.fetching and raft.log.durable == raft.last_index:
             self._fetch(refill)
         return True
 
-    def _on_spans(self, refill: _Refill, peer: ReplicaId, answer: bytes | RaftCacheError) -> None:
+    def _query(self, refill: _Refill, peer: ReplicaId) -> None:
+        """Requests the spans of entries that `peer` holds."""
+        replica, raft, node = refill.replica, refill.replica.raft, self._registry.node_of(peer)
+        if node is None:
+            refill.offers.pop(peer, None)
+            return
+        refill.queried.add(peer)
+        log_end = raft.log.last_term, raft.last_index
+        request = LogSpansRequest(replica.shard, peer, replica.replica_id, log_end, raft.commit, raft.log_incomplete)
+        self._env.rpc.call(node, LOG_SPANS, request, partial(self._on_spans, refill, peer))
+
+    def _on_spans(self, refill: _Refill, peer: ReplicaId, response: LogSpans | RaftCacheError) -> None:
+        """Records the spans that `peer` holds. If it is the leader, the end of its log may lower the vote floor."""
         refill.queried.discard(peer)
         refill.offers.pop(peer, None)
-        if isinstance(answer, RaftCacheError):
+        if isinstance(response, RaftCacheError):
             return
-        try:
-            holdings = unwrap(answer)
-        except RaftCacheError:
-            return
-        refill.offers[peer] = [_span(numbers) for numbers in holdings["spans"]]
-        if "leads_to" in holdings:
-            term, index = holdings["leads_to"]
-            refill.replica.raft.lower_vote_floor((Term(term), Index(index)))
+        refill.offers[peer] = [TermSpan(*fields) for fields in response.spans]
+        if response.leader_log_end is not None:
+            refill.replica.raft.lower_vote_floor(response.leader_log_end)
 
     def _next_fetch(self, refill: _Refill) -> RepairFetch | None:
         """Returns which span of entries to fetch next, and from which replica, or None if no known span continues this
@@ -170,19 +172,24 @@ class LogRefill:
             return
         if fetch.holder == replica.replica_id:
             self._append_fetched(replica, fetch.span, self._read(self._wal.remnants(fetch.holder), fetch.span))
+        elif (node := self._registry.node_of(fetch.holder)) is None:
+            refill.offers.pop(fetch.holder, None)
         else:
             refill.fetching = True
-            question = {"span": _numbers(fetch.span)}
-            self._ask(replica, fetch.holder, KIND_ENTRIES, question, partial(self._on_entries, refill, fetch))
+            request = LogEntriesRequest(replica.shard, fetch.holder, _fields_of(fetch.span))
+            self._env.rpc.call(node, LOG_ENTRIES, request, partial(self._on_entries, refill, fetch))
 
-    def _on_entries(self, refill: _Refill, fetch: RepairFetch, answer: bytes | RaftCacheError) -> None:
+    def _on_entries(
+        self, refill: _Refill, fetch: RepairFetch, page: list[tuple[Term, EntryKind, bytes]] | RaftCacheError
+    ) -> None:
+        """Appends a fetched page of entries to the log, or forgets the holder's offer if it sent none."""
         refill.fetching = False
-        if isinstance(answer, RaftCacheError) or not answer:
+        if isinstance(page, RaftCacheError) or not page:
             refill.offers.pop(fetch.holder, None)
             return
-        _, message, _ = decode_message(answer, 0)
-        assert isinstance(message, Append), f"asked for entries, got {message}"
-        self._append_fetched(refill.replica, fetch.span, message.entries)
+        first = fetch.span.first
+        entries = [LogEntry(term, Index(first + at), kind, data) for at, (term, kind, data) in enumerate(page)]
+        self._append_fetched(refill.replica, fetch.span, entries)
 
     def _append_fetched(self, replica: Replica, span: TermSpan, entries: list[LogEntry]) -> None:
         """Passes fetched entries to the replica's Raft core, which appends them to its log."""
@@ -192,15 +199,6 @@ class LogRefill:
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
             self._ready_queue.add(replica)
-
-    def _ask(self, replica: Replica, peer: ReplicaId, kind: int, question: dict[str, Any], on_reply: OnReply) -> None:
-        node = self._registry.node_of(peer)
-        if node is None:
-            on_reply(Unavailable(f"the node of replica {peer} is not known"))
-            return
-        payload = json.dumps({"shard": replica.shard, "to": peer, "from": replica.replica_id, **question}).encode()
-        deadline_ns = self._env.clock.monotonic_ns() + ASK_TIMEOUT_NS
-        self._env.network.request(node, kind, payload, on_reply, deadline_ns)
 
     def _peers(self, replica: Replica) -> list[ReplicaId]:
         """Returns the other replicas of the shard. The damage may have destroyed a configuration entry, so this
@@ -214,36 +212,31 @@ class LogRefill:
 
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
-    def on_holdings_asked(self, payload: bytes) -> dict[str, Any]:
-        """The answer to `KIND_HOLDINGS`."""
-        question = json.loads(payload)
-        spans = [span for span in spans_in(self._log_pieces(question)) if span.last > question["commit"]]
-        holdings: dict[str, Any] = {"spans": [_numbers(span) for span in spans[:SPANS_MAX]]}
-        replica = self._registry.replicas.get(question["to"])
-        if replica is None or replica.shard != question["shard"]:
-            return holdings
+    def on_spans_request(self, request: LogSpansRequest) -> LogSpans:
+        """Returns the spans of entries that a replica here holds after the sender's commit index. It serves `LOG_SPANS`.
+
+        A leader also learns where the sender's log ends, and a follower joins in the refill for a while.
+        """
+        spans = [span for span in spans_in(self._log_pieces(request.shard, request.to)) if span.last > request.commit]
+        response = LogSpans([_fields_of(span) for span in spans[:SPANS_MAX]])
+        replica = self._registry.replicas.get(request.to)
+        if replica is None or replica.shard != request.shard:
+            return response
         if replica.is_leader:
-            term, index = question["end"]
-            replica.raft.report_log_end(question["from"], (Term(term), Index(index)))
-            holdings["leads_to"] = [replica.raft.term, replica.raft.last_index]
-        elif question["limbo"]:
+            replica.raft.report_log_end(request.sender, request.log_end)
+            response.leader_log_end = replica.raft.term, replica.raft.last_index
+        elif request.log_incomplete:
             self._refill_of(replica).helps_until_tick = self._timers.now + HELP_TICKS
-        return holdings
+        return response
 
-    def on_entries_asked(self, payload: bytes) -> bytes:
-        """The answer to `KIND_ENTRIES`, encoded like an `Append`; nothing if the entries are gone."""
-        question = json.loads(payload)
-        span = _span(question["span"])
-        parts: list[bytes] = []
-        if entries := self._read(self._log_pieces(question), span):
-            previous = Index(span.first - 1)
-            page = Append(question["from"], question["to"], span.term, previous, span.previous_term, Index(0), entries)
-            encode_message(ShardId(question["shard"]), page, parts)
-        return b"".join(parts)
+    def on_entries_request(self, request: LogEntriesRequest) -> list[tuple[Term, EntryKind, bytes]]:
+        """Returns a page of the entries of a span, or none if they are gone. It serves the RPC `LOG_ENTRIES`."""
+        entries = self._read(self._log_pieces(request.shard, request.to), TermSpan(*request.span))
+        return [(entry.term, entry.kind, entry.data) for entry in entries]
 
-    def _log_pieces(self, question: dict[str, Any]) -> list[ReplicaLog]:
-        replica_id = ReplicaId(question["to"])
-        if replica_id not in self._wal.replicas() or self._wal.shard(replica_id) != question["shard"]:
+    def _log_pieces(self, shard: ShardId, replica_id: ReplicaId) -> list[ReplicaLog]:
+        """Returns the replica's log, and the intact pieces behind its gaps; nothing if this node has no such replica."""
+        if replica_id not in self._wal.replicas() or self._wal.shard(replica_id) != shard:
             return []
         return [self._wal.log(replica_id), *self._wal.remnants(replica_id)]
 
@@ -266,10 +259,5 @@ class LogRefill:
         return not replica.stopped and self._registry.replicas.get(replica.replica_id) is replica
 
 
-def _numbers(span: TermSpan) -> list[int]:
-    return [span.term, span.first, span.last, span.previous_term]
-
-
-def _span(numbers: list[int]) -> TermSpan:
-    term, first, last, previous_term = numbers
-    return TermSpan(Term(term), Index(first), Index(last), Term(previous_term))
+def _fields_of(span: TermSpan) -> SpanFields:
+    return span.term, span.first, span.last, span.previous_term

@@ -178,15 +178,6 @@ def decode_replies(payload: bytes, requests: list[Request]) -> list[Reply]:
     return replies
 
 
-def encode_refusals(payload: bytes, refusal: RaftCacheError) -> bytes:
-    """Returns the encoded response that fails every forwarded request in `payload` with `refusal`.
-
-    Raises: `ValueError` if the payload is malformed; `UnsupportedVersion` if its format is newer.
-    """
-    shard, requests = decode_requests(payload, 0)
-    return encode_replies(shard, [Reply(request.token, refusal) for request in requests], bytes_max=REPLY_BYTES_MAX)
-
-
 class ForwardedReplySink:
     """Collects the replies to one payload of forwarded requests, and sends them as one response when all have come."""
 

@@ -47,7 +47,7 @@ from raftcache.shard.routing.forwarding import (
     encode_requests,
 )
 from raftcache.shard.routing.lock_waits import LockWaits
-from raftcache.shard.rpc.kinds import KIND_FORWARD
+from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.limits import TRANSACTION_REPLY_BYTES_CEILING
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
@@ -90,6 +90,7 @@ class Router:
         self._forward_bytes_max = min(FORWARD_BYTES_MAX, self._settings.frame_bytes_max // 2)
         self._clock = env.clock
         self._network = env.network
+        self._rpc = env.rpc
         self._tracer = env.tracer
         self._registry = registry
         self._ready_queue = ready_queue
@@ -320,7 +321,7 @@ class Router:
             request.started = True
         self.forwarded += len(part)
         deadline_ns = max(request.deadline_ns for request in part)
-        self._network.request(node, KIND_FORWARD, encode_requests(shard, part, now_ns), on_reply, deadline_ns)
+        self._rpc.call(node, FORWARD, encode_requests(shard, part, now_ns), on_reply, deadline_ns)
 
     def _on_response(
         self, shard: ShardId, node: NodeId, part: list[Request], response: bytes, *, to_leader: bool

@@ -13,7 +13,7 @@ from raftcache.errors import InvalidRequest, OutcomeUnknown, RaftCacheError
 from raftcache.ids import NodeId
 from raftcache.statemachine.model.result_codec import error_of
 
-Respond = Callable[[bytes], None]
+Respond = Callable[[bytes | RaftCacheError], None]
 """Takes the answer. Called once."""
 
 OnRequest = Callable[[NodeId, bytes, Respond], None]

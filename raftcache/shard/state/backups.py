@@ -9,17 +9,16 @@ Rules of this file:
 - nothing is durable. After a restart, the backup command requests a new copy.
 """
 
-import json
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.rpc.answers import wrap_error
+from raftcache.shard.rpc.messages import CopyStatus, MakeCopyRequest, ReadCopyRequest, ReleaseCopyRequest
 from raftcache.shard.settings import MS
 from raftcache.shard.state.flusher import Flusher
 from raftcache.storage.backup.state_copy import BackupCopy
@@ -40,8 +39,6 @@ COPY_NS_PER_BYTE: Final = 1_000
 """The time that each byte of state adds to the timeout for a copy: a second per megabyte, a hundredth of the rate of
 checkpoints.
 """
-DATA: Final = b"\0"
-"""Begins a good answer to `KIND_READ_COPY`. A refusal is JSON."""
 
 
 @dataclass(slots=True, eq=False)
@@ -104,16 +101,18 @@ class BackupCopies:
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
-    def on_copy(self, payload: bytes) -> dict[str, Any]:
-        """The answer to `KIND_COPY`; `copy` is 0 until it is made. Raises: `PreconditionFailed`: ask another node."""
-        asked, now_ns = json.loads(payload), self._clock.monotonic_ns()
-        backup, shard = asked["backup"], asked["shard"]
+    def on_copy(self, request: MakeCopyRequest) -> CopyStatus:
+        """Starts a copy of the shard for a backup, unless it has one, and returns its status. It serves `MAKE_BACKUP_COPY`.
+
+        Raises: `PreconditionFailed` if this node cannot make the copy; the backup should try another node.
+        """
+        backup, shard, now_ns = request.backup, request.shard, self._clock.monotonic_ns()
         held = self._held.get((backup, shard))
         if held is None:
             replica = self._registry.local(shard)
             if replica is None:
                 raise PreconditionFailed(f"shard {shard} has no replica on this node")
-            held = self._held[backup, shard] = HeldCopy(replica, asked["index_min"], now_ns)
+            held = self._held[backup, shard] = HeldCopy(replica, request.index_min, now_ns)
         self._last_request_ns[backup] = now_ns
         if len(self._last_request_ns) > BACKUPS_MAX:
             self._release(min(self._last_request_ns, key=lambda each: self._last_request_ns[each]))
@@ -122,31 +121,30 @@ class BackupCopies:
             self._release(backup, shard)
             raise held.outcome
         if held.outcome is None:
-            return {"copy": 0, "age_ms": 0}
-        return {"copy": held.taken_ns, "age_ms": (now_ns - held.taken_ns) // MS}
+            return CopyStatus(copy=0, age_ms=0)
+        return CopyStatus(copy=held.taken_ns, age_ms=(now_ns - held.taken_ns) // MS)
 
-    def on_read(self, payload: bytes) -> bytes:
-        """The answer to `KIND_READ_COPY`."""
-        asked = json.loads(payload)
-        backup, shard = asked["backup"], asked["shard"]
-        held = self._held.get((backup, shard))
-        if held is None or held.outcome is None or held.taken_ns != asked["copy"]:
-            return wrap_error(PreconditionFailed(f"this node holds the copy of shard {shard} no longer"))
-        self._last_request_ns[backup] = self._clock.monotonic_ns()
+    def on_read(self, request: ReadCopyRequest) -> bytes:
+        """Returns the bytes of a finished copy at the requested offset. It serves the RPC `READ_BACKUP_COPY`.
+
+        Raises: `PreconditionFailed` if the copy is gone or damaged.
+        """
+        held = self._held.get((request.backup, request.shard))
+        if held is None or held.outcome is None or held.taken_ns != request.copy:
+            raise PreconditionFailed(f"this node holds the copy of shard {request.shard} no longer")
+        self._last_request_ns[request.backup] = self._clock.monotonic_ns()
         if isinstance(held.outcome, RaftCacheError):
-            return wrap_error(held.outcome)
+            raise held.outcome
         try:
-            data = held.outcome.read(asked["offset"])
+            data = held.outcome.read(request.offset)
         except RaftCacheError as error:
-            return wrap_error(self._fail(held, error.message))
+            raise self._fail(held, error.message) from error
         self.sent_bytes += len(data)
-        return DATA + data
+        return data
 
-    def on_release(self, payload: bytes) -> dict[str, Any]:
-        """The answer to `KIND_RELEASE_COPY`."""
-        asked = json.loads(payload)
-        self._release(asked["backup"], asked["shard"])
-        return {}
+    def on_release(self, request: ReleaseCopyRequest) -> None:
+        """Frees a backup's copy of a shard, if there is one. It serves the RPC `RELEASE_BACKUP_COPY`."""
+        self._release(request.backup, request.shard)
 
     def _release(self, backup: int, shard: ShardId | None = None) -> None:
         """Frees the backup's copy of `shard`, or all its copies if `shard` is None."""

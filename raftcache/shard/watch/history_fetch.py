@@ -15,14 +15,15 @@ Rules of this file:
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from raftcache.errors import Compacted, RaftCacheError, Unavailable
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.rpc.answers import Respond
-from raftcache.shard.rpc.kinds import KIND_HISTORY, KIND_WATCHED
+from raftcache.shard.rpc.endpoint import ignore_response
+from raftcache.shard.rpc.messages import FETCH_HISTORY, PUSH_COMMITS, HistoryCompacted, HistoryPiece, HistoryRequest
 from raftcache.shard.watch.history import HistoryPage, WatchHistories
 from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.tables.changes import Change, ChangeKind
@@ -36,12 +37,9 @@ PAGES_PER_RESPONSE: Final = 8
 round trip: some 2,000 overwrites of 100 bytes.
 """
 
-_QUESTION: Final = struct.Struct("<IQQQ")
-_RANGE: Final = struct.Struct("<HH")
-_ANSWER: Final = struct.Struct("<QQQ")
 _CHANGE: Final = struct.Struct("<BIQIII")
-_SHARD: Final = struct.Struct("<I")
-_GONE: Final = struct.Struct("<Q")
+
+_OnPiece = Callable[[HistoryPiece | HistoryCompacted | RaftCacheError | None], None]
 
 OnPage = Callable[[HistoryPage | RaftCacheError, int], None]
 """The callback of a fetch. It gets the page, or `Compacted` or `Unavailable`, and the nanoseconds since the serving
@@ -74,10 +72,11 @@ class HistoryFetcher:
 
     def __init__(self, env: Env, registry: ReplicaRegistry, histories: WatchHistories) -> None:
         self._settings, self._network, self._clock = env.settings, env.network, env.clock
+        self._rpc = env.rpc
         self._registry = registry
         self._histories = histories
         self._timers = env.timers
-        self._waiting: dict[ShardId, list[tuple[bytes, Respond]]] = {}
+        self._waiting: dict[ShardId, list[tuple[HistoryRequest, _OnPiece]]] = {}
         """The requests of other nodes that wait for new changes, by shard."""
         self._failed_at_tick: dict[NodeId, int] = {}
         """For each node, the tick at which a fetch from it last failed. Such nodes are tried later than others."""
@@ -112,62 +111,61 @@ class HistoryFetcher:
         self._request_piece(_PageFetch(shard, ranges, after, done, nodes, compacted_here))
 
     def _request_piece(self, fetch: _PageFetch) -> None:
-        if not fetch.nodes:
-            fetch.done(
-                _compacted_error(fetch)
-                if fetch.compacted
-                else Unavailable(f"no replica of shard {fetch.shard} answers"),
-                0,
-            )
-            return
-        question = _QUESTION.pack(fetch.shard, fetch.after, fetch.through, len(fetch.data))
-        question += b"".join([_RANGE.pack(lo, hi) for lo, hi in fetch.ranges])
-        deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
-        self._network.request(
-            fetch.nodes[0], KIND_HISTORY, question, lambda answer: self._on_piece(fetch, answer), deadline_ns
-        )
-
-    def _on_piece(self, fetch: _PageFetch, answer: bytes | RaftCacheError) -> None:
-        if isinstance(answer, RaftCacheError) or len(answer) < _ANSWER.size:
-            self._failed_at_tick[fetch.nodes.pop(0)] = self._timers.now
-            if isinstance(answer, bytes) and len(answer) == _GONE.size:
-                fetch.compacted, fetch.newest_revision = True, max(fetch.newest_revision, _GONE.unpack(answer)[0])
-            fetch.through, fetch.data = 0, b""
+        """Requests the next piece of the page from the first remaining node, or fails the fetch if no node is left."""
+        if fetch.nodes:
+            request = HistoryRequest(fetch.shard, fetch.ranges, fetch.after, fetch.through, len(fetch.data))
+            deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
+            self._rpc.call(fetch.nodes[0], FETCH_HISTORY, request, partial(self._on_piece, fetch), deadline_ns)
+        elif fetch.compacted:
+            fetch.done(_compacted_error(fetch), 0)
         else:
-            fetch.through, age_ns, size = _ANSWER.unpack_from(answer)
-            fetch.data += answer[_ANSWER.size :]
-            if len(fetch.data) >= size:
-                fetch.done(HistoryPage(fetch.after, fetch.through, _decode(fetch.data)), age_ns)
+            fetch.done(Unavailable(f"no replica of shard {fetch.shard} responds"), 0)
+
+    def _on_piece(self, fetch: _PageFetch, response: HistoryPiece | HistoryCompacted | RaftCacheError | None) -> None:
+        """Completes the fetch or requests its next piece. If the node could not help, it starts over with the next one."""
+        if isinstance(response, HistoryPiece):
+            fetch.through = response.through
+            fetch.data += response.data
+            if response.data and len(fetch.data) < response.page_bytes:
+                self._request_piece(fetch)
                 return
+            changes = _decode(fetch.data) if len(fetch.data) == response.page_bytes else None
+            if changes is not None:
+                fetch.done(HistoryPage(fetch.after, fetch.through, changes), response.age_ns)
+                return
+        elif isinstance(response, HistoryCompacted):
+            fetch.compacted, fetch.newest_revision = True, max(fetch.newest_revision, response.newest_revision)
+        self._failed_at_tick[fetch.nodes.pop(0)] = self._timers.now
+        fetch.through, fetch.data = 0, b""
         self._request_piece(fetch)
 
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
-    def on_asked(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
-        """Answers `KIND_HISTORY`. Raises: `struct.error`."""
-        self._respond(payload, respond, may_wait=True)
+    def on_history_request(self, from_node: NodeId, request: HistoryRequest, respond: _OnPiece) -> None:
+        """Responds with a piece of a shard's recent changes, after waiting briefly if there are none. It serves `FETCH_HISTORY`."""
+        self._respond(request, respond, may_wait=True)
 
     def respond_to_waiting(self, shard: ShardId) -> None:
         """Responds to the requests of other nodes that wait for new changes of this shard."""
         if shard in self._waiting:
-            for question, respond in self._waiting.pop(shard):
-                self._respond(question, respond, may_wait=False)
+            for request, respond in self._waiting.pop(shard):
+                self._respond(request, respond, may_wait=False)
 
-    def _respond(self, question: bytes, respond: Respond, *, may_wait: bool) -> None:
-        shard, after, through, offset = _QUESTION.unpack_from(question)
-        history = self._histories.current(shard, tuple(_RANGE.iter_unpack(question[_QUESTION.size :])))
-        if history is None or history.revision < through:
-            respond(b"")
-        elif after < history.floor:
-            respond(_GONE.pack(history.revision))
-        elif may_wait and after >= history.revision:
+    def _respond(self, request: HistoryRequest, respond: _OnPiece, *, may_wait: bool) -> None:
+        shard, offset = request.shard, request.offset
+        history = self._histories.current(shard, request.ranges)
+        if history is None or history.revision < request.through:
+            respond(None)
+        elif request.after < history.floor:
+            respond(HistoryCompacted(history.revision))
+        elif may_wait and request.after >= history.revision:
             self.request_commit_push(shard)
-            self._waiting.setdefault(shard, []).append((question, respond))
+            self._waiting.setdefault(shard, []).append((request, respond))
         else:
-            page = history.page(after, through_max=through, pages=PAGES_PER_RESPONSE)
+            page = history.page(request.after, through_max=request.through, pages=PAGES_PER_RESPONSE)
             data = _encode(page.changes)
-            head = _ANSWER.pack(page.through, self._histories.age_ns(shard), len(data))
-            respond(head + data[offset : offset + self._settings.frame_bytes_max // 2])
+            piece = data[offset : offset + self._settings.frame_bytes_max // 2]
+            respond(HistoryPiece(page.through, self._histories.age_ns(shard), len(data), piece))
 
     # --- Commits without delay ----------------------------------------------------------------------------------------
 
@@ -180,14 +178,12 @@ class HistoryFetcher:
         if leader is not None and (leader != told or self._timers.now - at >= PUSH_COMMITS_TICKS // 3):
             self._push_requested[shard] = leader, self._timers.now
             deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
-            self._network.request(leader, KIND_WATCHED, _SHARD.pack(shard), lambda answer: None, deadline_ns)
+            self._rpc.call(leader, PUSH_COMMITS, shard, ignore_response, deadline_ns)
 
-    def on_watched(self, payload: bytes) -> bytes:
-        """Answers `KIND_WATCHED`. Raises: `struct.error`."""
-        (shard,) = _SHARD.unpack(payload)
+    def on_push_request(self, shard: ShardId) -> None:
+        """Makes the shard's replica announce each commit to its followers at once, for a while. It serves `PUSH_COMMITS`."""
         self._push_until_tick[shard] = self._timers.now + PUSH_COMMITS_TICKS
         self._push_commits(shard, True)
-        return b""
 
     def _push_commits(self, shard: ShardId, push: bool) -> None:
         replica = self._registry.local(shard)
@@ -212,13 +208,17 @@ def _encode(changes: list[Change]) -> bytes:
     return b"".join(parts)
 
 
-def _decode(data: bytes) -> list[Change]:
+def _decode(data: bytes) -> list[Change] | None:
+    """Returns the changes of an encoded page, or None if it is malformed."""
     changes, at = [], 0
-    while at < len(data):
-        kind, namespace, revision, key_bytes, old_bytes, new_bytes = _CHANGE.unpack_from(data, at)
-        key_at = at + _CHANGE.size
-        old_at, new_at = key_at + key_bytes, key_at + key_bytes + old_bytes
-        at = new_at + new_bytes
-        old, new = data[old_at:new_at] or None, data[new_at:at] or None
-        changes.append(Change(ChangeKind(kind), namespace, data[key_at:old_at], revision, old, new))
-    return changes
+    try:
+        while at < len(data):
+            kind, namespace, revision, key_bytes, old_bytes, new_bytes = _CHANGE.unpack_from(data, at)
+            key_at = at + _CHANGE.size
+            old_at, new_at = key_at + key_bytes, key_at + key_bytes + old_bytes
+            at = new_at + new_bytes
+            old, new = data[old_at:new_at] or None, data[new_at:at] or None
+            changes.append(Change(ChangeKind(kind), namespace, data[key_at:old_at], revision, old, new))
+    except (struct.error, ValueError):
+        return None
+    return changes if at == len(data) else None

@@ -13,7 +13,6 @@ from raftcache.node.status import cluster_info, local_status
 from raftcache.raft import Ready
 from raftcache.raft.log import PAGE_ENTRIES_MAX
 from raftcache.server.http.readiness import readiness_checks
-from raftcache.shard.raft_groups.peer_health import PeerHealth
 from tests.framework.nodes.cluster import InProcessCluster
 
 FIRST, SECOND = RollingRestartSpec("", runner=1, done=(NodeId(1),)), RollingRestartSpec("", runner=2)
@@ -103,12 +102,10 @@ def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeyp
     take = replica.on_ready
 
     def watched(ready: Ready, now_ns: int) -> None:
-        standing = PeerHealth.decode(
-            engine.leader_transfers.on_health_request(replica.replica_id.to_bytes(8, "little"))
-        )
+        health = engine.leader_transfers.on_health_request(replica.replica_id)
         info = cluster_info(engine.metadata, {NodeId(3): local_status(engine, version="", build="")})
         if ready.committed:
-            pages.append((len(ready.committed), standing.accepts_leadership, "applying its log" in str(info.problems)))
+            pages.append((len(ready.committed), health.accepts_leadership, "applying its log" in str(info.problems)))
         take(ready, now_ns)
 
     monkeypatch.setattr(replica, "on_ready", watched)

@@ -33,6 +33,7 @@ from raftcache.server.node_files import DiskNodeFiles
 from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import MS, EngineSettings
 from raftcache.statemachine.model.limits import CEILINGS, KvLimits
 from raftcache.statemachine.model.slots import slot_of
@@ -348,12 +349,14 @@ class InProcessNode:
         scheduler = self.scheduler
         data = DataDirectory.open(self.disk, DATA, process_id=self.life, new_node_id=lambda: self.node)
         home = DiskNodeFiles(self.disk, data, WalConfig(segment_bytes=self.nodes.segment_bytes), self.fatal)
+        network = Network(self.nodes, self)
         surroundings = Env(
             settings=self.settings,
             limits=KvLimits(),
             clock=self.clock,
             random=random.Random(self.node * 1000 + self.life),
-            network=Network(self.nodes, self),
+            network=network,
+            rpc=RpcEndpoint(self.node, network, self.clock, self.observer),
             scheduler=scheduler,
             open_state=lambda replica, shard: simulated_state_store(
                 data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
@@ -508,8 +511,9 @@ class InProcessCluster:
             call.origin.scheduler.call_soon(lambda: call.answer(refused))
             return
 
-        def answer(reply: bytes) -> None:
-            self.answer_bytes_max = max(self.answer_bytes_max, len(reply))
+        def answer(reply: bytes | RaftCacheError) -> None:
+            if isinstance(reply, bytes):
+                self.answer_bytes_max = max(self.answer_bytes_max, len(reply))
             if not self.lose_answers(call):
                 self.post(target, call.origin.node, lambda _: call.answer(reply))
 

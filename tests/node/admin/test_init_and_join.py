@@ -19,9 +19,10 @@ from raftcache.ids import ClusterId, NodeId
 from raftcache.node.admin.bootstrap import INIT_SHARD_TIMEOUT_NS, INIT_TIMEOUT_NS
 from raftcache.node.node import Node
 from raftcache.shard.request import Request
-from raftcache.shard.routing.forwarding import decode_replies, encode_requests
+from raftcache.shard.routing.forwarding import encode_requests
 from raftcache.shard.rpc.answers import unwrap, wrap, wrap_error
-from raftcache.shard.rpc.kinds import KIND_FORWARD, KIND_IDENTIFY, KIND_INIT, KIND_JOIN
+from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_INIT, KIND_JOIN
+from raftcache.shard.rpc.messages import FORWARD
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
 from tests.framework.fakes.disk import SimulatedCrash
@@ -423,9 +424,8 @@ def test_node_that_is_starting_refuses_forwarded_requests_definitely() -> None:
     request = Request("t", Put(b"k", b""), slot_of(b"k"), 10**12)
     answers: list[bytes] = []
     assert nodes[1].host is not None
-    nodes[1].host.on_request(NodeId(2), KIND_FORWARD, encode_requests(SHARD, [request], 0), answers.append)
-    [reply] = decode_replies(answers[0], [request])
-    assert isinstance(reply.result, Unavailable)
+    nodes[1].host.on_request(NodeId(2), FORWARD.number, encode_requests(SHARD, [request], 0), answers.append)
+    assert [Unavailable] == [type(answer) for answer in answers]
 
 
 # --- What goes between nodes --------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ from benchmarks.features.hit_ratios import POINTS_MAX, measure
 from raftcache.errors import QuotaExceeded
 from raftcache.shard.cache import eviction, eviction_warmup
 from raftcache.shard.cache.read_gossip import KEYS_PER_MESSAGE, LEADER_KEYS_PER_TICK, MESSAGES_IN_FLIGHT_MAX
-from raftcache.shard.rpc.kinds import KIND_RANKING, KIND_READS
+from raftcache.shard.rpc.messages import EVICTION_ORDER, GOSSIP_READS
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import (
     Delete,
@@ -127,7 +127,7 @@ def test_a_replica_copies_the_ranking_after_a_snapshot() -> None:
 def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, answers: bool) -> None:
     """Nobody has a ranking to copy, or nobody answers."""
     cache, keys = Cache(InProcessCluster(3), "none"), named("k", 600)
-    cache.nodes.hold_calls = lambda call: call.kind == KIND_RANKING and not answers
+    cache.nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number and not answers
     cache.put(keys[::-1])
     cache.set(policy, keys_max=600)
     cache.nodes.tick(30)
@@ -217,7 +217,7 @@ def test_writes_do_not_wait_for_the_copy_of_a_ranking(monkeypatch: pytest.Monkey
     """The peers do not answer. Other namespaces and leases would wait, too."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
     cache = full_cache("none")
-    cache.nodes.hold_calls = lambda call: call.kind == KIND_RANKING
+    cache.nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number
     cache.set("lru", keys_max=100)
     cache.nodes.tick()
     cache.put(NEW)
@@ -264,7 +264,7 @@ def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
     """Beside one that does, and after its policy is switched off."""
     cache = full_cache("lru")
     nodes = cache.nodes
-    nodes.hold_calls = lambda call: call.kind == KIND_READS
+    nodes.hold_calls = lambda call: call.kind == GOSSIP_READS.number
     nodes.put(nodes.lead(), b"k")
     nodes.get(nodes.lead(), b"k")
     cache.set("none", keys_max=100)
@@ -277,7 +277,7 @@ def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
 def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
     """Each tick has its share, and the leader itself counts the rest too."""
     cache = full_cache("lru")
-    cache.nodes.hold_calls = lambda call: call.kind == KIND_READS
+    cache.nodes.hold_calls = lambda call: call.kind == GOSSIP_READS.number
     for _ in range(2):
         cache.read(HOT[:1] * 2 * LEADER_KEYS_PER_TICK + HOT)
         cache.nodes.tick()
@@ -288,7 +288,7 @@ def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
 def test_reads_are_not_piled_up_for_a_silent_peer() -> None:
     """They are dropped."""
     cache = full_cache("lru")
-    cache.nodes.hold_calls = lambda call: call.kind == KIND_READS
+    cache.nodes.hold_calls = lambda call: call.kind == GOSSIP_READS.number
     cache.read(HOT[:1] * KEYS_PER_MESSAGE * (MESSAGES_IN_FLIGHT_MAX + 2), stale_at=follower(cache))
     assert 2 * MESSAGES_IN_FLIGHT_MAX == len(cache.nodes.held)
 

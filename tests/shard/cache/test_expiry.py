@@ -5,7 +5,7 @@ import pytest
 from raftcache.errors import StorageFull
 from raftcache.shard.cache.expiry import REMOVALS_PER_TICK
 from raftcache.shard.request import Consistency
-from raftcache.shard.rpc.kinds import KIND_TIME
+from raftcache.shard.rpc.messages import READ_CLOCKS
 from raftcache.statemachine.operations import Get, GetResult, Put, PutMany, TimeToLive, TtlKind
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest
 
@@ -149,7 +149,7 @@ def test_time_of_day_is_the_majoritys(nodes: InProcessCluster) -> None:
 
 def test_leader_asks_for_the_time_until_it_is_told(nodes: InProcessCluster) -> None:
     """Its writes wait meanwhile."""
-    nodes.hold_calls = lambda call: call.kind == KIND_TIME
+    nodes.hold_calls = lambda call: call.kind == READ_CLOCKS.number
     asked = nodes.put(nodes.make_leader(nodes[2]), KEY)
     nodes.tick(3)
     assert not asked.replies
@@ -369,7 +369,7 @@ def test_read_waits_until_the_leader_knows_the_time(nodes: InProcessCluster) -> 
         node.crash()
         node.clock.advance_ms(DAY_MS)
         node.start()
-    nodes.hold_calls = lambda call: call.kind == KIND_TIME
+    nodes.hold_calls = lambda call: call.kind == READ_CLOCKS.number
     asked = nodes.get(nodes.lead(), KEY)
     nodes.hold_calls = lambda call: False
     assert left_ms(nodes, asked) is None

@@ -14,7 +14,7 @@ from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.gateway.routes import MetadataRoutes
 from raftcache.node.admin.model import NamespaceInfo
 from raftcache.shard.request import ReplySink, Request
-from raftcache.shard.rpc.kinds import KIND_NAMESPACES
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, PutMany
@@ -242,13 +242,13 @@ def test_a_silent_shard_holds_up_no_other() -> None:
     cluster = Cluster(keys_max=30)
     nodes = cluster.nodes
     nodes.make_leader(cluster.node, CATALOG)
-    nodes.lose_answers = lambda call: call.kind == KIND_NAMESPACES
+    nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
     assert "do not know it yet" in cluster.admin("change", NamespaceChange(keys_max=0))
     nodes.lose_answers = lambda call: False
     assert any(share.keys_max > 30 for share in cluster.info().shares)
     nodes.tick(30)
     assert all(share.keys_max > 30 for share in cluster.info().shares)
-    nodes.hold_calls = lambda call: call.kind == KIND_NAMESPACES
+    nodes.hold_calls = lambda call: call.kind == NAMESPACE_USAGE.number
     nodes.tick(20)
     assert [] == nodes.held
 

@@ -16,7 +16,7 @@ from raftcache.server.node_files import DiskNodeFiles
 from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
 from raftcache.shard.raft_groups.replica_gc import POLL_EVERY_TICKS
 from raftcache.shard.request import Consistency
-from raftcache.shard.rpc.kinds import KIND_FORWARD
+from raftcache.shard.rpc.messages import FORWARD
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
@@ -738,7 +738,7 @@ def test_retry_through_another_node_after_a_lost_answer_does_not_count_twice() -
     opened = nodes.ask(first, OpenSession(), shard=SHARD)
     assert isinstance(opened.result, SessionResult)
     stamp = SessionStamp(opened.result.session, 1, 1)
-    nodes.lose_answers = lambda call: call.kind == KIND_FORWARD
+    nodes.lose_answers = lambda call: call.kind == FORWARD.number
     lost = nodes.ask(first, Increment(b"n"), stamp=stamp, timeout_ns=300 * MS)
     nodes.tick(5)
     assert isinstance(lost.result, OutcomeUnknown)

@@ -6,7 +6,7 @@ from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import AppendReply, EntryKind, HardState, LogEntry, Ready, RequestVote, VoteReply
 from raftcache.shard.raft_groups.log_reserve import allot_reserve, split_ready
-from raftcache.shard.rpc.kinds import KIND_WILLING
+from raftcache.shard.rpc.messages import PEER_HEALTH
 from raftcache.shard.settings import MS
 from raftcache.statemachine.codec import adds_data, encode_batch
 from raftcache.statemachine.model.slots import slot_of
@@ -113,7 +113,7 @@ def test_full_nodes_do_not_ask_each_other_about_every_shard() -> None:
     questions: list[RecordedRpc] = []
 
     def noted(call: RecordedRpc) -> bool:
-        if call.kind == KIND_WILLING:
+        if call.kind == PEER_HEALTH.number:
             questions.append(call)
         return False
 

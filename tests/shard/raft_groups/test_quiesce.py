@@ -9,7 +9,7 @@ from raftcache.ids import ShardId
 from raftcache.raft.progress import ProgressState
 from raftcache.shard.raft_groups.coalesced_heartbeats import DIGEST_BYTES, QuiescedLeaders
 from raftcache.shard.request import Consistency
-from raftcache.shard.rpc.kinds import KIND_HEARTBEAT
+from raftcache.shard.rpc.messages import COALESCED_HEARTBEAT
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import GetResult, Put, WriteResult
 from tests.framework.nodes.cluster import SETTINGS, SHARD, InProcessCluster, InProcessNode
@@ -53,7 +53,7 @@ def test_no_timer_wakes_a_group() -> None:
     stay_asleep(nodes, 150)
     assert SHARD not in {shard for _, shard, _ in leader.network.sent}
     assert {"shard": SHARD, "index": leader.replica().raft.last_index} in leader.observer.of("replicas_agree")
-    nodes.hold_calls = lambda call: call.kind == KIND_HEARTBEAT
+    nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number
     nodes.tick(SETTINGS.heartbeat_ticks)
     assert [DIGEST_BYTES] * 2 == [len(call.payload) for call in nodes.held]
 
@@ -252,7 +252,7 @@ def test_pulses_for_other_groups_do_not_vouch_for_one_that_woke(monkeypatch: pyt
 def test_a_pulse_that_waited_through_a_pause_vouches_for_nothing() -> None:
     """It is read before the first tick."""
     nodes, _, (paused, _) = sleeping()
-    nodes.hold_calls = lambda call: call.kind == KIND_HEARTBEAT and call.target == paused.node
+    nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number and call.target == paused.node
     nodes.tick(SETTINGS.heartbeat_ticks)
     paused.clock.advance_ms(60_000)
     nodes.let_go(nodes.held[0])
@@ -318,7 +318,7 @@ def test_a_leader_stays_awake_for_a_silent_replica_on_a_live_node() -> None:
     nodes, leader, (follower, _) = sleeping()
     stopped(nodes, follower)
     nodes.tick(3 * TIMEOUT_TICKS)
-    nodes.hold_calls = lambda call: call.kind == KIND_HEARTBEAT
+    nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number
     nodes.tick(TIMEOUT_TICKS)
     assert (False, []) == (leader.replica().is_quiesced, nodes.held)
 

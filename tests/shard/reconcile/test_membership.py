@@ -20,7 +20,7 @@ from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.shard.raft_groups.leader_transfer import DRAINS_MAX, TENURE_NS
 from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, ReplicatedDocument
-from raftcache.shard.rpc.kinds import KIND_DIRECTORY, KIND_DIRECTORY_PUSH, KIND_FORWARD
+from raftcache.shard.rpc.messages import FORWARD, PULL_METADATA, PUSH_METADATA, DocumentChanges
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import SYSTEM_NAMESPACE, GetResult, Put, WriteResult
 from tests.framework.nodes.cluster import (
@@ -383,7 +383,9 @@ def test_leader_with_an_old_directory_begins_nothing() -> None:
         node.engine.reconciler._reconcile_shards = lambda act: False  # type: ignore[method-assign]
     change(nodes, nodes[1], "move", nodes[3], nodes[6], shard)
     nodes.until(lambda: old.engine.metadata.shards[shard].change is not None, "the order")
-    nodes.hold_calls = lambda call: call.target == old.node or (call.origin is old and call.kind == KIND_DIRECTORY)
+    nodes.hold_calls = lambda call: (
+        call.target == old.node or (call.origin is old and call.kind == PULL_METADATA.number)
+    )
     change(nodes, nodes[1], "remove", nodes[6], shard=shard)
     del successor.engine.reconciler._reconcile_shards
     nodes.make_leader(successor, shard)
@@ -466,7 +468,7 @@ def test_answer_that_all_is_done_is_not_given_from_an_old_directory() -> None:
     asked = nodes.add()
     join(nodes, asked, nodes[1])
     nodes.hold_calls = lambda call: (
-        call.kind in (KIND_DIRECTORY, KIND_DIRECTORY_PUSH) and asked.node in (call.target, call.origin.node)
+        call.kind in (PULL_METADATA.number, PUSH_METADATA.number) and asked.node in (call.target, call.origin.node)
     )
     change(nodes, nodes[1], "move", nodes[3], nodes[4])
     nodes.until(lambda: {1, 2, 4} == voters(nodes.lead()), "the move")
@@ -607,7 +609,7 @@ def test_node_that_missed_many_epochs_gets_the_newest_directory() -> None:
 def test_lost_push_is_made_up_for_by_asking() -> None:
     """No push arrives anywhere: every node has the directory within a few seconds all the same."""
     nodes = four()
-    nodes.hold_calls = lambda call: call.kind == KIND_DIRECTORY_PUSH
+    nodes.hold_calls = lambda call: call.kind == PUSH_METADATA.number
     leader = nodes.make_leader(nodes[1], CATALOG)
     outcomes: list[object] = []
     leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append)
@@ -625,12 +627,12 @@ def test_directory_of_another_cluster_or_nonsense_is_not_adopted() -> None:
     foreign = replace(directory, cluster=type(directory.cluster)(5), epoch=99)
     newer = replace(foreign, feature_level=9).encode()
     answers: list[bytes] = []
-    epoch = (99).to_bytes(8, "little")
-    for payload in (epoch + foreign.encode(), epoch + newer, epoch + b"{}", epoch + b"\xff", epoch + b"[]", b"\1" * 9):
-        node.host.on_request(NodeId(2), KIND_DIRECTORY_PUSH, payload, answers.append)
-        node.engine.replicated_metadata._on_pulled(payload)
-    for payload in (b"", b"\1", b"\1" * 9):
-        node.host.on_request(NodeId(2), KIND_DIRECTORY, payload, answers.append)
+    for data in (foreign.encode(), newer, b"{}", b"\xff", b"[]", b"\1"):
+        changes = DocumentChanges(99, whole=data)
+        node.host.on_request(NodeId(2), PUSH_METADATA.number, PUSH_METADATA.request.encode(changes), answers.append)
+        node.engine.replicated_metadata._on_pulled(changes)
+    for payload in (b"", b"\xc1", b"\1" * 9):
+        node.host.on_request(NodeId(2), PULL_METADATA.number, payload, answers.append)
     assert 9 == len(answers)
     assert directory == node.engine.metadata
     assert "bad_request_from_node" in node.observer.names()
@@ -645,7 +647,7 @@ def test_change_of_the_directory_with_a_lost_answer_is_made_once() -> None:
 
     def lose(call: object) -> bool:
         # The first two answers of the catalog's leader: one to the read, one to the write.
-        if call.kind == KIND_FORWARD and len(lost) < 4:  # type: ignore[attr-defined]
+        if call.kind == FORWARD.number and len(lost) < 4:  # type: ignore[attr-defined]
             lost.append(call)
             return len(lost) % 2 == 0
         return False

@@ -8,11 +8,15 @@ import pytest
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.ids import NodeId
 from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, DocumentKind, ReplicatedDocument
-from raftcache.shard.rpc.answers import at_once
-from raftcache.shard.rpc.kinds import KIND_DIRECTORY
+from raftcache.shard.rpc.declaration import Rpc
+from raftcache.shard.rpc.messages import PULL_METADATA, DocumentChanges
 from tests.framework.nodes.cluster import CATALOG, InProcessCluster, InProcessNode
 
-KIND = DocumentKind(b"count", asked=14, pushed=15)
+KIND = DocumentKind(
+    b"count",
+    pull=Rpc(240, int, DocumentChanges | None, timeout_ms=2000),
+    push=Rpc(241, DocumentChanges, int | None, timeout_ms=2000),
+)
 
 
 @dataclass(frozen=True)
@@ -49,7 +53,8 @@ def share(node: InProcessNode) -> tuple[ReplicatedDocument[Count], CountCopy]:
     engine, copy = node.engine, CountCopy()
     assert node.host is not None
     document = ReplicatedDocument(KIND, copy, node.host.env, engine.registry, engine.submit)
-    engine.answers |= {KIND.asked: at_once(document.on_asked), KIND.pushed: at_once(document.on_pushed)}
+    node.host.env.rpc.serve(KIND.pull, document.changes_since)
+    node.host.env.rpc.serve(KIND.push, document.apply_changes)
     return document, copy
 
 
@@ -58,7 +63,7 @@ def test_second_document_is_made_changed_and_spread() -> None:
     nodes = InProcessCluster(4)
     nodes.make_leader(nodes[1], CATALOG)
     shared = {node.node: share(node) for node in nodes}
-    nodes.hold_calls = lambda call: call.kind == KIND.pushed and call.target == 3
+    nodes.hold_calls = lambda call: call.kind == KIND.push.number and call.target == 3
     outcomes: list[Count | RaftCacheError] = []
     for node in (2, 4):
         document, _ = shared[NodeId(node)]
@@ -78,7 +83,7 @@ def test_each_change_is_pushed() -> None:
     """Nobody has to ask for the second one either."""
     nodes = InProcessCluster(4)  # of which the last has no replica of the catalog
     leader = nodes.make_leader(nodes[1], CATALOG)
-    nodes.hold_calls = lambda call: call.kind == KIND_DIRECTORY
+    nodes.hold_calls = lambda call: call.kind == PULL_METADATA.number
     for number in (1, 2):
         leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), lambda _: None)
         nodes.tick(3)

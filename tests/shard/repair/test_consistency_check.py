@@ -9,14 +9,10 @@ import pytest
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.shard.repair.consistency_check import (
-    _VERDICT,
     COMPARE_EVERY_TICKS,
-    COMPARE_TIMEOUT_NS,
     state_of_majority,
 )
-from raftcache.shard.rpc.answers import wrap_error
-from raftcache.shard.rpc.kinds import KIND_COMPARE
-from raftcache.shard.settings import MS
+from raftcache.shard.rpc.messages import STATE_SUMMARY, DivergenceVerdict
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_HEAD, seal
@@ -25,7 +21,7 @@ from raftcache.statemachine.operations import OpenSession, Result, SessionResult
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, RecordedRpc, administer
 from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
 
-ROUND = COMPARE_EVERY_TICKS + COMPARE_TIMEOUT_NS // (100 * MS) + 1
+ROUND = COMPARE_EVERY_TICKS + STATE_SUMMARY.timeout_ms // 100 + 1
 """Ticks within which a round has begun and ended."""
 
 
@@ -187,10 +183,10 @@ def test_verdict_of_who_does_not_lead_any_more_is_ignored() -> None:
     """It may come late, when the replica has fetched its state already: twice in the wrong, it would be stopped for good."""
     nodes, leader, (replaced, other) = written()
     replica = replaced.replica()
-    verdict = _VERDICT.pack(SHARD, replica.replica_id, replica.raft.applied, True)
-    replaced.engine.consistency_check.on_differs(other.node, verdict, lambda _: None)
+    verdict = DivergenceVerdict(SHARD, replica.replica_id, replica.raft.applied, certain=True)
+    replaced.engine.consistency_check.on_verdict(other.node, verdict, lambda _: None)
     assert not replica.stopped
-    replaced.engine.consistency_check.on_differs(leader.node, verdict, lambda _: None)
+    replaced.engine.consistency_check.on_verdict(leader.node, verdict, lambda _: None)
     assert replica.rebuilding
     nodes.until(nodes.level, "the new state")
 
@@ -203,10 +199,10 @@ def test_no_answer_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyP
     silent = followers[0].node
 
     def hold(call: RecordedRpc) -> bool:
-        if call.kind != KIND_COMPARE or call.target != silent:
+        if call.kind != STATE_SUMMARY.number or call.target != silent:
             return False
         if with_error:
-            call.answer(wrap_error(InvalidRequest(f"unknown kind of request between nodes: {call.kind}")))
+            call.answer(InvalidRequest(f"unknown kind of request between nodes: {call.kind}"))
         return True
 
     nodes.hold_calls = hold

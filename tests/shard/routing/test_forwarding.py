@@ -18,7 +18,6 @@ from raftcache.shard.routing.forwarding import (
     RETRY_READ,
     decode_replies,
     decode_requests,
-    encode_refusals,
     encode_replies,
     encode_requests,
 )
@@ -130,7 +129,6 @@ def test_damaged_payloads_raise_what_their_readers_expect(data: st.DataObject) -
     for payload, read in (
         (asked, lambda p: decode_requests(p, 0)),
         (told, lambda p: decode_replies(p, sent)),
-        (asked, lambda p: encode_refusals(p, Unavailable("starting"))),
     ):
         damaged = bytearray(payload)
         for _ in range(data.draw(st.integers(1, 3))):
@@ -170,10 +168,3 @@ def test_what_a_write_returned_is_never_left_out() -> None:
     left_out = [outcome for outcome in got if isinstance(outcome, Unavailable)]
     assert 2 == len(left_out)
     assert all(RETRY_READ == outcome.metadata for outcome in left_out)
-
-
-def test_refusal_of_a_whole_payload_reaches_each_of_its_requests() -> None:
-    """A node that is starting says so once for each."""
-    sent = [Request(n, Get(b"k"), Slot(0), 10**9) for n in range(3)]
-    got = decode_replies(encode_refusals(encode_requests(SHARD, sent, 0), Unavailable("starting")), sent)
-    assert all(isinstance(reply.result, Unavailable) for reply in got)

@@ -10,7 +10,7 @@ import pytest
 from raftcache.errors import DeadlineExpired, OutcomeUnknown
 from raftcache.ids import ShardId
 from raftcache.shard.request import Consistency
-from raftcache.shard.rpc.kinds import KIND_FORWARD
+from raftcache.shard.rpc.messages import FORWARD
 from raftcache.shard.settings import MS
 from raftcache.statemachine.operations import Increment, IncrementResult, Scan, WriteResult
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, PendingRequest, RecordedRpc
@@ -107,7 +107,7 @@ class Run:
                 nodes.hold_calls = lambda call: self.holds(call, share)
             case 8:
                 share = draw.random()
-                nodes.lose_answers = lambda call: call.kind == KIND_FORWARD and draw.random() < share
+                nodes.lose_answers = lambda call: call.kind == FORWARD.number and draw.random() < share
             case 9:
                 self.let_go()
             case 10:
@@ -148,7 +148,7 @@ class Run:
 
     def holds(self, call: RecordedRpc, share: float) -> bool:
         """Requests wait at random, but none overtakes another on the same connection: the transport sees to that."""
-        if call.kind != KIND_FORWARD:
+        if call.kind != FORWARD.number:
             return False
         behind = any((each.origin, each.target) == (call.origin, call.target) for each in self.nodes.held)
         return behind or self.random.random() < share

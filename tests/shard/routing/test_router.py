@@ -23,7 +23,7 @@ from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
 from raftcache.shard.request import AGE_UNKNOWN_MS, Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import RETRY_READ, decode_replies, encode_requests
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
-from raftcache.shard.rpc.kinds import KIND_FORWARD
+from raftcache.shard.rpc.messages import FORWARD
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.slots import slot_of
@@ -195,7 +195,7 @@ def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership
         return [request.token for request in node.engine.router._parked.get(SHARD, ())]
 
     # Two puts are on their way to the old leader when leadership comes here.
-    nodes.hold_calls = lambda call: call.kind == KIND_FORWARD and call.origin is node
+    nodes.hold_calls = lambda call: call.kind == FORWARD.number and call.origin is node
     submit("u1", ordered=False)
     submit("u2", ordered=False)
     nodes.run()
@@ -643,7 +643,7 @@ def test_forwarded_request_is_never_forwarded_again() -> None:
         forwarded: list[tuple[NodeId, NodeId]] = []
 
         def watch(call: object) -> bool:
-            if call.kind == KIND_FORWARD:  # type: ignore[attr-defined]
+            if call.kind == FORWARD.number:  # type: ignore[attr-defined]
                 forwarded.append((call.origin.node, call.target))  # type: ignore[attr-defined]
             return False
 
@@ -904,7 +904,7 @@ def test_large_reads_for_another_node_are_not_done_in_vain(
         while requests:
             answers: list[bytes] = []
             leader.host.on_request(
-                follower.node, KIND_FORWARD, encode_requests(SHARD, requests, now_ns), answers.append
+                follower.node, FORWARD.number, encode_requests(SHARD, requests, now_ns), answers.append
             )
             nodes.run()
             replies = decode_replies(answers[0], requests)
@@ -927,7 +927,7 @@ def test_nothing_is_read_for_a_node_that_does_not_take_its_answers(monkeypatch: 
         for _ in range(2):
             answers: list[bytes] = []
             payload = encode_requests(SHARD, [request], now_ns)
-            leader.host.on_request(NodeId(3), KIND_FORWARD, payload, answers.append)
+            leader.host.on_request(NodeId(3), FORWARD.number, payload, answers.append)
             nodes.run()
             (reply,) = decode_replies(answers[0], [request])
             found.append((is_again(reply), type(reply.result)))
@@ -1006,9 +1006,9 @@ def test_reads_without_any_room_are_asked_for_with_each_tick(monkeypatch: pytest
         for token, deadline_ns in enumerate((ticks_ns[3], ticks_ns[50], ticks_ns[50])):
             follower.engine.submit([Request(token, Get(b"k"), slot_of(b"k"), deadline_ns)], sink)
             nodes.run()
-        assert 3 == kinds.count(KIND_FORWARD)
+        assert 3 == kinds.count(FORWARD.number)
         nodes.tick(2)
-        assert 5 == kinds.count(KIND_FORWARD), "all of them in one payload"
+        assert 5 == kinds.count(FORWARD.number), "all of them in one payload"
         nodes.tick(2)
         (late,) = sink.replies
         assert isinstance(late.result, DeadlineExpired)  # type: ignore[attr-defined]
@@ -1026,7 +1026,7 @@ def test_a_leader_whose_answer_was_dropped_still_leads() -> None:
         follower = others(nodes, leader)[0]
         nodes.put(follower, b"k")
         dropped = OutcomeUnknown("it carried it out and dropped the answer", metadata=dict(RESPONSE_DROPPED))
-        nodes.hold_calls = lambda call: call.kind == KIND_FORWARD
+        nodes.hold_calls = lambda call: call.kind == FORWARD.number
         put, get = nodes.put(follower, b"k"), nodes.get(follower, b"k")
         nodes.hold_calls = lambda call: False
         for call in nodes.held:
@@ -1046,7 +1046,7 @@ def test_what_is_forwarded_to_a_node_that_ends_is_answered() -> None:
     request = Request(0, Put(b"k", b"v"), slot_of(b"k"), now_ns + 5_000 * MS)
     answers: list[bytes] = []
     leader.engine.close()
-    leader.host.on_request(NodeId(3), KIND_FORWARD, encode_requests(SHARD, [request], now_ns), answers.append)
+    leader.host.on_request(NodeId(3), FORWARD.number, encode_requests(SHARD, [request], now_ns), answers.append)
     (reply,) = decode_replies(answers[0], [request])
     assert isinstance(reply.result, Unavailable)
     assert reply.result.definite
@@ -1085,7 +1085,7 @@ def test_impossible_slot_from_another_node_is_refused_and_leaks_nothing(slot: in
         assert node.host is not None
         answers: list[bytes] = []
         payload = encode_requests(SHARD, [Request(0, Put(b"k", b""), Slot(slot), 10**12)], 0)
-        node.host.on_request(NodeId(9), KIND_FORWARD, payload, answers.append)
+        node.host.on_request(NodeId(9), FORWARD.number, payload, answers.append)
         nodes.run()
         assert 1 == len(answers)
 
@@ -1098,7 +1098,7 @@ def test_unreadable_forwarded_payload_gets_an_answer(payload: bytes) -> None:
         node = nodes.lead()
         assert node.host is not None
         answers: list[bytes] = []
-        node.host.on_request(NodeId(9), KIND_FORWARD, payload, answers.append)
+        node.host.on_request(NodeId(9), FORWARD.number, payload, answers.append)
         nodes.run()
         assert 1 == len(answers)
 
@@ -1110,7 +1110,7 @@ def test_unreadable_answer_to_a_forwarded_write_is_an_unknown_outcome(payload: b
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
-        nodes.hold_calls = lambda call: call.kind == KIND_FORWARD
+        nodes.hold_calls = lambda call: call.kind == FORWARD.number
         asked = nodes.put(follower, b"k")
         nodes.held.pop().answer(payload)
         nodes.run()
@@ -1275,7 +1275,7 @@ def test_clean_shutdown_answers_everything_that_waits() -> None:
         shard: next(k for k in (b"k%d" % n for n in range(99)) if node.engine.owner(slot_of(k)) == shard)
         for shard in (1, 2)
     }
-    nodes.hold_calls = lambda call: call.kind == KIND_FORWARD
+    nodes.hold_calls = lambda call: call.kind == FORWARD.number
     forwarded = [nodes.put(node, key[2]), nodes.get(node, key[2])]
     nodes.isolate(node)
     waiting = [nodes.put(node, key[1]) for _ in range(3)] + [nodes.get(node, key[1])]

@@ -10,6 +10,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
 from raftcache.ids import ShardId
+from raftcache.shard.rpc.messages import MakeCopyRequest
 from raftcache.shard.state import backups
 from raftcache.statemachine.model.restore_revisions import COUNTED_FROM_MS, LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
@@ -85,7 +86,7 @@ def test_a_copy_and_a_checkpoint_share_a_flush(nodes: InProcessCluster) -> None:
     """Neither waits for the other."""
     node = nodes.lead()
     nodes.put(node, b"k")
-    node.engine.backups.on_copy(b'{"backup": 7, "shard": 1, "index_min": 0}')
+    node.engine.backups.on_copy(MakeCopyRequest(backup=7, shard=SHARD, index_min=0))
     node.engine.checkpointer.begin(node.replica())
     nodes.until(lambda: {"backup_copy_taken", "checkpoint_taken"} <= set(node.observer.names()), "both")
 

@@ -21,6 +21,7 @@ from raftcache.raft.messages import (
 from raftcache.shard.settings import MS
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.state.store import OutgoingCheckpoint
+from raftcache.transport.requests import decode_error, encode_error
 from tests.framework.network.raft_messages import section
 
 if TYPE_CHECKING:
@@ -96,10 +97,12 @@ class SimulatedNetwork:
             if not peer.hears(owner, life):
                 return
 
-            def respond(reply: bytes) -> None:
+            def respond(reply: bytes | RaftCacheError) -> None:
                 # Answers are lost like anything else: what was asked for was done all the same.
                 if world.copies(peer.node, owner.node):
-                    world.deliver(peer.node, owner.node, reply, lambda _: answer(reply))
+                    data = reply if isinstance(reply, bytes) else encode_error(reply)
+                    outcome = reply if isinstance(reply, bytes) else decode_error(data)
+                    world.deliver(peer.node, owner.node, data, lambda _: answer(outcome))
 
             peer.host.on_request(owner.node, kind, payload, respond)
 

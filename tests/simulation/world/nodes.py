@@ -20,6 +20,7 @@ from raftcache.node.engine import Engine
 from raftcache.node.node import Node
 from raftcache.server.node_files import DiskNodeFiles
 from raftcache.shard.env import Env
+from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.storage.data_directory import DataDirectory
@@ -170,12 +171,14 @@ class SimulatedNode:
         scheduler = _Scheduler(self)
         address = f"127.0.0.1:{self.port}"
         make_random = Extremes if world.plan.extremes else random.Random
+        observer = WorldObserver(self)
         surroundings = Env(
             settings=world.settings,
             limits=KvLimits(),
             clock=self.clock,
             random=make_random(self.random.getrandbits(64)),
             network=self.network,
+            rpc=RpcEndpoint(self.node, self.network, self.clock, observer),
             scheduler=scheduler,
             open_state=lambda replica, shard: simulated_state_store(
                 data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
@@ -184,7 +187,7 @@ class SimulatedNode:
             memory_free=lambda: 1 << 40,
             disk_free=lambda: 1 << 40,
             fatal=self.fatal,
-            observer=WorldObserver(self),
+            observer=observer,
         )
         entry = NodeMetadata(
             self.node, f"n{self.node}", address, address, address, **world.plan.site_of(self.node)._asdict()

@@ -1,6 +1,7 @@
 """The gRPC admin methods that list the cluster's events and examine a node."""
 
 import json
+from dataclasses import asdict
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import InvalidRequest, RaftCacheError
@@ -46,7 +47,7 @@ class DiagnosticsService:
             response = await self._admin.diagnostics.examine(NodeId(request.node), metrics=request.metrics)
         except RaftCacheError as error:
             return admin_pb2.ExamineNodeResponse(error=error.message)
-        return admin_pb2.ExamineNodeResponse(facts=json.dumps(response["facts"]), metrics=response["metrics"])
+        return admin_pb2.ExamineNodeResponse(facts=json.dumps(asdict(response.facts)), metrics=response.metrics)
 
 
 def events_message(events: list[JournalEvent], silent: list[str]) -> admin_pb2.ListEventsResponse:

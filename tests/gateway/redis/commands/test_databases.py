@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.gateway.redis.server import RedisSettings
 from raftcache.ids import ShardId
-from raftcache.shard.rpc.kinds import KIND_NAMESPACES
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.statemachine.indexes import slot_index
 from raftcache.statemachine.tables.keys import KeyTable
 from tests.framework.gateway.redis_servers import RedisServers, Wire
@@ -67,7 +67,7 @@ def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
     """The directory alone does not make it OK."""
     fronts = RedisServers(shards=3, settings=RedisSettings())
     assert len({fronts.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
-    fronts.nodes.lose_answers = lambda call: call.kind == KIND_NAMESPACES
+    fronts.nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
     assert fronts.connect().call("FLUSHDB").startswith("UNCERTAIN")
 
 

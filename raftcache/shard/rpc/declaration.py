@@ -1,0 +1,81 @@
+"""The declaration of an RPC between nodes: its number, the types of its request and response, and its timeout.
+
+Values travel as MessagePack, and msgspec checks them against the declared type when they arrive. A `Struct` ignores
+unknown fields, so a later release may add fields that have defaults. If the whole type is `bytes`, the value is sent
+as it is, without a copy: that is for bulk data, and for hot paths with a format of their own.
+
+Caveat: msgspec reads annotations at run time, and mypyc erases them. So message types must not be defined in compiled
+modules, which may use them all the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, Generic, TypeVar, cast
+
+from msgspec import DecodeError, msgpack
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
+BOOTSTRAP_RPCS: Final = range(16, 32)
+"""The numbers of the RPCs that pass between nodes that do not share a cluster yet, such as init and join."""
+REQUEST_BYTES_MAX: Final = 1 << 20
+"""The default limit of an encoded request. Decoding that much blocks the event loop for some milliseconds at most."""
+
+T = TypeVar("T")
+RequestT = TypeVar("RequestT")
+ResponseT = TypeVar("ResponseT")
+
+_declared_numbers: set[int] = set()
+
+
+class MessageCodec(Generic[T]):
+    """Encodes and decodes the values of one type, which is the request or the response of an RPC."""
+
+    def __init__(self, message_type: TypeForm[T], bytes_max: int | None) -> None:
+        is_raw = cast("object", message_type) is bytes
+        # `bytes(value)` returns a `bytes` object itself, without a copy.
+        self.encode = cast("Callable[[T], bytes]", bytes if is_raw else msgpack.Encoder().encode)
+        self._decode = cast("Callable[[bytes], T]", bytes if is_raw else msgpack.Decoder(message_type).decode)
+        self._bytes_max = bytes_max
+
+    def decode(self, payload: bytes) -> T:
+        """Returns the value in `payload`. Raises: `ValueError` if it is too large, malformed, or of another type."""
+        if self._bytes_max is not None and len(payload) > self._bytes_max:
+            raise ValueError(f"it has {len(payload)} bytes, and the limit is {self._bytes_max}")
+        try:
+            return self._decode(payload)
+        except (DecodeError, RecursionError, MemoryError) as error:
+            # A few bytes can announce endless nesting, or billions of items.
+            raise ValueError(str(error) or type(error).__name__) from error
+
+
+class Rpc(Generic[RequestT, ResponseT]):
+    """One kind of request between nodes, with the types of its request and its response.
+
+    `number` identifies it on the wire. Releases run side by side during an upgrade, so a number is never reused.
+    `timeout_ms` applies unless the caller gives a deadline. The receiver refuses a request that is larger than
+    `request_bytes_max`; with None, only the transport's frame size limits it.
+
+    Raises: `ValueError` if the number is already declared, or does not fit into a byte.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        request: TypeForm[RequestT],
+        response: TypeForm[ResponseT],
+        *,
+        timeout_ms: int,
+        request_bytes_max: int | None = REQUEST_BYTES_MAX,
+    ) -> None:
+        if not 0 < number < 256:
+            raise ValueError(f"an RPC number must be between 1 and 255, not {number}")
+        if number in _declared_numbers:
+            raise ValueError(f"RPC {number} is already declared")
+        self.number = number
+        self.request = MessageCodec(request, request_bytes_max)
+        self.response = MessageCodec(response, None)  # The transport limits responses.
+        self.timeout_ms = timeout_ms
+        _declared_numbers.add(number)

@@ -1,0 +1,375 @@
+"""The RPCs that the parts of `shard` serve, with the types of their requests and responses.
+
+They are declared here, and not beside their handlers, because most handlers are compiled (see `declaration`).
+`Engine._serve_rpcs` names the handler of each. Where an RPC's timeout follows the configured election timeout or a
+client's deadline, the caller passes a deadline, and the declared timeout is only the default.
+"""
+
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta, Struct
+
+from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
+from raftcache.raft.messages import EntryKind
+from raftcache.shard.rpc.declaration import Rpc
+from raftcache.statemachine.model.slots import SLOT_COUNT
+
+Unsigned = Annotated[int, Meta(ge=0)]
+
+# --- Routing ----------------------------------------------------------------------------------------------------------
+
+FORWARD: Final = Rpc(1, bytes, bytes, timeout_ms=1000, request_bytes_max=None)
+"""Forwards client requests to a node with a replica of their shard. `routing.forwarding` defines the bytes."""
+
+FIND_LEADER: Final = Rpc(6, ShardId, NodeId | None, timeout_ms=1000)
+"""Returns the node that leads a shard, or None if the receiver does not know. After an election timeout without a
+response, the caller tries another node.
+"""
+
+# --- Raft groups ------------------------------------------------------------------------------------------------------
+
+COALESCED_HEARTBEAT: Final = Rpc(68, bytes, bytes, timeout_ms=1000)
+"""Stands for the heartbeats of all quiesced groups that the sender leads and that have a follower on the receiver.
+`raft_groups.coalesced_heartbeats` defines the bytes.
+"""
+
+
+class LatencyReport(NamedTuple):
+    """The write latency of a node's log, as it reports it to other nodes."""
+
+    current_ns: int
+    """The running mean of recent syncs, or the age of an unfinished sync if that is more."""
+    worst_ns: int
+    """The highest latency of the last 30 s."""
+    steady_ns: int = 0
+    """The shortest of the last few syncs, without the CPU time that the process used meanwhile."""
+    measured: bool = False
+    """Whether the log has been synced a few times since the node started. Before that it only looks fast."""
+
+
+class PeerHealth(Struct, frozen=True):
+    """What a node tells its peers about its ability to lead and to store writes. The defaults are assumed of a node that
+    has not responded.
+    """
+
+    accepts_leadership: bool = False
+    """Whether the node is willing to lead, and the replica that the request named is able to."""
+    latency: LatencyReport = LatencyReport(0, 0)
+    """How long the node's log takes to make a write durable."""
+    accepts_writes: bool = True
+    """Whether the node has enough free disk space and memory for writes."""
+    accepts_deletes: bool = True
+    """Whether the node has enough free space at least for deletes."""
+
+
+PEER_HEALTH: Final = Rpc(7, ReplicaId, PeerHealth, timeout_ms=2000)
+"""Returns the health of the receiver, and whether the given replica can lead. `NO_REPLICA` asks about the node only."""
+
+
+class TransferLeaderRequest(Struct):
+    """An operator's request to move the leadership of a shard."""
+
+    shard: ShardId
+    target: NodeId | None
+    """The node that is to lead, or None for the most up-to-date voter."""
+
+
+TRANSFER_LEADER: Final = Rpc(5, TransferLeaderRequest, ReplicaId, timeout_ms=1500)
+"""Makes the shard's leader start a leader transfer, and returns the replica that is to lead."""
+
+
+class GroupMembers(Struct):
+    """The members of a Raft group, as its leader sees them."""
+
+    shard: ShardId
+    members: list[ReplicaId]
+    """The voters, outgoing voters and learners of the leader's newest configuration."""
+    configuration_index: Index
+    """The log index of that configuration."""
+    commit: Index
+
+
+GROUP_MEMBERS: Final = Rpc(15, list[ShardId], list[GroupMembers], timeout_ms=2000)
+"""Returns the members of those of the given shards that the receiver leads."""
+
+# --- Cluster metadata -------------------------------------------------------------------------------------------------
+
+
+class DocumentChanges(Struct):
+    """What a node needs to bring its copy of a replicated document to `epoch`: patches, or the whole document."""
+
+    epoch: Unsigned
+    patches: list[bytes] = []
+    """Consecutive patches, of which the last leads to `epoch`."""
+    whole: bytes = b""
+    """The encoded document, if there are no patches."""
+
+
+PULL_METADATA: Final = Rpc(2, int, DocumentChanges | None, timeout_ms=2000)
+"""Returns the changes of the cluster metadata after the given epoch, or None if the receiver has nothing newer."""
+
+PUSH_METADATA: Final = Rpc(3, DocumentChanges, int | None, timeout_ms=2000, request_bytes_max=None)
+"""Delivers changes of the cluster metadata. Returns the receiver's epoch if the patches do not reach back to it."""
+
+# --- Expiry, eviction and namespaces ----------------------------------------------------------------------------------
+
+
+class ClockReading(Struct):
+    """A node's wall clock, and the shard time (by which keys expire) at one of its replicas.
+
+    All fields but `wall_ms` are 0 if the replica is not on that node.
+    """
+
+    wall_ms: int
+    estimate_ms: Unsigned = 0
+    """The replica's estimate of the shard time."""
+    log_term: Term = Term(0)
+    """The term of the last entry that the replica has appended since it started."""
+    leader_time_ms: Unsigned = 0
+    """The shard time that a leader last told the replica, plus the time since; 0 if none has since it started."""
+
+
+READ_CLOCKS: Final = Rpc(11, ReplicaId, ClockReading, timeout_ms=1000)
+"""Returns the receiver's wall clock, and the shard time at the given replica."""
+
+
+class KeysRead(Struct, array_like=True):
+    """Keys of one namespace that the sender has read, for the eviction order of one replica on the receiver."""
+
+    replica: ReplicaId
+    namespace: int
+    keys: list[bytes]
+
+
+GOSSIP_READS: Final = Rpc(32, list[KeysRead], None, timeout_ms=1000)
+"""Tells the receiver's replicas which keys were read on the sender."""
+
+
+class EvictionOrderRequest(Struct):
+    """A request for the next page of the eviction order that a replica on the receiver has for a namespace."""
+
+    replica: ReplicaId
+    namespace: int
+    from_start: bool
+
+
+ScoredKey = tuple[bytes, Annotated[int, Meta(ge=0, le=255)]]
+"""A key, and the score that says how much an eviction policy wants to keep it."""
+
+EVICTION_ORDER: Final = Rpc(33, EvictionOrderRequest, list[ScoredKey], timeout_ms=1000)
+"""Returns the next keys of an eviction order, victims first. The list is empty at the end, or if there is no order."""
+
+
+class EncodedReplicaUsage(Struct, array_like=True):
+    """One replica's report about its namespaces, as it travels. `cache.namespace_usage.read_reports` decodes it."""
+
+    shard: ShardId
+    applied_index: int
+    allocation: bytes
+    """The shard's encoded `QuotaAllocation`, which lists its namespaces and its shares of their quotas."""
+    counters: list[list[int]]
+    """For each namespace of the allocation, the numbers of a `ReplicaNamespaceUsage` in the order of its fields."""
+
+
+class NodeNamespaceUsage(Struct):
+    """How much of each namespace the replicas on one node hold."""
+
+    epoch: int
+    """The epoch of the node's list of namespaces."""
+    replicas: list[EncodedReplicaUsage]
+
+
+NAMESPACE_USAGE: Final = Rpc(14, bool, NodeNamespaceUsage, timeout_ms=1500)
+"""Returns the namespace usage of the receiver's replicas. If the request is True, only leaders are included."""
+
+# --- Watches ----------------------------------------------------------------------------------------------------------
+
+
+class HistoryRequest(Struct):
+    """A request for one piece of the page of a shard's changes that follows the revision `after`."""
+
+    shard: ShardId
+    ranges: tuple[tuple[int, int], ...]
+    """The slot ranges that the caller expects the shard to own."""
+    after: Unsigned
+    through: Unsigned
+    """The last revision of the page, as its first piece gave it; 0 when requesting the first piece."""
+    offset: Unsigned
+    """The number of bytes of the page that the caller already has."""
+
+
+class HistoryPiece(Struct, tag=True):
+    """A part of an encoded page of changes, which ends with the revision `through` and has `page_bytes` in all."""
+
+    through: Unsigned
+    age_ns: Unsigned
+    """How long ago the serving replica was last known to have all committed writes."""
+    page_bytes: Unsigned
+    data: bytes
+
+
+class HistoryCompacted(Struct, tag=True):
+    """The response of a replica that no longer has the requested changes."""
+
+    newest_revision: Unsigned
+
+
+FETCH_HISTORY: Final = Rpc(12, HistoryRequest, HistoryPiece | HistoryCompacted | None, timeout_ms=1000)
+"""Returns a shard's recent changes for watchers, or None if the receiver has no replica that is caught up."""
+
+PUSH_COMMITS: Final = Rpc(13, ShardId, None, timeout_ms=1000)
+"""Asks a shard's leader to announce each commit at once for a while, because watchers wait at a follower."""
+
+# --- Consistency check ------------------------------------------------------------------------------------------------
+
+
+class StateSummaryRequest(Struct):
+    """A leader's request for the summary of a replica's state at the log index `index`."""
+
+    shard: ShardId
+    replica: ReplicaId
+    index: Index
+    matched_at: Index
+    """The last index at which this leader found the replica's state equal to the majority's; 0 if never."""
+
+
+class StateSummary(Struct, frozen=True):
+    """Counts and hashes of a replica's state at one log index. Replicas with equal states have equal summaries.
+
+    The event `replicas_differ` names the fields that differ.
+    """
+
+    index: Index
+    revision: int
+    clock: int
+    record_count: int
+    session_count: int
+    records: bytes
+    """The hash of all records, which include leases, locks and expiry times."""
+    sessions: bytes
+    namespaces: bytes
+    ownership: bytes
+
+
+STATE_SUMMARY: Final = Rpc(8, StateSummaryRequest, StateSummary | None, timeout_ms=4000)
+"""Returns the summary of a replica's state once it has applied the given index, or None if it has no state to offer.
+The timeout is shorter than the interval between checks, so that they do not overlap.
+"""
+
+
+class DivergenceVerdict(Struct):
+    """A leader's finding that a replica's state at `index` differs from that of other replicas."""
+
+    shard: ShardId
+    replica: ReplicaId
+    index: Index
+    certain: bool
+    """Whether a majority agrees on another state. Otherwise it is unknown which replica is right."""
+
+
+REPORT_DIVERGENCE: Final = Rpc(9, DivergenceVerdict, None, timeout_ms=4000)
+"""Tells a replica that its state differs, so that it verifies or rebuilds it."""
+
+
+class SlotHashesRequest(Struct):
+    """A request for the per-slot hashes that a replica of `shard` saved at the consistency check of `index`."""
+
+    shard: ShardId
+    index: Index
+
+
+SlotHashes = Annotated[list[int], Meta(min_length=SLOT_COUNT, max_length=SLOT_COUNT)]
+"""The low 32 bits of the hash of each slot, by slot number."""
+
+SLOT_HASHES: Final = Rpc(39, SlotHashesRequest, SlotHashes | None, timeout_ms=4000)
+"""Returns a replica's per-slot hashes from a consistency check, or None if it no longer has them."""
+
+# --- Log repair -------------------------------------------------------------------------------------------------------
+
+SpanFields = tuple[Term, Index, Index, Term]
+"""A run of log entries of one term: that term, the first and the last index, and the term of the entry before."""
+
+
+class LogSpansRequest(Struct):
+    """A request for the runs of entries that the replica `to` holds, from the replica `sender`, which refills a log."""
+
+    shard: ShardId
+    to: ReplicaId
+    sender: ReplicaId
+    log_end: tuple[Term, Index]
+    """The term and index of the sender's last entry."""
+    commit: Index
+    """The sender's commit index. It needs no entries up to there."""
+    log_incomplete: bool
+    """Whether the sender itself lacks entries, and does not merely help another replica."""
+
+
+class LogSpans(Struct):
+    """The runs of log entries that a replica holds."""
+
+    spans: list[SpanFields]
+    leader_log_end: tuple[Term, Index] | None = None
+    """The replica's current term and last index if it is the leader; otherwise None."""
+
+
+LOG_SPANS: Final = Rpc(34, LogSpansRequest, LogSpans, timeout_ms=2000)
+"""Returns which entries a replica holds in its log, including those behind a damaged part."""
+
+
+class LogEntriesRequest(Struct):
+    """A request for the log entries of `span` that the replica `to` holds."""
+
+    shard: ShardId
+    to: ReplicaId
+    span: SpanFields
+
+
+LOG_ENTRIES: Final = Rpc(35, LogEntriesRequest, list[tuple[Term, EntryKind, bytes]], timeout_ms=2000)
+"""Returns the term, kind and data of a page of entries from the start of the span; empty if they are gone."""
+
+# --- Backups ----------------------------------------------------------------------------------------------------------
+
+
+class MakeCopyRequest(Struct):
+    """A request to copy a shard's state, with at least the entries up to `index_min`, for the backup with this id."""
+
+    backup: int
+    shard: ShardId
+    index_min: int
+
+
+class CopyStatus(Struct):
+    """Whether the copy of a shard for a backup is made."""
+
+    copy: int
+    """The copy's id, or 0 while it is not made yet."""
+    age_ms: int
+    """How long ago the copied state was fixed."""
+
+
+MAKE_BACKUP_COPY: Final = Rpc(44, MakeCopyRequest, CopyStatus, timeout_ms=1500)
+"""Starts a copy of a shard's state for a backup, and returns its status. The caller repeats it until the copy is made."""
+
+
+class ReadCopyRequest(Struct):
+    """A request for the bytes at `offset` of the copy with the id `copy`, which a backup has of a shard."""
+
+    backup: int
+    shard: ShardId
+    copy: int
+    offset: Unsigned
+
+
+READ_BACKUP_COPY: Final = Rpc(45, ReadCopyRequest, bytes, timeout_ms=10_000)
+"""Returns the next bytes of a backup's copy of a shard."""
+
+
+class ReleaseCopyRequest(Struct):
+    """A request to free the copy that a backup has of a shard."""
+
+    backup: int
+    shard: ShardId
+
+
+RELEASE_BACKUP_COPY: Final = Rpc(46, ReleaseCopyRequest, None, timeout_ms=1500)
+"""Frees a backup's copy of a shard."""

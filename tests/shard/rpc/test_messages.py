@@ -1,0 +1,40 @@
+"""The RPCs that a running node serves, fed with requests that no correct node sends."""
+
+import pytest
+from msgspec import msgpack
+
+from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.ids import NodeId
+from raftcache.shard.raft_groups.replica_gc import led_groups
+from raftcache.shard.rpc import messages
+from raftcache.shard.rpc.declaration import Rpc
+from tests.framework.nodes.cluster import SHARD, InProcessCluster
+
+RPCS = {name: rpc for name, rpc in vars(messages).items() if isinstance(rpc, Rpc)}
+
+
+def test_every_rpc_is_served_and_survives_garbage() -> None:
+    """Each request gets one outcome, and bytes that are no MessagePack are refused by every typed RPC."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    assert node.host is not None
+    for name, rpc in RPCS.items():
+        for payload in (b"\xc1", *map(msgpack.encode, (None, -1, 2**64 - 1, "x", [], [[]], [-1], {}, {"shard": 1}))):
+            outcomes: list[bytes | RaftCacheError] = []
+            node.host.on_request(NodeId(9), rpc.number, payload, outcomes.append)
+            nodes.run()
+            assert 1 == len(outcomes), name
+            assert "does not serve" not in str(outcomes[0]), name
+            if payload == b"\xc1" and rpc not in (messages.FORWARD, messages.COALESCED_HEARTBEAT):
+                assert isinstance(outcomes[0], InvalidRequest), name
+    assert "" == node.fatal_reason
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_only_a_leader_reports_the_members_of_its_group(is_leader: bool) -> None:
+    """A follower's configuration may be old, and a replica is deleted on this report."""
+    nodes = InProcessCluster(3)
+    leader = nodes.lead()
+    node = leader if is_leader else next(other for other in nodes if other is not leader)
+    voters = sorted(leader.replica().raft.configuration.voters)
+    assert ([voters] if is_leader else []) == [group.members for group in led_groups(node.engine.registry, [SHARD])]
