@@ -17,7 +17,7 @@ from pathlib import Path
 
 import click
 
-from raftcache.cli.data import keys
+from raftcache.cli.toolkit import connect
 from raftcache.cli.toolkit.dev_state import state_directory
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target, keys_options
@@ -47,7 +47,7 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
     """
     del target, output  # wrong options end the shell before its first command
     options = _given_options(ctx)
-    keys.shell_clients = {}
+    connect.shell_clients = {}
     ctx.call_on_close(_close_clients)
     if sys.stdin is not None and sys.stdin.isatty():
         note("`help` lists the commands; Ctrl-D ends the shell")
@@ -66,8 +66,8 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
 
 
 def _close_clients() -> None:
-    keys.close_shell_clients()
-    keys.shell_clients = None
+    connect.close_shell_clients()
+    connect.shell_clients = None
 
 
 def _given_options(ctx: click.Context) -> list[str]:
@@ -106,7 +106,7 @@ def _run_line(line: str, options: list[str]) -> int:
             signal.signal(number, handler)
     if status:
         # The cluster may be gone, and another one may have taken its addresses.
-        keys.close_shell_clients()
+        connect.close_shell_clients()
     return status
 
 

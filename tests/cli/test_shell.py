@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcache.cli import shell
-from raftcache.cli.data import keys
+from raftcache.cli.toolkit import connect
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model.results import Entry
 from tests.framework.cli.fake_admin import CLUSTER, FakeAdmin
@@ -36,7 +36,7 @@ def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:
     assert "slot 2780, shard 1" in result.stdout
     for text in ("Did you mean put?", "Missing argument 'VALUE'", "no closing quotation", "has no node 'nobody'"):
         assert text in result.stderr, text
-    assert keys.shell_clients is None, "the next command has its own"
+    assert connect.shell_clients is None, "the next command has its own"
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ class _Keys:
 def test_commands_options_and_keys_are_completed(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """As click does it for other shells, and quoted for the line."""
     del run
-    monkeypatch.setattr(keys, "open_client", lambda target: _Keys())
+    monkeypatch.setattr(connect, "open_client", lambda target: _Keys())
     given = ["--endpoints", "127.0.0.1:9"]
     for before, text, expected in (
         ("", "sta", ["status "]),

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftcache.cli.data.keys import parse_uint64
 from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, parse_seconds, size, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, table, write_json
 from raftcache.client.model.arguments import INT64_MAX

@@ -5,16 +5,11 @@ the command submits the job and reports its outcome.
 """
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 
 from raftcache.cli.cluster.jobs import JobOptions, job_options
 
-if TYPE_CHECKING:
-    pass
-
-"""How often a wait says again what it waits for."""
 CALL_SECONDS = 10.0
 """Timeout for submitting the job. Waiting for it to end may take much longer."""
 

@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftcache.cli.data.latencies import LatencyHistogram
+from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, duration, keys_options, size
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
 
@@ -111,8 +113,6 @@ def bench(
     raftcache bench --clients 64 --duration 30s --read-ratio 0.9
     raftcache bench --size 1KiB --keys 100000 -o json | jq .operations_per_second
     """
-    from raftcache.cli.toolkit.endpoints import require_cluster
-    from raftcache.cli.toolkit.failures import translate_errors
 
     if seconds > SECONDS_MAX:
         raise click.UsageError("--duration is at most 1h")

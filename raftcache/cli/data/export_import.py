@@ -16,7 +16,7 @@ from typing import IO, TYPE_CHECKING
 
 import click
 
-from raftcache.cli.data.keys import open_client
+from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import to_cli_error, translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes

@@ -12,17 +12,18 @@ import functools
 import math
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from raftcache.cli.toolkit.connect import complete_key, open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.integers import parse_int64, parse_uint64
 from raftcache.cli.toolkit.options import (
     Target,
     TextCommand,
-    complete_key,
     duration,
     key_option,
     keys_options,
@@ -43,7 +44,6 @@ from raftcache.cli.toolkit.output import (
     write_value,
 )
 from raftcache.cli.toolkit.ttl_options import parse_ttl, ttl_options
-from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 
 if TYPE_CHECKING:
     from raftcache.client import CasResult, Client, Entry, PutResult
@@ -53,50 +53,8 @@ if TYPE_CHECKING:
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
-DIGITS_MAX = 20
-"""The number of digits of the largest 64-bit number, 18446744073709551615."""
 SHOWN_BYTES_MAX = 200
 """The most bytes of a value that an error message shows."""
-
-
-shell_clients: "dict[tuple[Target, Consistency], Client] | None" = None
-"""The open clients that `raftcache shell` reuses between commands, to save connecting and opening a session each time.
-It is None outside the shell, where each command opens its own.
-"""
-
-
-def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[Client]":
-    """Returns a context manager with a client of the cluster `target`. Inside `raftcache shell` the client stays open
-    for later commands.
-
-    The client sends everything to the given endpoints, which forward to the leaders. The nodes' own addresses may be
-    unreachable from here, as with containers, and one more hop does not matter to a command.
-
-    Raises: `CliError` if no endpoints were given and no cluster runs on this machine.
-    """
-    from raftcache.cli.toolkit.endpoints import require_cluster
-    from raftcache.client.sync_client import Client
-
-    require_cluster(target)
-    kept = shell_clients.get((target, consistency)) if shell_clients is not None else None
-    client = kept or Client(
-        target.endpoints,
-        routing="gateway",
-        timeout=target.timeout,
-        consistency=consistency,
-        tls=target.tls,
-        namespace=target.namespace,
-    )
-    if shell_clients is None:
-        return client
-    shell_clients[target, consistency] = client
-    return nullcontext(client)
-
-
-def close_shell_clients() -> None:
-    """Closes the clients that the shell has kept, so that its next command connects anew."""
-    while shell_clients:
-        shell_clients.popitem()[1].close()
 
 
 def consistency_option(function: Decorated) -> Decorated:
@@ -108,26 +66,6 @@ def consistency_option(function: Decorated) -> Decorated:
         show_default=True,
         help="stale: any one replica answers, even without a majority; the answer may be old.",
     )(function)
-
-
-def parse_int64(value: str | int) -> int:
-    """Parses a signed 64-bit integer. Raises: `BadParameter`; `NoSuchOption` if the text looks like an option."""
-    text = str(value)
-    digits = text[1:] if text[:1] in ("-", "+") else text
-    # Python refuses to read thousands of digits, which are out of range anyway.
-    if digits.isascii() and digits.isdigit() and len(digits) < DIGITS_MAX and INT64_MIN <= int(text) <= INT64_MAX:
-        return int(text)
-    if text.startswith("-") and not digits.isdigit():
-        raise click.NoSuchOption(text)
-    raise click.BadParameter(f"{text!r} is not a whole number of 64 bits")
-
-
-def parse_uint64(value: str | int) -> int:
-    """Parses an unsigned 64-bit integer, such as a version or a revision. Raises: `BadParameter`."""
-    text = str(value)
-    if text.isascii() and text.isdigit() and len(text) <= DIGITS_MAX and int(text) <= UINT64_MAX:
-        return int(text)
-    raise click.BadParameter(f"{text!r} is not a whole number from 0 on")
 
 
 def parse_guard(value: str) -> "Guard":
@@ -228,7 +166,6 @@ def get(
     raftcache get greeting farewell
     raftcache get greeting -o json | jq -r .value.text
     """
-    from raftcache.cli.toolkit.failures import translate_errors
 
     keys = take_keys(words, key_b64)
     writes = sum((new is not None, touch is not None, deletes))
@@ -318,7 +255,6 @@ def write_key(
 
     Raises: `CliError`, with exit code 6 if a condition did not hold.
     """
-    from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.model.errors import ConditionFailed
     from raftcache.client.model.results import CasResult
 
@@ -398,7 +334,6 @@ def delete(
     raftcache del greeting farewell --ignore-missing
     raftcache del lock --if-version 1
     """
-    from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.model.errors import ConditionFailed
 
     missing = []
@@ -504,7 +439,6 @@ def incr(
     raftcache incr stock 10 --initial 100
     raftcache incr requests:ada --max 100 --ttl 1m     100 a minute
     """
-    from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.model.errors import ConditionFailed
 
     left = list(words)
@@ -544,7 +478,6 @@ def append(
     \b
     raftcache append trail:ada /home --ttl 1d
     """
-    from raftcache.cli.toolkit.failures import translate_errors
 
     left = list(words)
     key = take_key(left, key_b64)

@@ -6,9 +6,10 @@ from contextlib import suppress
 
 import click
 
-from raftcache.cli.data.keys import open_client, parse_uint64
+from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.integers import parse_uint64
 from raftcache.cli.toolkit.options import Target, duration, target_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, TextCommand, duration, target_options
@@ -68,7 +69,6 @@ def lock(
     raftcache lock backup --no-wait -- ./backup.sh
     raftcache lock backup                             exit code 3 if it is free
     """
-    from raftcache.cli.toolkit.endpoints import require_cluster
     from raftcache.client.model.errors import LockHeld, LockLost
     from raftcache.client.sync_client import Client
 

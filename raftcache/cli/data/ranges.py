@@ -4,8 +4,9 @@ import sys
 
 import click
 
-from raftcache.cli.data.keys import open_client
+from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
 
@@ -29,7 +30,6 @@ def delete_range(
     raftcache del-range --prefix session:
     raftcache del-range --from log:2025 --to log:2026
     """
-    from raftcache.cli.toolkit.failures import translate_errors
 
     # An unset variable of a script must not widen the range.
     if b"" in (prefix, start, end) or [bool(prefix), bool(start or end), everything].count(True) != 1:
@@ -66,7 +66,6 @@ def random_key(target: Target, output: str) -> None:
     raftcache random-key
     raftcache random-key -o json | jq -r .key.text
     """
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=False), open_client(target) as client:
         key = client.random_key()

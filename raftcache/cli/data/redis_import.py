@@ -17,9 +17,9 @@ from dataclasses import asdict, dataclass, replace
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.data.keys import open_client
 from raftcache.cli.data.redis_source import NO_TTL, ErrorReply, RedisSource, open_source
 from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target

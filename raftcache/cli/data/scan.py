@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.data.keys import consistency_option, entry_document, open_client
-from raftcache.cli.toolkit.options import Target, complete_key, keys_options, text_bytes
+from raftcache.cli.data.keys import consistency_option, entry_document
+from raftcache.cli.toolkit.connect import complete_key, open_client
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
 from raftcache.cli.toolkit.output import JSON, note, output_option, printable, write_json
 
 if TYPE_CHECKING:
@@ -55,7 +57,6 @@ def scan(
     raftcache scan user: --count
     raftcache scan user: --limit 0 -o json | jq -r '.entries[].key.text'
     """
-    from raftcache.cli.toolkit.failures import translate_errors
 
     prefix = _one_prefix(words, prefix)
     if prefix is not None and (start is not None or end is not None):

@@ -22,7 +22,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import click
 
+from raftcache.cli.data.keys import entry_document
+from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, read_file
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, printable, write_json
 from raftcache.cli.toolkit.ttl_options import parse_ttl
@@ -92,8 +95,6 @@ def txn(file: Path | None, target: Target, output: str) -> None:
     raftcache txn rename.json
     echo '{"then": [{"put": {"key": "a", "value": "1"}}]}' | raftcache txn -o json
     """
-    from raftcache.cli.data.keys import open_client
-    from raftcache.cli.toolkit.failures import translate_errors
 
     if file is None and (sys.stdin is None or sys.stdin.isatty()):
         raise click.UsageError("Missing argument 'FILE': name one, or pipe the transaction in.")
@@ -293,7 +294,6 @@ def result_document(result: "TxnResult", operations: Operations) -> Document:
 
 
 def _operation_document(operation: "Operation[Any]", value: Any) -> Document:
-    from raftcache.cli.data.keys import entry_document
     from raftcache.client.model import ops
 
     if operation.kind is ops.GET:

@@ -5,12 +5,12 @@ from datetime import datetime
 
 import click
 
-from raftcache.cli.data.keys import keys_not_found, open_client
+from raftcache.cli.data.keys import keys_not_found
+from raftcache.cli.toolkit.connect import complete_key, open_client
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import (
     Target,
     TextCommand,
-    complete_key,
     key_option,
     keys_options,
     reject_extra_arguments,

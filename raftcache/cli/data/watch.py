@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.data.keys import entry_document
-from raftcache.cli.toolkit.options import Target, complete_key, keys_options, text_bytes
+from raftcache.cli.toolkit.connect import complete_key, require_cluster
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
 from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, printable, write_json
 
 if TYPE_CHECKING:
@@ -53,8 +55,6 @@ def watch(
     raftcache watch --prefix session: --only expired --previous
     raftcache watch --prefix config/ --events 1 -o json
     """
-    from raftcache.cli.toolkit.endpoints import require_cluster
-    from raftcache.cli.toolkit.failures import translate_errors
     from raftcache.client.sync_client import Client
     from raftcache.errors import Compacted
 

@@ -2,6 +2,7 @@
 
 - `options`: options and argument parsers: the target cluster, timeouts, sizes and keys.
 - `ttl_options`: the options that set the TTL of a key.
+- `integers`: parses 64-bit integer arguments.
 - `endpoints`: chooses the default endpoints of a command.
 - `connect`: opens a client for the commands on keys, and completes keys in a shell.
 - `admin_client`: a client of the admin service that fails over between nodes.

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.endpoints import require_cluster
+from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall

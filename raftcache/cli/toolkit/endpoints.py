@@ -2,24 +2,16 @@
 address.
 """
 
-import socket
-from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.toolkit.dev_state import DEFAULT_TAG, all_tags, running_clusters
-from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.dev_state import DEFAULT_TAG, running_clusters
 from raftcache.net.addresses import parse_address
-
-if TYPE_CHECKING:
-    from raftcache.cli.toolkit.options import Target
 
 DEFAULT_ENDPOINT = "127.0.0.1:7400"
 """The client address of a node with default settings."""
 DEFAULT_ORIGIN = "the default address"
 """The value of `Target.origin` when nothing named a cluster and `DEFAULT_ENDPOINT` is used."""
-CONNECT_SECONDS = 1.0
-"""Timeout for checking whether anything listens on the default address. On loopback the result is immediate."""
 
 
 def find_endpoints(given: str | None) -> tuple[tuple[str, ...], str]:
@@ -42,27 +34,6 @@ def find_endpoints(given: str | None) -> tuple[tuple[str, ...], str]:
     if chosen is not None:
         return chosen.endpoints, f"the development cluster {chosen.tag!r}"
     return (DEFAULT_ENDPOINT,), DEFAULT_ORIGIN
-
-
-def require_cluster(target: "Target") -> None:
-    """Fails at once if the user named no cluster and nothing listens on the default address, instead of retrying until
-    the timeout. Raises: `CliError`.
-    """
-    # A command that has added the nodes' own addresses has found its cluster already.
-    if target.origin != DEFAULT_ORIGIN or len(target.endpoints) > 1:
-        return
-    (address,) = target.endpoints
-    try:
-        socket.create_connection(parse_address(address), CONNECT_SECONDS).close()
-    except OSError:
-        start = "`raftcache dev` starts a cluster on this machine"
-        if all_tags():
-            start = "all nodes of the development cluster are dead: `raftcache dev start` brings them back"
-        raise CliError(
-            f"no cluster runs here: nobody listens on {address}",
-            code=ExitCode.UNAVAILABLE,
-            hint=f"{start}\n--endpoints or RAFTCACHE_ENDPOINTS names one that runs elsewhere",
-        ) from None
 
 
 def check_address(address: str, option: str) -> None:

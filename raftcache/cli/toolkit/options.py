@@ -37,9 +37,6 @@ FILE_BYTES_MAX = 32 << 20
 """The most bytes that are read from a file or standard input, which could be endless. No node accepts a larger request
 (`limits.batch_bytes_max`).
 """
-COMPLETION_SECONDS = 1.0
-"""Timeout of the scan that completes a key when the user presses TAB."""
-COMPLETIONS_MAX = 50
 DURATION_SECONDS_MAX = 24 * 3600.0
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "": 1.0}
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d|)")
@@ -127,7 +124,7 @@ def target_options(function: Decorated) -> Decorated:
         tls_key: str | None,
         **options: Any,
     ) -> Any:
-        target = _build_target(endpoints, timeout, tls_ca, tls_cert, tls_key)
+        target = build_target(endpoints, timeout, tls_ca, tls_cert, tls_key)
         return function(*args, target=target, **options)
 
     path = click.Path(dir_okay=False)
@@ -189,9 +186,10 @@ def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return run
 
 
-def _build_target(
+def build_target(
     endpoints: str | None, timeout: float, tls_ca: str | None, tls_cert: str | None, tls_key: str | None
 ) -> Target:
+    """Returns the `Target` that the values of `--endpoints`, `--timeout` and the TLS options describe."""
     from raftcache.cli.toolkit.endpoints import find_endpoints
 
     found, found_by = find_endpoints(endpoints)
@@ -239,26 +237,6 @@ def key_option(function: Decorated) -> Decorated:
         metavar="BASE64",
         help="The key in base64, instead of KEY, if it is not text.",
     )(function)
-
-
-def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
-    """Returns the keys that begin with `incomplete`, for shell completion. Returns none if the argument is not a key,
-    or the cluster does not respond at once.
-    """
-    from raftcache.cli.data.keys import open_client
-    from raftcache.cli.toolkit.exits import CliError
-    from raftcache.errors import RaftCacheError
-
-    if ctx.params.get(parameter.name or "") and "..." not in (parameter.metavar or ""):
-        return []
-    names = ("endpoints", "tls_ca", "tls_cert", "tls_key")
-    try:
-        target = _build_target(timeout=COMPLETION_SECONDS, **{name: ctx.params.get(name) for name in names})
-        with open_client(replace(target, namespace=ctx.params.get("namespace") or "")) as client:
-            entries = client.scan(prefix=incomplete, limit=COMPLETIONS_MAX, keys_only=True)
-            return [entry.key.decode() for entry in entries if entry.key.isascii() and entry.key.decode().isprintable()]
-    except (CliError, click.ClickException, RaftCacheError):
-        return []
 
 
 def take_key(words: list[str], key_b64: bytes | None) -> bytes:

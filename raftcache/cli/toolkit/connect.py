@@ -1,0 +1,101 @@
+"""Connects the commands on keys to a cluster, and completes keys in a shell."""
+
+import socket
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.toolkit.dev_state import all_tags
+from raftcache.cli.toolkit.endpoints import DEFAULT_ORIGIN
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.options import Target, build_target
+from raftcache.errors import RaftCacheError
+from raftcache.net.addresses import parse_address
+
+if TYPE_CHECKING:
+    from raftcache.client import Client
+    from raftcache.client.model.options import Consistency
+
+CONNECT_SECONDS = 1.0
+"""Timeout for checking whether anything listens on the default address. On loopback the result is immediate."""
+COMPLETION_SECONDS = 1.0
+"""Timeout of the scan that completes a key when the user presses TAB."""
+COMPLETIONS_MAX = 50
+
+shell_clients: "dict[tuple[Target, Consistency], Client] | None" = None
+"""The open clients that `raftcache shell` reuses between commands, to save connecting and opening a session each time.
+It is None outside the shell, where each command opens its own.
+"""
+
+
+def require_cluster(target: Target) -> None:
+    """Fails at once if the user named no cluster and nothing listens on the default address, instead of retrying until
+    the timeout. Raises: `CliError`.
+    """
+    # A command that has added the nodes' own addresses has found its cluster already.
+    if target.origin != DEFAULT_ORIGIN or len(target.endpoints) > 1:
+        return
+    (address,) = target.endpoints
+    try:
+        socket.create_connection(parse_address(address), CONNECT_SECONDS).close()
+    except OSError:
+        start = "`raftcache dev` starts a cluster on this machine"
+        if all_tags():
+            start = "all nodes of the development cluster are dead: `raftcache dev start` brings them back"
+        raise CliError(
+            f"no cluster runs here: nobody listens on {address}",
+            code=ExitCode.UNAVAILABLE,
+            hint=f"{start}\n--endpoints or RAFTCACHE_ENDPOINTS names one that runs elsewhere",
+        ) from None
+
+
+def open_client(target: Target, consistency: "Consistency" = "linearizable") -> "AbstractContextManager[Client]":
+    """Returns a context manager with a client of the cluster `target`. Inside `raftcache shell` the client stays open
+    for later commands.
+
+    The client sends everything to the given endpoints, which forward to the leaders. The nodes' own addresses may be
+    unreachable from here, as with containers, and one more hop does not matter to a command.
+
+    Raises: `CliError` if no endpoints were given and no cluster runs on this machine.
+    """
+    from raftcache.client.sync_client import Client
+
+    require_cluster(target)
+    kept = shell_clients.get((target, consistency)) if shell_clients is not None else None
+    client = kept or Client(
+        target.endpoints,
+        routing="gateway",
+        timeout=target.timeout,
+        consistency=consistency,
+        tls=target.tls,
+        namespace=target.namespace,
+    )
+    if shell_clients is None:
+        return client
+    shell_clients[target, consistency] = client
+    return nullcontext(client)
+
+
+def close_shell_clients() -> None:
+    """Closes the clients that the shell has kept, so that its next command connects anew."""
+    while shell_clients:
+        shell_clients.popitem()[1].close()
+
+
+def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+    """Returns the keys that begin with `incomplete`, for shell completion. Returns none if the argument is not a key,
+    or the cluster does not respond at once.
+    """
+
+    if ctx.params.get(parameter.name or "") and "..." not in (parameter.metavar or ""):
+        return []
+    names = ("endpoints", "tls_ca", "tls_cert", "tls_key")
+    try:
+        target = build_target(timeout=COMPLETION_SECONDS, **{name: ctx.params.get(name) for name in names})
+        with open_client(replace(target, namespace=ctx.params.get("namespace") or "")) as client:
+            entries = client.scan(prefix=incomplete, limit=COMPLETIONS_MAX, keys_only=True)
+            return [entry.key.decode() for entry in entries if entry.key.isascii() and entry.key.decode().isprintable()]
+    except (CliError, click.ClickException, RaftCacheError):
+        return []
