@@ -213,9 +213,10 @@ class RootGroup(click.Group):
             if error.name in sys.stdlib_module_names:
                 CliError(f"this command runs on Linux only: Python has no {error.name} here").show()
             else:
+                extra = "redis" if error.name.partition(".")[0] == "redis" else "server"
                 CliError(
                     f"this command needs {error.name}, which is not installed",
-                    hint="pip install '.[server]' in a clone of raftcache installs what nodes need, certificates included",
+                    hint=f"pip install '.[{extra}]' in a clone of raftcache installs it",
                 ).show()
             ctx.exit(ExitCode.FAILURE)
         except KeyboardInterrupt:

@@ -81,7 +81,7 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
     skipped. It is not atomic, and may be repeated. Here --timeout is the time for each request.
 
     From redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/N] it copies the strings of database N with their TTLs, by default to the namespace
-    redis-N, where Redis clients find them. The password may also be in REDISCLI_AUTH.
+    redis-N, where Redis clients find them. The password may also be in REDISCLI_AUTH. This needs the extra `redis`.
 
     \b
     raftcache import keys.jsonl

@@ -17,7 +17,7 @@ from dataclasses import asdict, dataclass, replace
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.data.redis_source import NO_TTL, ErrorReply, RedisSource, open_source
+from raftcache.cli.data.redis_source import NO_TTL, RedisSource, open_source
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -174,8 +174,8 @@ class _RedisCopier:
         size, asked_ns = 0, self._clock.monotonic_ns()
         no_strings: list[bytes] = []
         for key, value, ttl_ms in self._source.read(keys):
-            if isinstance(value, ErrorReply):
-                self._refuse(key, f"Redis says: {value.text}")
+            if isinstance(value, CliError):
+                self._refuse(key, value.message)
                 continue
             if size + len(value or b"") > BATCH_BYTES:
                 self._write_batch(batch)

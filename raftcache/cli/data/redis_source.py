@@ -1,61 +1,46 @@
-"""A running Redis, as far as an import reads it: RESP2 over one blocking socket. Nothing is written to it.
+"""Reads a running Redis for `raftcache import`, through redis-py. Nothing is written to it.
 
-An import needs only SCAN, MGET and PTTL, and SELECT for another database than 0. Every other command may be denied, renamed or missing.
+Rules of this file:
+- An import needs only SCAN, MGET and PTTL, and SELECT for a database other than 0. Every other command may be denied,
+  renamed or missing.
+- It uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys silently.
+- Replies are read one at a time, so only one value of a page is in memory.
 """
 
 import os
 import re
-import socket
-import ssl
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
-from urllib.parse import unquote_to_bytes, urlsplit
+from urllib.parse import urlsplit
+
+from redis import Connection, ConnectionPool
+from redis.exceptions import AuthenticationError, InvalidResponse, NoPermissionError, RedisError, ResponseError
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 
-LINE_BYTES_MAX = 64 << 10
-BULK_BYTES_MAX = 512 << 20
-"""Redis' own limits."""
 DATABASES_PROBED_MAX = 1024
-"""Without INFO, each database costs two round trips. Redis has 16 by default."""
+"""The most databases that are counted one by one if INFO is denied. Each costs two round trips; Redis has 16 by default."""
 NO_TTL = -1
-"""What PTTL answers for a key that never expires. For a key that is gone it answers -2."""
-
-
-@dataclass(frozen=True, slots=True)
-class ErrorReply:
-    """An error that Redis sent as the reply to a command."""
-
-    text: str
-
-    def failure(self) -> CliError:
-        """Returns the error that ends the import."""
-        denied = self.text.startswith(("NOAUTH", "WRONGPASS", "NOPERM"))
-        return CliError(f"Redis says: {self.text}", code=ExitCode.PERMISSION if denied else ExitCode.FAILURE)
+"""The reply of PTTL for a key that never expires. For a key that is gone it is -2."""
 
 
 class RedisSource:
-    """One database. Everything here raises `CliError`, whose text never has the password."""
+    """One database of a running Redis. Its methods raise `CliError`, whose message never has the password."""
 
-    def __init__(self, connection: socket.socket, database: int) -> None:
-        self.database = database
+    def __init__(self, connection: Connection) -> None:
+        self.database = int(connection.db)
         self._connection = connection
-        self._replies = connection.makefile("rb")
-
-    def close(self) -> None:
-        self._replies.close()
 
     def call(self, *words: bytes) -> Any:
         """Sends one command to Redis and returns its reply. Raises: `CliError` if the reply is an error."""
         reply = self.try_call(*words)
-        if isinstance(reply, ErrorReply):
-            raise reply.failure()
+        if isinstance(reply, ResponseError):
+            raise _to_cli_error(reply)
         return reply
 
     def try_call(self, *words: bytes) -> Any:
-        """Sends one command to Redis and returns its reply. An error is returned as an `ErrorReply`, not raised."""
+        """Sends one command to Redis and returns its reply. An error reply is returned as a `ResponseError`."""
         self._send([words])
         return self._receive()
 
@@ -84,9 +69,10 @@ class RedisSource:
         return sizes and {number: size for number, size in sizes.items() if size and number != self.database}
 
     def _probe_databases(self) -> dict[int, int] | None:
+        """Returns the number of keys in each database by SELECT and DBSIZE, or None if either command is denied."""
         sizes: dict[int, int] = {}
         for number in range(DATABASES_PROBED_MAX):
-            if isinstance(self.try_call(b"SELECT", b"%d" % number), ErrorReply):
+            if isinstance(self.try_call(b"SELECT", b"%d" % number), ResponseError):
                 break
             sizes[number] = self.try_call(b"DBSIZE")
         if not sizes:
@@ -94,23 +80,23 @@ class RedisSource:
         self.call(b"SELECT", b"%d" % self.database)
         return sizes if all(isinstance(size, int) for size in sizes.values()) else None
 
-    def read(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | ErrorReply | None, int]]:
-        """Yields `(key, value, TTL in milliseconds or NO_TTL)` for each key. The value is None if the key is gone or is
-        not a string.
+    def read(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | CliError | None, int]]:
+        """Yields `(key, value, TTL in milliseconds or NO_TTL)` for each key.
 
-        The value is an `ErrorReply` if the user may not read the key. If the TTL changes while the key is read, the shorter one counts.
+        The value is None if the key is gone or is not a string, and an error if the user may not read the key. If the
+        TTL changes while the key is read, the shorter one counts.
         """
         # MGET, because GET fails on other types. No MULTI, because the ACL category `read` lacks it.
         self._send([(name, key) for key in keys for name in (b"PTTL", b"MGET", b"PTTL")])
         for key in keys:
             before_ms, values, after_ms = replies = [self._receive() for _ in range(3)]
-            error = next((reply for reply in replies if isinstance(reply, ErrorReply)), None)
+            error = next((reply for reply in replies if isinstance(reply, ResponseError)), None)
             if error is None:
                 yield key, values[0], min({before_ms, after_ms} - {NO_TTL}, default=NO_TTL)
-            elif error.text.startswith("NOPERM"):
-                yield key, error, NO_TTL
+            elif isinstance(error, NoPermissionError):
+                yield key, _to_cli_error(error), NO_TTL
             else:
-                raise error.failure()
+                raise _to_cli_error(error)
 
     def types(self, keys: list[bytes]) -> list[str]:
         """Returns the name of each key's type, or `unknown` if Redis refuses to tell."""
@@ -118,72 +104,67 @@ class RedisSource:
         replies = [self._receive() for _ in keys]
         return [reply.decode(errors="replace") if isinstance(reply, bytes) else "unknown" for reply in replies]
 
-    def _send(self, commands: list[tuple[bytes, ...]]) -> None:
-        parts = []
-        for words in commands:
-            parts += [b"*%d\r\n" % len(words), *[b"$%d\r\n%b\r\n" % (len(word), word) for word in words]]
-        with _translated():
-            self._connection.sendall(b"".join(parts))
+    def _send(self, commands: Sequence[tuple[bytes, ...]]) -> None:
+        try:
+            packed = self._connection.pack_commands(commands)  # type: ignore[no-untyped-call] # redis-py leaves it untyped
+            self._connection.send_packed_command(packed)  # type: ignore[no-untyped-call] # and this one
+        except RedisError as error:
+            raise _to_cli_error(error) from None
 
     def _receive(self) -> Any:
-        with _translated():
-            return self._parse()
-
-    def _parse(self) -> Any:
-        line = _whole(self._replies.readline(LINE_BYTES_MAX))
-        kind, rest = line[:1], line[1:]
-        if kind == b"-":
-            # Redis quotes the arguments of a command that it does not know.
-            return ErrorReply(rest.partition(b", with args")[0].decode(errors="replace"))
-        if kind == b"+":
-            return rest
-        number = int(rest)
-        if kind == b":":
-            return number
-        if kind == b"*":
-            return [self._parse() for _ in range(number)]
-        if kind != b"$" or number > BULK_BYTES_MAX:
-            raise ValueError(line)
-        return None if number < 0 else _whole(self._replies.read(number + 2), size=number + 2)
+        """Returns the next reply. An error reply is returned as a `ResponseError`. Raises: `CliError`."""
+        try:
+            return self._connection.read_response()
+        except ResponseError as error:
+            return error
+        except RedisError as error:
+            raise _to_cli_error(error) from None
 
 
 @contextmanager
 def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
-    """Connects, logs in and selects the database. `timeout`: seconds for each step. Raises: `CliError`."""
-    usage = CliError("a Redis is named redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]", code=ExitCode.USAGE)
+    """Connects to the Redis at `url`, logs in and selects the database. `timeout` is in seconds, for each step.
+
+    Raises: `CliError`.
+    """
+    _check_url(url)
+    pool = ConnectionPool.from_url(
+        url,
+        password=os.environb.get(b"REDISCLI_AUTH"),  # A password in the URL takes precedence.
+        protocol=2,
+        socket_timeout=timeout,
+        socket_connect_timeout=timeout,
+    )
+    try:
+        connection = pool.get_connection()
+    except RedisError as error:
+        raise _to_cli_error(error) from None
+    try:
+        yield RedisSource(connection)
+    finally:
+        pool.disconnect()
+
+
+def _check_url(url: str) -> None:
+    """Raises `CliError` for a malformed URL. redis-py would take a mistyped database for 0, and no host for localhost."""
     try:
         parts = urlsplit(url)
-        port, database = parts.port or 6379, int(parts.path.lstrip("/") or 0)
+        valid = parts.hostname and parts.port != 0 and re.fullmatch(r"/?[0-9]{0,9}", parts.path)
     except ValueError:
-        raise usage from None
-    if not parts.hostname or parts.query or parts.fragment:
-        raise usage
-    with ExitStack() as stack:
-        with _translated():
-            connection = stack.enter_context(socket.create_connection((parts.hostname, port), timeout))
-            if parts.scheme == "rediss":
-                secured = ssl.create_default_context().wrap_socket(connection, server_hostname=parts.hostname)
-                connection = stack.enter_context(secured)
-        source = RedisSource(connection, database)
-        stack.callback(source.close)
-        if password := unquote_to_bytes(parts.password or "") or os.environb.get(b"REDISCLI_AUTH"):
-            source.call(b"AUTH", *([unquote_to_bytes(parts.username)] if parts.username else []), password)
-        if database:
-            source.call(b"SELECT", b"%d" % database)
-        yield source
+        valid = None
+    if not valid or parts.query or parts.fragment:
+        raise CliError("write the URL as redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]", code=ExitCode.USAGE)
 
 
-def _whole(data: bytes, size: int = 0) -> bytes:
-    if len(data) < size or not data.endswith(b"\r\n"):
-        raise ConnectionError("the connection has ended")
-    return data[:-2]
-
-
-@contextmanager
-def _translated() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise CliError(f"Redis cannot be read: {error}", code=ExitCode.UNAVAILABLE) from error
-    except (ValueError, RecursionError) as error:
-        raise CliError("the source does not speak Redis' protocol") from error
+def _to_cli_error(error: RedisError) -> CliError:
+    """Returns an error of redis-py as a `CliError` with the fitting exit code."""
+    if isinstance(error, InvalidResponse):
+        return CliError("the source does not speak Redis' protocol")
+    if not isinstance(error, ResponseError | AuthenticationError):
+        return CliError(f"Redis cannot be read: {error}", code=ExitCode.UNAVAILABLE)
+    # Redis quotes the arguments of a command that it does not know, and those of AUTH are the password.
+    text = str(error).partition(", with args")[0]
+    if error.status_code and not text.startswith(error.status_code):
+        text = f"{error.status_code} {text}"
+    denied = isinstance(error, AuthenticationError | NoPermissionError)
+    return CliError(f"Redis says: {text}", code=ExitCode.PERMISSION if denied else ExitCode.FAILURE)

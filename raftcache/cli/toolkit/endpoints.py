@@ -2,7 +2,6 @@
 address.
 """
 
-
 import click
 
 from raftcache.cli.toolkit.dev_state import DEFAULT_TAG, running_clusters
