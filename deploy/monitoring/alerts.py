@@ -90,9 +90,9 @@ ALERTS = (
     ),
     Alert(
         "ReplicaBroken",
-        "A replica has stopped, or stays in limbo.",
+        "A replica has stopped, or still lacks log entries that damage destroyed.",
         "corruption.md",
-        f"{names.NODE_STOPPED.name} + {names.NODE_IN_LIMBO.name} > 0",
+        f"{names.NODE_STOPPED.name} + {names.NODE_LOG_INCOMPLETE.name} > 0",
         minutes=5,
         severity="critical",
     ),

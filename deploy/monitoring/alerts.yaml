@@ -53,12 +53,12 @@ groups:
           runbook_url: docs/operating/troubleshooting.md#a-shard-is-full
       - alert: RaftcacheReplicaBroken
         expr: >-
-          raftcache_node_replicas_stopped + raftcache_node_replicas_in_limbo > 0
+          raftcache_node_replicas_stopped + raftcache_node_replicas_log_incomplete > 0
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "A replica has stopped, or stays in limbo."
+          summary: "A replica has stopped, or still lacks log entries that damage destroyed."
           runbook_url: docs/operating/corruption.md
       - alert: RaftcacheNodeDown
         expr: >-

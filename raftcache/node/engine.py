@@ -601,5 +601,5 @@ class Engine:
         for replica in self.replicas.values():
             found = replica.raft.log_regressions
             if found > replica.known_regressions:
-                self._observer.event("log_went_back", shard=replica.shard, leads=replica.is_leader, times=found)
+                self._observer.event("log_regressed", shard=replica.shard, leads=replica.is_leader, times=found)
             replica.known_regressions = found

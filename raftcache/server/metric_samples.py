@@ -61,7 +61,7 @@ def _sample_replica(replica: Replica) -> ShardSample:
         shard=replica.shard,
         role="stopped" if replica.stopped else role,
         has_leader=raft.leader != NO_REPLICA and not replica.stopped,
-        in_limbo=raft.log_incomplete,
+        log_incomplete=raft.log_incomplete,
         term=raft.term,
         commit_index=raft.commit,
         applied_index=raft.applied,

@@ -227,7 +227,7 @@ class NodeProcess:
                         entry = self._metadata_entry(data.identity.node, name, peer)
                         handler.host = self._build_node(entry, data, home, network, scheduler, reporting)
                         _report_start(data, entry, reporting.observer)
-                        tasks.create_task(self._quarantine_gc.run(handler.host, self._stopping), name="old data")
+                        tasks.create_task(self._quarantine_gc.run(handler.host, self._stopping), name="quarantine gc")
                         tasks.create_task(self._copy_events(), name="event copies")
                         await self._serve_cluster(handler.host, network, peer, reporting)
                     finally:
@@ -336,7 +336,7 @@ class NodeProcess:
         certificates = self._certificates.notices()
         problems = dict.fromkeys(certificates["problems"], "certificate_expired")
         notices = dict.fromkeys(certificates["notices"], "certificate_expires")
-        notices |= dict.fromkeys(self._quarantine_gc.notices(), "old_data")
+        notices |= dict.fromkeys(self._quarantine_gc.notices(), "quarantined_data")
         since = reporting.onsets.since_ms | {"certificate_expired": self._certificates.first_expiry_ms()}
         return {"problems": list(problems), "notices": list(notices), "codes": problems | notices, "since": since}
 
@@ -387,7 +387,7 @@ class NodeProcess:
             # Count after recovery, because the descriptors that it opened are not available to clients.
             for_clients = open_files.for_clients(self._files_max)
             if for_clients < config.limits.connections_max:
-                observer.event("few_files", files=self._files_max, for_clients=for_clients)
+                observer.event("file_limit_low", files=self._files_max, for_clients=for_clients)
             health = HealthService(SERVICES)
             of_host = self._seat.host.listen if self._seat else None
             listeners, shared = build_listeners(

@@ -219,7 +219,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.NODE_LEADERLESS, lambda node: sum(not sample.has_leader for sample in node.shards)),
     (names.SHARDS_WITHOUT_QUORUM, lambda node: node.shards_without_quorum),
     (names.NODE_STOPPED, lambda node: sum(sample.role == "stopped" for sample in node.shards)),
-    (names.NODE_IN_LIMBO, lambda node: sum(sample.in_limbo for sample in node.shards)),
+    (names.NODE_LOG_INCOMPLETE, lambda node: sum(sample.log_incomplete for sample in node.shards)),
     (names.NODE_FULL, lambda node: sum(sample.full for sample in node.shards)),
     (names.NODE_DISK_FREE, lambda node: node.disk_free_bytes),
     (names.NODE_MEMORY_LIMIT, lambda node: node.memory_limit_bytes),

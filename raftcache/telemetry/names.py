@@ -35,19 +35,19 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.ERROR,
         "The process of a node has ended; its supervisor starts it again after a pause.",
     ),
-    "node_draining": (EventLevel.INFO, "The node stops: it hands leaderships over and refuses new requests."),
+    "node_draining": (EventLevel.INFO, "The node is stopping: it transfers its leaderships and refuses new requests."),
     "node_drained": (
         EventLevel.INFO,
-        "Leaderships are handed over: how many there were, and how many nobody took over in time.",
+        "The leader transfers have ended: the node `led` this many shards, and `left` were not taken over in time.",
     ),
     "node_stopped": (EventLevel.INFO, "The node stopped cleanly."),
     "node_fatal": (EventLevel.ERROR, "The process ends at once because going on could lose data."),
     "loop_stalled": (EventLevel.WARNING, "The event loop was blocked for longer than a tick."),
-    "few_files": (
+    "file_limit_low": (
         EventLevel.WARNING,
-        "The process may open fewer `files` than limits.connections_max asks for; clients get `for_clients` of them.",
+        "The limit of open `files` is too low for limits.connections_max; clients get `for_clients` of them.",
     ),
-    "certificates_read": (EventLevel.INFO, "Renewed certificates are in use for new connections."),
+    "certificates_reloaded": (EventLevel.INFO, "Renewed certificates are in use for new connections."),
     "certificates_unusable": (
         EventLevel.WARNING,
         "Renewed certificates are unusable for this `reason`; the old ones stay in use.",
@@ -57,19 +57,22 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "disk_recovered": (EventLevel.INFO, "There is enough free space again."),
     "memory_low": (EventLevel.WARNING, "The node is near its memory limit: writes are refused."),
     "memory_recovered": (EventLevel.INFO, "There is enough free memory again."),
-    "disk_slow": (EventLevel.WARNING, "The disk is slow or hangs: the node hands its leaderships over."),
-    "disk_fast": (EventLevel.INFO, "The disk is fast again."),
-    "leader_preferred": (EventLevel.INFO, "The planner chose another preferred leader for a shard."),
-    "balancer_blocked": (EventLevel.WARNING, "The planner should heal and does not; the reason says what would help."),
+    "disk_slow": (EventLevel.WARNING, "The disk is slow or hangs: the node transfers its leaderships."),
+    "disk_latency_recovered": (EventLevel.INFO, "The disk is fast again."),
+    "leader_preferred": (EventLevel.INFO, "The balancer chose another preferred leader for a shard."),
+    "balancer_blocked": (
+        EventLevel.WARNING,
+        "The balancer cannot rebuild lost replicas; `reason` says what would help.",
+    ),
     "state_full": (EventLevel.WARNING, "A shard's state nears storage.map_bytes: it refuses writes, but not deletes."),
-    "state_has_room": (EventLevel.INFO, "The shard accepts writes again."),
+    "state_space_recovered": (EventLevel.INFO, "The shard accepts writes again."),
     "metadata_lost": (
         EventLevel.WARNING,
         "The node's copy of the cluster metadata is damaged or gone; it fetches a new one.",
     ),
     "data_quarantined": (
         EventLevel.WARNING,
-        "The data directory had forgotten votes or writes. Its files are quarantined, and it starts over as a new node.",
+        "The data directory had lost votes or writes. Its files are quarantined, and it starts over as a new node.",
     ),
     "node_replacing": (
         EventLevel.WARNING,
@@ -77,7 +80,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     ),
     "address_taken": (
         EventLevel.WARNING,
-        "A node that cannot replace a `member` answers at that member's `address`; `reason` says what it is.",
+        "A node that cannot replace a `member` responds at that member's `address`; `reason` says what it is.",
     ),
     "job_submitted": (EventLevel.INFO, "An operator, the balancer or the cluster has submitted a job."),
     "job_ended": (EventLevel.INFO, "A job is done, was cancelled or has failed."),
@@ -91,13 +94,13 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "A file of the log is damaged or missing. The node repairs it; check the disk.",
     ),
-    "log_repaired": (EventLevel.INFO, "The damaged segments of the log are gone from the disk."),
-    "limbo_entered": (
+    "log_repaired": (EventLevel.INFO, "The damaged segments of the log have been removed."),
+    "log_incomplete": (
         EventLevel.WARNING,
         "A replica has lost entries to damage. Until it has them again it does not lead, and votes only for logs that have them.",
     ),
-    "limbo_left": (EventLevel.INFO, "A replica has the entries again that it had lost to damage."),
-    "log_went_back": (
+    "log_refilled": (EventLevel.INFO, "A replica has fetched the entries that it had lost to damage."),
+    "log_regressed": (
         EventLevel.WARNING,
         "A replica of the shard lacks entries that it had acknowledged: its disk lost them, or is an old copy. It gets them again.",
     ),
@@ -111,17 +114,23 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         "Members of a shard have different states at the same index: the minority fetches the leader's; without a majority "
         "(`certain` is false) each recounts its own. `parts` says what differs.",
     ),
-    "slots_differ": (EventLevel.WARNING, "The first 64 `slots` in which their records differ, and the `count` of all."),
+    "slots_differ": (
+        EventLevel.WARNING,
+        "Replicas differ in these `slots` (the first 64); `count` is their total number.",
+    ),
     "leader_changed": (EventLevel.INFO, "A shard has a new leader, or none."),
     "leader_elected": (EventLevel.INFO, "This node has won a shard's election; `reason` says why there was one."),
-    "leader_handing_over": (EventLevel.INFO, "This node asks another one `to` lead a shard, for this `reason`."),
+    "leader_transfer_started": (
+        EventLevel.INFO,
+        "This node transfers a shard's leadership `to` another one, for this `reason`.",
+    ),
     "leader_stepped_down": (EventLevel.WARNING, "This node has stopped leading a shard, and knows no successor."),
     "shard_time_resumed": (
         EventLevel.INFO,
         "All up-to-date voters of a shard were down: its time has advanced by wall clocks.",
     ),
     "membership_changed": (EventLevel.INFO, "A configuration of a group was committed."),
-    "stranger_refused": (EventLevel.WARNING, "A message was for or from a replica that is not a member here."),
+    "non_member_refused": (EventLevel.WARNING, "A message was for or from a replica that is not a member here."),
     "request_failed": (EventLevel.ERROR, "A bug: a request failed with INTERNAL. Please report it."),
     "replies_lost": (EventLevel.ERROR, "A bug: replies were lost, and their callers time out. Please report it."),
     "damage_found": (
@@ -130,13 +139,16 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     ),
     "scrub_finished": (
         EventLevel.DEBUG,
-        "The scrub has read all that the node stores: `bytes`, `seconds`, files `damaged`.",
+        "The scrub has read all of the node's files: `bytes` in `seconds`, with this many files `damaged`.",
     ),
     # Checkpoints and snapshots.
     "checkpoint_taken": (EventLevel.DEBUG, "A verified checkpoint is on disk; older log can be deleted."),
     "checkpoint_failed": (EventLevel.WARNING, "A checkpoint failed; the log is kept."),
     "backup_copy_taken": (EventLevel.INFO, "A shard was copied for a backup, as of `index`."),
-    "backup_copy_failed": (EventLevel.WARNING, "A copy for a backup was given up; the backup tries another replica."),
+    "backup_copy_failed": (
+        EventLevel.WARNING,
+        "Copying a shard for a backup failed; the backup tries another replica.",
+    ),
     "snapshot_sent": (EventLevel.INFO, "A snapshot was sent to a follower; `ok` says whether it arrived."),
     "snapshot_not_sent": (EventLevel.WARNING, "A snapshot did not arrive; the leader sends it again."),
     "snapshot_deferred": (EventLevel.DEBUG, "A snapshot waits because its sender or receiver is busy with others."),
@@ -148,24 +160,24 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "peer_unreachable": (EventLevel.WARNING, "Another node cannot be reached; the node keeps trying."),
     "peer_displaced": (
         EventLevel.INFO,
-        "Another node answers at a member's address, as it does when that member is replaced.",
+        "Another node responds at a member's address, as it does when that member is replaced.",
     ),
     "peer_disconnected": (EventLevel.INFO, "A connection to another node ended."),
     "peer_message_too_large": (
         EventLevel.WARNING,
-        "A Raft message exceeds what the other node takes, and was dropped.",
+        "A Raft message exceeds the other node's size limit, and was dropped.",
     ),
     "peer_refused": (
         EventLevel.WARNING,
-        "The other side is of another cluster, node, incarnation or protocol version, or shows no `certificate` that counts here.",
+        "A peer has the wrong cluster, node id, incarnation or protocol version, or no valid `certificate`.",
     ),
     "client_refused": (
         EventLevel.WARNING,
-        "A client's connection was refused, for the `reason` given: its `certificate` (none: it showed none), or too many.",
+        "A client's connection was refused for this `reason`: a bad or missing `certificate`, or too many connections.",
     ),
     "bad_request_from_node": (
         EventLevel.WARNING,
-        "Another node asked for something that cannot be understood or done.",
+        "Another node sent a request that is malformed or cannot be served.",
     ),
     # From libraries.
     "library_log": (
@@ -264,7 +276,9 @@ RAFT_PROPOSALS_APPLIED = _scraped_counter("raftcache_raft_proposals_applied_tota
 RAFT_PROPOSALS_FAILED = _scraped_counter(
     "raftcache_raft_proposals_failed_total", "Commands proposed here whose outcome was an error or unknown.", "shard"
 )
-RAFT_PROPOSALS_PENDING = _gauge("raftcache_raft_proposals_pending", "Commands proposed here and not answered.", "shard")
+RAFT_PROPOSALS_PENDING = _gauge(
+    "raftcache_raft_proposals_pending", "Commands proposed here whose outcome is not known yet.", "shard"
+)
 RAFT_FOLLOWER_LAG = _gauge(
     "raftcache_raft_follower_lag_entries", "On a leader: how far the slowest voter's log is behind.", "shard"
 )
@@ -273,14 +287,14 @@ STATE_BYTES = _gauge("raftcache_state_bytes", "Bytes of this replica's live stat
 
 # Namespaces.
 NAMESPACE_BYTES = _gauge(
-    "raftcache_namespace_bytes", "Bytes that a namespace counts in this node's replicas.", "namespace"
+    "raftcache_namespace_bytes", "Bytes that a namespace uses in this node's replicas.", "namespace"
 )
 NAMESPACE_KEYS = _gauge("raftcache_namespace_keys", "Keys of a namespace in this node's replicas.", "namespace")
 NAMESPACE_HITS = _scraped_counter(
-    "raftcache_namespace_hits_total", "Gets that this node's replicas answered with a key.", "namespace"
+    "raftcache_namespace_hits_total", "Gets on this node's replicas that found their key.", "namespace"
 )
 NAMESPACE_MISSES = _scraped_counter(
-    "raftcache_namespace_misses_total", "Gets that this node's replicas answered with no key.", "namespace"
+    "raftcache_namespace_misses_total", "Gets on this node's replicas that found no key.", "namespace"
 )
 NAMESPACE_EVICTIONS = _scraped_counter(
     "raftcache_namespace_evictions_total", "Keys evicted from this node's replicas.", "namespace"
@@ -295,18 +309,24 @@ NODE_LEADERS = _gauge("raftcache_node_leaders", "Shards that this node leads.")
 NODE_LEADERLESS = _gauge("raftcache_node_shards_without_leader", "Shards on this node without a known leader.")
 SHARDS_WITHOUT_QUORUM = _gauge(
     "raftcache_cluster_shards_without_quorum",
-    "Shards of the whole cluster of whose voters this node reaches no majority.",
+    "Shards of the whole cluster for which this node cannot reach a majority of the voters.",
 )
 NODE_STOPPED = _gauge(
     "raftcache_node_replicas_stopped", "Replicas on this node that stopped serving because of an error."
 )
-NODE_IN_LIMBO = _gauge("raftcache_node_replicas_in_limbo", "Replicas here that lack entries which damage has taken.")
+NODE_LOG_INCOMPLETE = _gauge(
+    "raftcache_node_replicas_log_incomplete", "Replicas on this node that have lost log entries to damage."
+)
 NODE_FULL = _gauge(
     "raftcache_node_replicas_full", "Replicas whose state nears storage.map_bytes; their leaders refuse writes."
 )
 NODE_DISK_FREE = _gauge("raftcache_node_disk_free_bytes", "Free space on the disk of the data directory.")
-NODE_MEMORY_LIMIT = _gauge("raftcache_node_memory_limit_bytes", "The least of setting, cgroup and machine.")
-NODE_MEMORY_FREE = _gauge("raftcache_node_memory_free_bytes", "What is left of it. The page cache counts as free.")
+NODE_MEMORY_LIMIT = _gauge(
+    "raftcache_node_memory_limit_bytes", "The node's memory limit: the smallest of setting, cgroup and machine."
+)
+NODE_MEMORY_FREE = _gauge(
+    "raftcache_node_memory_free_bytes", "Memory left below the node's limit. The page cache counts as free."
+)
 NODE_DISK_FULL = _gauge("raftcache_node_disk_full", "1 while the node refuses writes for lack of disk space.")
 NODE_MEMORY_FULL = _gauge("raftcache_node_memory_full", "1 while the node refuses writes for lack of memory.")
 LOG_LINES_LOST = _scraped_counter("raftcache_log_lines_lost_total", "Log lines dropped because nobody read them.")
@@ -327,14 +347,15 @@ WAL_FSYNC_ENTRIES = _count_histogram("raftcache_wal_fsync_entries", "Log entries
 WAL_FSYNC_COMMANDS = _count_histogram("raftcache_wal_fsync_commands", "Commands made durable by one fdatasync.")
 WAL_WRITE_BYTES = _counter("raftcache_wal_write_bytes_total", "Bytes written to the log.")
 RAFT_COMMIT_SECONDS = _duration_histogram(
-    "raftcache_raft_commit_duration_seconds", "From an entry's proposal to its commit; one entry of a shard at a time."
+    "raftcache_raft_commit_duration_seconds",
+    "Time from an entry's proposal to its commit; sampled one entry per shard at a time.",
 )
 READ_INDEX_SECONDS = _duration_histogram(
     "raftcache_raft_read_index_duration_seconds",
-    "Until a majority confirmed the leader for waiting reads; one round of a shard at a time.",
+    "Time until a majority confirms the leader for a batch of reads; sampled one batch per shard at a time.",
 )
 APPLY_SECONDS = _duration_histogram(
-    "raftcache_raft_apply_duration_seconds", "Duration of applying what one turn committed."
+    "raftcache_raft_apply_duration_seconds", "Time to apply the entries committed in one event-loop iteration."
 )
 LMDB_COMMIT_SECONDS = _duration_histogram(
     "raftcache_lmdb_commit_duration_seconds", "Duration of one flush of a live state (an LMDB commit)."
@@ -371,8 +392,8 @@ RPC_HANDLED = _counter(
     "code",
 )
 RPC_SECONDS = _duration_histogram("raftcache_rpc_duration_seconds", "Duration of a call on the node.", "method")
-RPC_INFLIGHT = _gauge("raftcache_rpc_inflight", "Operations accepted and not yet answered.")
-RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations accepted and not yet answered.")
+RPC_INFLIGHT = _gauge("raftcache_rpc_inflight", "Operations accepted and not yet completed.")
+RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations accepted and not yet completed.")
 RPC_FORWARDED = _scraped_counter(
     "raftcache_rpc_forwarded_total", "Operations forwarded to the node that leads their shard."
 )
@@ -380,13 +401,15 @@ RPC_REFUSED = _scraped_counter("raftcache_rpc_overloaded_total", "Operations ref
 
 # Leases and locks.
 LEASES = _gauge("raftcache_leases_granted", "Leases in the shards that this node leads, claims to locks included.")
-REPLICAS_QUIESCED = _gauge("raftcache_replicas_asleep", "Replicas on this node that sleep because their shard is idle.")
+REPLICAS_QUIESCED = _gauge(
+    "raftcache_replicas_quiesced", "Replicas on this node that are quiesced because their shard is idle."
+)
 LOCKS = _gauge("raftcache_locks_held", "Locks that are held in the shards that this node leads.")
-LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests that wait at this node for a lock to pass on.")
+LOCK_WAITS = _gauge("raftcache_lock_waits", "Requests on this node that wait for a lock.")
 
 # Jobs.
-JOBS_OPEN = _gauge("raftcache_jobs_open", "Changes of the cluster that are queued or running, as this node knows them.")
-JOBS_STALLED = _gauge("raftcache_jobs_stalled", "Those of them that have made no progress for 10 minutes.")
+JOBS_OPEN = _gauge("raftcache_jobs_open", "Jobs that are queued or running, as this node knows them.")
+JOBS_STALLED = _gauge("raftcache_jobs_stalled", "Open jobs that have made no progress for 10 minutes.")
 
 # Watch.
 WATCHERS = _gauge("raftcache_watchers_open", "Watchers that this node serves.")
@@ -400,10 +423,10 @@ WATCH_HISTORY_BYTES = _gauge(
     "raftcache_watch_history_bytes", "Memory of the recent changes that are kept for watchers."
 )
 BACKUP_SENT_BYTES = _scraped_counter(
-    "raftcache_backup_sent_bytes_total", "Compressed bytes that backups have read here."
+    "raftcache_backup_sent_bytes_total", "Compressed bytes that backups have read from this node."
 )
 
-# The interpreter. Missed heartbeats of a Python server are nearly always this.
+# Event-loop lag causes nearly all missed heartbeats of a Python server.
 # 5 ms is what the benchmark allows under load; a bucket ends there, so that it can be told from the metric.
 LOOP_LAG = Metric(
     "raftcache_eventloop_lag_seconds",

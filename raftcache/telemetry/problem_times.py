@@ -30,14 +30,14 @@ PROBLEM_EVENTS = (
     ProblemEvents("node_refused", "peer", ("peer_refused",), ("peer_connected",)),
     ProblemEvents("disk_full", "", ("disk_low",), ("disk_low", "disk_recovered")),
     ProblemEvents("memory_full", "", ("memory_low",), ("memory_recovered",)),
-    ProblemEvents("disk_slow", "", ("disk_slow",), ("disk_fast",)),
+    ProblemEvents("disk_slow", "", ("disk_slow",), ("disk_latency_recovered",)),
     ProblemEvents("log_damaged", "", ("log_damaged",), ("log_repaired",)),
     ProblemEvents("damage_found", "", ("damage_found", "log_damaged"), ()),
-    ProblemEvents("old_data", "", ("data_quarantined",), ()),
+    ProblemEvents("quarantined_data", "", ("data_quarantined",), ()),
     ProblemEvents("no_leader", "shard", ("leader_lost", "replica_opened"), ("leader_changed", "replica_removed")),
     ProblemEvents("replica_stopped", "shard", ("replica_stopped", "state_lost"), ("replica_opened", "replica_removed")),
-    ProblemEvents("replica_in_limbo", "shard", ("limbo_entered",), ("limbo_left", "replica_removed")),
-    ProblemEvents("shard_full", "shard", ("state_full",), ("state_has_room", "replica_removed")),
+    ProblemEvents("log_incomplete", "shard", ("log_incomplete",), ("log_refilled", "replica_removed")),
+    ProblemEvents("shard_full", "shard", ("state_full",), ("state_space_recovered", "replica_removed")),
     ProblemEvents(
         "replicas_differ", "shard", ("replicas_differ",), ("replicas_agree", "leader_changed", "replica_removed")
     ),

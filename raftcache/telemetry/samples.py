@@ -31,7 +31,7 @@ class ShardSample:
     state_bytes: int = 0
     full: bool = False
     """Whether the replica's state is near its size limit, `storage.map_bytes`."""
-    in_limbo: bool = False
+    log_incomplete: bool = False
 
 
 @dataclass(slots=True)

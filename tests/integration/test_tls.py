@@ -226,7 +226,7 @@ def test_signals_for_reading_files_again_do_that_and_nothing_else(cluster: Clust
     certs(ours, "node", "n", "--force")
     for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP):
         node.send(number)
-    wait_until(lambda: bool(node.events("certificates_read")), "the node to read its certificates")
+    wait_until(lambda: bool(node.events("certificates_reloaded")), "the node to read its certificates")
     assert before != ssl.get_server_certificate((host, int(port)), timeout=60)
     assert cluster.kv(node).Put(kv_pb2.PutRequest(key=b"after", value=b"v"), timeout=60).succeeded
     assert node.metric("raftcache_certificate_expiry_timestamp_seconds", port="peer") > 1.7e9

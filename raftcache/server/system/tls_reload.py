@@ -125,7 +125,7 @@ class CertificateReloader:
             return
         on_renewed()
         ends = {f"{port}_expires": f"{expiry.not_after:%Y-%m-%d %H:%M} UTC" for port, expiry in self.expiries.items()}
-        self._report("certificates_read", **ends)
+        self._report("certificates_reloaded", **ends)
         self._warn_of_expiry()
 
     def _warn_of_expiry(self) -> None:

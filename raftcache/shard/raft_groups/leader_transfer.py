@@ -141,7 +141,7 @@ class LeaderTransfers:
         replica.raft.transfer_leadership(to)
         attempts[to] = attempts.get(to, 0) + 1
         name = self._registry.node_name_of(to)
-        self._env.observer.event("leader_handing_over", shard=replica.shard, to=name, reason=reason)
+        self._env.observer.event("leader_transfer_started", shard=replica.shard, to=name, reason=reason)
         self._ready_queue.add(replica)
         return to
 
@@ -279,11 +279,13 @@ class LeaderTransfers:
         self._latency.outpaced = self._outpaced_ticks >= OUTPACED_TICKS
 
     def _report_disk_speed(self) -> None:
-        """Emits `disk_slow` or `disk_fast` if the log has become slow, or fast again."""
+        """Emits `disk_slow` or `disk_latency_recovered` if the log has become slow, or fast again."""
         slow = self._latency.is_slow()
         if slow is not self._disk_slow:
             self._disk_slow = slow
-            self._env.observer.event("disk_slow" if slow else "disk_fast", took_ms=self._latency.current_ns() // MS)
+            self._env.observer.event(
+                "disk_slow" if slow else "disk_latency_recovered", took_ms=self._latency.current_ns() // MS
+            )
 
     def _shed_leaderships(self) -> None:
         """Offers every leadership to a voter on a better node, while this node's disk is full or slow or the node is

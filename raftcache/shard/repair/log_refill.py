@@ -120,9 +120,9 @@ class LogRefill:
         """
         replica, raft, observer = refill.replica, refill.replica.raft, self._env.observer
         if raft.log_incomplete and not refill.log_incomplete:
-            observer.event("limbo_entered", shard=replica.shard, last_index=raft.last_index)
+            observer.event("log_incomplete", shard=replica.shard, last_index=raft.last_index)
         elif refill.log_incomplete and not raft.log_incomplete:
-            observer.event("limbo_left", shard=replica.shard, last_index=raft.last_index)
+            observer.event("log_refilled", shard=replica.shard, last_index=raft.last_index)
         refill.log_incomplete = raft.log_incomplete
         if raft.vote_floor is None and not (self._timers.now < refill.helps_until_tick and raft.may_repair_log()):
             return False

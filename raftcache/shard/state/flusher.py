@@ -268,4 +268,4 @@ class Flusher:
             observer.event("state_full", shard=replica.shard, reason=replica.full)
         elif replica.full and not full:
             replica.full = ""
-            observer.event("state_has_room", shard=replica.shard)
+            observer.event("state_space_recovered", shard=replica.shard)

@@ -145,7 +145,7 @@ class SnapshotTransfers:
         """
         replica = self._registry.replicas.get(message.to)
         if replica is None or replica.shard != shard or replica.stopped:
-            self._observer.event("stranger_refused", from_node=from_node, shard=shard, replica=message.to)
+            self._observer.event("non_member_refused", from_node=from_node, shard=shard, replica=message.to)
             raise RaftCacheError(f"there is no replica {message.to} of shard {shard} here")
         known = message.meta.index <= replica.raft.commit and not replica.raft.snapshot_wanted
         if message.term < replica.raft.term or known:

@@ -108,7 +108,7 @@ def test_elections_say_why() -> None:
     assert ["no leader was heard since this replica started"] == reasons(first, "leader_elected")
     administer(nodes, first.administration.transfer_leader(SHARD, None))
     second = nodes.lead()
-    assert ["an operator asked"] == reasons(first, "leader_handing_over")
+    assert ["an operator asked"] == reasons(first, "leader_transfer_started")
     assert [] == reasons(first, "leader_stepped_down")
     assert [f"n{first.node} handed over"] == reasons(second, "leader_elected")
     nodes.isolate(second)

@@ -64,7 +64,7 @@ async def test_renewed_files_are_taken_up_and_useless_ones_are_not(directory: Pa
     before, key = watched.certificates.client, (directory / "node-n.key").read_bytes()
     issue_node(directory, "n", days=50, force=True)
     new_key = (directory / "node-n.key").read_bytes()
-    await watched.until("certificates_read")
+    await watched.until("certificates_reloaded")
     assert 1 == watched.renewed
     renewed = watched.certificates.client
     assert renewed is not None
@@ -76,7 +76,7 @@ async def test_renewed_files_are_taken_up_and_useless_ones_are_not(directory: Pa
     assert renewed is watched.certificates.client
 
     (directory / "node-n.key").write_bytes(new_key)
-    await watched.until("certificates_read")
+    await watched.until("certificates_reloaded")
     watched.certificates.stop()
 
 
@@ -84,7 +84,7 @@ async def test_files_are_read_when_asked_though_they_are_the_same(directory: Pat
     """SIGHUP is answered with a line, so that operators know that it was heard."""
     watched = Watched(directory)
     watched.certificates.reload()
-    assert {"client_expires", "peer_expires"} == set(await watched.until("certificates_read"))
+    assert {"client_expires", "peer_expires"} == set(await watched.until("certificates_reloaded"))
     watched.certificates.stop()
 
 

@@ -528,9 +528,9 @@ def test_replica_that_lost_what_it_acknowledged_is_reported() -> None:
     follower.crash()
     follower.disk = copy
     follower.start()
-    nodes.until(lambda: bool(follower.observer.of("log_went_back")), "a word")
+    nodes.until(lambda: bool(follower.observer.of("log_regressed")), "a word")
     nodes.put(leader, b"next")
     nodes.until(nodes.level, "it to have all again")
-    nodes.until(lambda: {"shard": SHARD, "leads": True, "times": 1} in leader.observer.of("log_went_back"), "its word")
+    nodes.until(lambda: {"shard": SHARD, "leads": True, "times": 1} in leader.observer.of("log_regressed"), "its word")
     nodes.tick(30)
-    assert 1 == leader.observer.of("log_went_back").count({"shard": SHARD, "leads": True, "times": 1}), "once is enough"
+    assert 1 == leader.observer.of("log_regressed").count({"shard": SHARD, "leads": True, "times": 1}), "once is enough"

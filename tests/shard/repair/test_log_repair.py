@@ -94,7 +94,7 @@ def test_the_leader_of_an_idle_shard_refills_a_damaged_follower_without_an_elect
     nodes.until(lambda: nodes[2].replica().raft.vote_floor is None, "the refill")
     assert term == leader.term
     assert_heals(nodes, 9)
-    assert {"log_damaged", "limbo_entered", "limbo_left", "log_repaired"} <= set(nodes[2].observer.names())
+    assert {"log_damaged", "log_incomplete", "log_refilled", "log_repaired"} <= set(nodes[2].observer.names())
 
 
 def test_damage_below_the_checkpoint_needs_no_other_replica() -> None:
@@ -208,7 +208,7 @@ def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_goes_through_li
     damage(nodes[2], 4)
     nodes[2].engine.lifecycle.rebuild(replica, "a test")
     assert_heals(nodes, 9)
-    assert "limbo_left" in nodes[2].observer.names()
+    assert "log_refilled" in nodes[2].observer.names()
 
 
 def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:

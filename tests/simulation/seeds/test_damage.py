@@ -35,7 +35,7 @@ def violates(invariant: str, budget: str | None, first_seed: int) -> bool:
 @pytest.mark.parametrize(("budget", "seeds"), [("minority", range(29, 31)), ("scattered", range(76, 78))])
 def test_damage_within_the_budget_loses_nothing_and_heals(budget: str, seeds: range) -> None:
     """No operator helps."""
-    assert {"limbo_left", "log_repaired"} <= passed(budget, seeds)
+    assert {"log_refilled", "log_repaired"} <= passed(budget, seeds)
 
 
 @pytest.mark.slow
@@ -100,7 +100,7 @@ def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a
         )
     verdict = flips_after_kills(seed)
     assert [] == [str(each) for each in verdict.problems]
-    assert "limbo_left" in verdict.tally
+    assert "log_refilled" in verdict.tally
 
 
 @pytest.mark.parametrize("kind", DAMAGE)

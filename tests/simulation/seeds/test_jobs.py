@@ -46,4 +46,4 @@ def test_a_read_error_in_the_log_is_a_reason_for_limbo() -> None:
     """The checker once took it for limbo without damage."""
     verdict = steered(1798206247)
     assert [] == verdict.problems
-    assert any("limbo_left" in name for name in verdict.tally)
+    assert any("log_refilled" in name for name in verdict.tally)
