@@ -414,19 +414,20 @@ def without_node(metadata: ClusterMetadata, node: NodeId) -> ClusterMetadata:
     if holding:
         name = metadata.nodes[node].name
         raise PreconditionFailed(
-            f"node {name} still holds replicas, of shards {format_shard_ranges(holding)}; run `raftcache node decommission {name}`, or move each:\n"
+            f"node {name} still holds replicas, of {format_shards(holding)}; run `raftcache node decommission {name}`, or move each:\n"
             f"  raftcache shard replicas move {holding[0]} {name} TARGET"
         )
     return replace(metadata, nodes={n: d for n, d in metadata.nodes.items() if n != node})
 
 
-def format_shard_ranges(shards: list[ShardId]) -> str:
-    """Formats shard ids compactly for a message, such as `0-4, 7`. There may be a thousand of them."""
+def format_shards(shards: list[ShardId]) -> str:
+    """Names shards compactly for a message, as in `shard 7` or `shards 0-4, 7`. There may be a thousand of them."""
     runs: list[tuple[int, int]] = []
     for number in sorted(shards):
         first = runs.pop()[0] if runs and runs[-1][1] == number - 1 else number
         runs.append((first, number))
-    return ", ".join(f"{first}-{last}" if first < last else f"{first}" for first, last in runs)
+    ranges = ", ".join(f"{first}-{last}" if first < last else f"{first}" for first, last in runs)
+    return f"shard {ranges}" if len(shards) == 1 else f"shards {ranges}"
 
 
 def with_change(metadata: ClusterMetadata, shard: ShardMetadata, change: ShardChange) -> ClusterMetadata:

@@ -16,7 +16,7 @@ from itertools import cycle
 
 from raftcache.catalog.changes.job_submit import cancel_job, find_job, receiver_refusal, submit_job
 from raftcache.catalog.jobs import Job, JobOrigin, JobState, ReplaceSpec
-from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState, format_shard_ranges, with_node
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState, format_shards, with_node
 from raftcache.catalog.node_identity import NodeIdentity, decode_node_identity
 from raftcache.errors import IdentityMismatch, InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId
@@ -81,7 +81,7 @@ def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
     held = [shard.shard for shard in metadata.shards_on((node,))]
     if held and not any(node in (spec.node, spec.successor) for _, spec in _open_replacements(metadata)):
         raise PreconditionFailed(
-            f"the node at {found.address} is {metadata.short_name(node)}, a working member with replicas of shards {format_shard_ranges(held)}: "
+            f"the node at {found.address} is {metadata.short_name(node)}, a working member with replicas of {format_shards(held)}: "
             "name an empty node. `raftcache node decommission` moves a node's replicas to the other members"
         )
 

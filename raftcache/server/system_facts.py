@@ -54,7 +54,7 @@ class FactsCollector:
         try:
             facts = self._collect(Path(self._config.node.data_dir).resolve())
         except OSError as error:
-            raise Unavailable(f"it cannot look at its machine: {error}") from error
+            raise Unavailable(f"it cannot inspect its machine: {error}") from error
         facts.sync_ms = engine.log.latency.current_ns() / NS_PER_MS
         others = [node for node in engine.metadata.nodes if node != host.node]
         facts.unreachable = [str(node) for node in others if not host.network.connected(node)]

@@ -193,7 +193,7 @@ def test_working_member_is_no_successor(nodes: InProcessCluster) -> None:
     change(nodes, nodes[1], "move", nodes[3], lost)
     nodes.until(lambda: settled(nodes, nodes[1]), "the move")
     lost.crash()
-    with pytest.raises(PreconditionFailed, match="is n3, a working member with replicas of shards 0"):
+    with pytest.raises(PreconditionFailed, match="is n3, a working member with replicas of shard 0"):
         administer(nodes, nodes[1].administration.node_replace([lost.node], nodes[3].address))
 
 

@@ -303,7 +303,7 @@ class Cluster:
         """Waits for what the cluster does by itself. Raises: `TimeoutError`."""
         loop = asyncio.get_running_loop()
         give_up = loop.time() + OPERATION_SECONDS
-        said = ["no node answers"]
+        said = ["no node responds"]
         while loop.time() < give_up:
             with contextlib.suppress(ClusterUnavailable):
                 info = await self.info()

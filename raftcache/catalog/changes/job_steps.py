@@ -38,7 +38,7 @@ from raftcache.catalog.metadata import (
     NodeMetadata,
     NodeState,
     ShardMetadata,
-    format_shard_ranges,
+    format_shards,
     without_node,
 )
 from raftcache.catalog.placement import choose_node
@@ -365,7 +365,7 @@ class JobStepper:
             else:
                 moving.append(number)
         return job.with_progress(
-            now_ms, left=left, waits_for=f"shards {format_shard_ranges(moving)} to move" if moving else obstacle
+            now_ms, left=left, waits_for=f"{format_shards(moving)} to move" if moving else obstacle
         )
 
     def _move_off(self, job: Job, shard: ShardMetadata, nodes: tuple[NodeId, ...], successor: NodeId | None) -> str:

@@ -23,7 +23,7 @@ from raftcache.catalog.jobs import (
     ReplicaChangeSpec,
     UndrainSpec,
 )
-from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata, format_shard_ranges
+from raftcache.catalog.metadata import ClusterMetadata, NodeState, ShardMetadata, format_shards
 from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import InvalidRequest, PreconditionFailed
@@ -174,7 +174,7 @@ def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> Cluste
         if not any(metadata.is_active(voter.node) for voter in shard.voters())
     ]
     if leaderless:
-        raise PreconditionFailed(f"no active node would be left to lead shards {format_shard_ranges(leaderless)}")
+        raise PreconditionFailed(f"no active node would be left to lead {format_shards(leaderless)}")
     return metadata.with_job(job)
 
 
@@ -246,7 +246,7 @@ def _check_enough_hosts(metadata: ClusterMetadata) -> None:
             cramped.append(shard.shard)
     if cramped:
         raise PreconditionFailed(
-            f"too few hosts would be left for the replicas of shards {format_shard_ranges(cramped)}: add or undrain a node first"
+            f"too few hosts would be left for the replicas of {format_shards(cramped)}: add or undrain a node first"
         )
 
 

@@ -10,7 +10,7 @@ import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Decorated, Target, size, target_options
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
+from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
 from raftcache.clock import SystemClock
 from raftcache.errors import Corruption, RaftCacheError
 
@@ -80,7 +80,7 @@ def save(location: str, name: str | None, resume: bool, rate: int, target: Targe
             with suppress(RaftCacheError, ArchiveError):
                 if not archive.manifest().complete:
                     note(
-                        f"the backup is unfinished; `raftcache backup save {archive.location} {archive.name} --resume` goes on"
+                        f"the backup is unfinished; `raftcache backup save {archive.location} {archive.name} --resume` continues it"
                     )
             raise
     _print_backup("saved", archive, manifest, output)
@@ -165,7 +165,7 @@ def restore(location: str, name: str | None, rate: int, target: Target, output: 
     if output == JSON:
         write_json("restore", {"name": archive.name, "cluster": str(cluster), "revision": str(revision)})
     else:
-        click.echo(f"restored {archive.url} into cluster {cluster}; revisions go on from {revision}")
+        click.echo(f"restored {archive.url} into cluster {cluster}; revisions continue from {revision}")
 
 
 def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupArchive":
@@ -200,7 +200,7 @@ def _translate_archive_errors() -> Iterator[None]:
     except ArchiveError as error:
         raise CliError(str(error), hint="docs/operating/backup.md says what a location needs") from error
     except Corruption as error:
-        raise CliError(f"the backup is damaged: {error.message}", hint="name another one") from error
+        raise CliError(f"the backup is damaged: {error.message}", hint="use another backup") from error
 
 
 def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest", output: str) -> None:
@@ -210,7 +210,7 @@ def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest
         write_json("backup", document)
     else:
         click.echo(
-            f"{done} {archive.url}: {manifest.records:,} records, {_format_size(document['plain_bytes'])} compressed to "
+            f"{done} {archive.url}: {plural(manifest.records, 'record')}, {_format_size(document['plain_bytes'])} compressed to "
             f"{_format_size(document['stored_bytes'])}; all shards as of {document['started']} "
             f"or up to {manifest.window_ms / 1000:.1f} s later"
         )

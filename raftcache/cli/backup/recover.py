@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.argument("directories", nargs=-1, required=True, metavar="DIR...", type=click.Path(exists=True, file_okay=False))
-@click.option("--dry-run", is_flag=True, help="Only say what the survivors have, and what may be missing.")
+@click.option("--dry-run", is_flag=True, help="Only report what the directories hold, and what may be missing.")
 @click.option("--to", "location", metavar="LOCATION", help="Directory or URL that gets the backup.")
 @click.option("--confirm", metavar="CLUSTER", help="The old cluster's id, instead of typing it.")
 @output_option
@@ -27,9 +27,9 @@ def recover(
 ) -> None:
     """Rescue the data of a cluster that has lost a majority for good.
 
-    Also for a shard whose log is damaged at the same entry on all replicas. Stop all nodes, and copy their data directories to one
+    It also helps if a shard's log is damaged at the same entry on all replicas. Stop all nodes, and copy their data directories to one
     machine. The command only reads them. It says what may be missing, asks for confirmation, and writes a backup, which you restore
-    into a new cluster. TMPDIR needs room for the largest shard.
+    into a new cluster. TMPDIR needs space for the largest shard.
 
     \b
     raftcache recover ./n1 ./n4 --dry-run

@@ -156,7 +156,7 @@ class _SaveAttempt:
             answer = admin.call_with_retries("ReadCopy", request, admin_pb2.ReadCopyResponse)
             data = answer.data
             if crc32c(data) != answer.crc32c:
-                raise Corruption(f"the bytes at {request.offset} were damaged on their way")
+                raise Corruption(f"the bytes at {request.offset} were damaged in transit")
             if not data:
                 self._progress.pause(DATA_POLL_SECONDS)
             request.offset += len(data)

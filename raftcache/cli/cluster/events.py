@@ -45,19 +45,23 @@ def _parse_event_name(text: str) -> str:
 @click.option("--since", "since_ms", type=_parse_since, metavar="DURATION", help="Only events of the last 10m, 2h, 7d.")
 @click.option("--level", type=click.Choice(["info", "warning", "error"]), help="Only events at least this severe.")
 @click.option(
-    "--event", "names", type=_parse_event_name, multiple=True, metavar="NAME", help="Only these; may be repeated."
+    "--event", "names", type=_parse_event_name, multiple=True, metavar="NAME", help="Only this event; may be repeated."
 )
 @click.option("--node", metavar="NODE", help="Only what this node reported; it may have left the cluster.")
 @click.option("--shard", type=click.IntRange(0, 2**32 - 1), metavar="SHARD", help="Only events of this shard.")
 @click.option(
-    "--limit", type=click.IntRange(1, LIMIT_MAX), default=LIMIT_DEFAULT, show_default=True, help="The newest so many."
+    "--limit",
+    type=click.IntRange(1, LIMIT_MAX),
+    default=LIMIT_DEFAULT,
+    show_default=True,
+    help="Show only the newest N.",
 )
-@click.option("-f", "--follow", is_flag=True, help="Go on with new events until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
 def events(target: Target, output: str, follow: bool, **conditions: Any) -> None:
     """Show what has happened in the cluster, and why.
 
-    Elections, changes, damage, nodes that came and went; oldest first. The cluster keeps a few thousand events, also those of
-    nodes that are gone. It answers without a quorum.
+    Lists elections, jobs, damage, and nodes that joined or left, oldest first. The cluster keeps a few thousand events,
+    including those of nodes that are gone. The command needs no quorum.
 
     \b
     raftcache events --since 1h --level warning
@@ -69,7 +73,7 @@ def events(target: Target, output: str, follow: bool, **conditions: Any) -> None
     request = admin_pb2.ListEventsRequest(**conditions)
     found = _list_events(target, request)
     if found.silent_nodes:
-        note(f"no answer from {', '.join(found.silent_nodes)}: their last events may be missing")
+        note(f"no response from {', '.join(found.silent_nodes)}: their last events may be missing")
     _print_events(list(found.events), list(found.silent_nodes), output)
     if follow:
         _follow(target, request, list(found.events), output)

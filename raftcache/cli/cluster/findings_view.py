@@ -3,7 +3,7 @@
 import re
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.toolkit.output import Document, format_age, format_timestamp
+from raftcache.cli.toolkit.output import Document, format_age, format_timestamp, plural
 from raftcache.clock import SystemClock
 
 
@@ -25,7 +25,7 @@ def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
 def _format_group(alike: list[admin_pb2.Finding]) -> str:
     """Formats findings that differ only in their shard as one entry, with the earliest start time and the advice."""
     first, *more = alike
-    lines = [f"  {first.text}" + (f" (and {len(more)} more shard{'s'[: len(more) > 1]})" if more else "")]
+    lines = [f"  {first.text}" + (f" (and {plural(len(more), 'more shard')})" if more else "")]
     if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):
         lines.append(f"    since: {format_timestamp(since_ms)} ({format_age(SystemClock().wall_ms() - since_ms)} ago)")
     if first.advice:

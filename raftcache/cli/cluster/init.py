@@ -9,7 +9,7 @@ import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
-from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
+from raftcache.cli.toolkit.output import JSON, note, output_option, plural, write_json
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, SHARDS_MAX
 
@@ -82,7 +82,7 @@ def init(
         check_address(address, "--peers")
     twice = [address for address in wanted if wanted.count(address) > 1]
     if twice:
-        raise click.UsageError(f"{twice[0]} stands twice among the peers")
+        raise click.UsageError(f"{twice[0]} is listed twice among the peers")
     one = with_default_timeout(
         ctx, replace(target, endpoints=target.endpoints[:1]), INIT_SECONDS + INIT_SHARD_SECONDS * (shards or SHARDS_MAX)
     )
@@ -103,7 +103,7 @@ def init(
             identity = existing.cluster
             found = sum(shard.shard != CATALOG_SHARD for shard in existing.shards)
             if shards not in (None, found):
-                note(f"the cluster has {found} shards, not {shards}; their number stays")
+                note(f"the cluster has {plural(found, 'shard')}, not {shards}; that cannot be changed")
             if for_restore and not any(job.kind == "restore" for job in existing.jobs):
                 note("the cluster is open to clients; it takes a restore only while it holds no keys")
     made = existing is None
@@ -116,7 +116,7 @@ def init(
         if shards is None:
             click.echo(DEFAULT_SHARDS_NOTE)
     else:
-        click.echo(f"these nodes are cluster {identity} already; nothing was changed")
+        click.echo(f"these nodes already form cluster {identity}; nothing was changed")
 
 
 def _create_cluster(admin: "AdminClient", request: "admin_pb2.InitRequest") -> int:
@@ -148,7 +148,7 @@ def _size_text(cluster: "admin_pb2.GetClusterResponse | None") -> str:
     if cluster is None:
         return ""
     nodes, shards = len(cluster.nodes), sum(shard.shard != CATALOG_SHARD for shard in cluster.shards)
-    return f" of {nodes} node{'s'[: nodes > 1]} and {shards} shard{'s'[: shards > 1]}"
+    return f" of {plural(nodes, 'node')} and {plural(shards, 'shard')}"
 
 
 def _await_leaders(admin: "AdminClient") -> "admin_pb2.GetClusterResponse | None":
@@ -173,7 +173,7 @@ def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
     hosts = len({node.host or node.node for node in cluster.nodes})
     if hosts < min(3, len(cluster.nodes)):
         note(
-            f"these nodes share {hosts} host{'s'[: hosts > 1]}, and a shard has one replica on each host: it stops when one of its "
+            f"these nodes share {plural(hosts, 'host')}, and a shard has one replica on each host: it stops when one of its "
             "nodes does. Fault tolerance needs three hosts"
         )
 
@@ -195,5 +195,5 @@ def _existing_cluster(admin: "AdminClient", wanted: list[str]) -> "admin_pb2.Get
     raise CliError(
         f"this node belongs to cluster {cluster.cluster} already, and {strangers} to another one or to none",
         code=ExitCode.PRECONDITION,
-        hint="`raftcache node join PEER_ADDRESS` takes a fresh node into a cluster that is there",
+        hint="`raftcache node join PEER_ADDRESS` adds a fresh node to an existing cluster",
     )

@@ -71,7 +71,7 @@ def job_options(function: Any) -> Any:
     def command(
         *, target: Target, output: str, dry_run: bool, wait: bool, key: str, reason: str, **others: Any
     ) -> None:
-        function(filing=JobOptions(target, output, dry_run, wait, key, reason), **others)
+        function(options=JobOptions(target, output, dry_run, wait, key, reason), **others)
 
     return command
 

@@ -44,7 +44,7 @@ def _or_none(parse: Callable[[str], int]) -> Callable[[str], int]:
         if text == NONE:
             return 0
         if not 0 < (number := parse(text)) <= INT64_MAX:
-            raise click.BadParameter(f"{text!r} is not an amount above 0; `{NONE}` takes the setting away")
+            raise click.BadParameter(f"{text!r} is not an amount above 0; `{NONE}` removes the setting")
         return number
 
     return limit
@@ -59,9 +59,9 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     """Adds the settings of a namespace, as the parameter `settings`."""
 
     @click.option(
-        "--max-bytes", type=_or_none(_parse_bytes), metavar="SIZE|none", help="Limit of all shards together: 500MB, 4G."
+        "--max-bytes", type=_or_none(_parse_bytes), metavar="SIZE|none", help="Size quota over all shards: 500MB, 4G."
     )
-    @click.option("--max-keys", type=_or_none(parse_uint64), metavar="N|none", help="Limit of all shards together.")
+    @click.option("--max-keys", type=_or_none(parse_uint64), metavar="N|none", help="Key quota over all shards.")
     @click.option(
         "--evict",
         type=click.Choice([NONE, "lru", "lfu", "ttl"]),
@@ -111,7 +111,7 @@ def create(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, o
 def set_(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, output: str) -> None:
     """Change settings of a namespace.
 
-    Those that are not named stay. A limit below what is stored is accepted: the namespace evicts the excess, or refuses to grow.
+    Settings that are not given stay as they are. A limit below what is stored is accepted: the namespace evicts the excess, or refuses to grow.
 
     \b
     raftcache namespace set sessions --max-bytes 8G --default-ttl none
@@ -130,7 +130,7 @@ def set_(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, out
 def drop(name: str, yes: bool, target: Target, output: str) -> None:
     """Drop a namespace with all its keys.
 
-    The keys are out of reach at once; their space is freed in the background.
+    The keys disappear at once; their space is freed in the background.
 
     \b
     raftcache namespace drop sessions --yes
@@ -199,7 +199,7 @@ def _fetch_namespaces(name: str, target: Target) -> list[dict[str, Any]]:
     with translate_errors(writes=False), AdminClient(target) as admin:
         found = admin.namespaces(name)
     if silent := sorted({shard for each in found for shard in each.silent_shards}):
-        note(f"the numbers lack these shards, which did not report: {', '.join(map(str, silent))}")
+        note(f"the statistics are incomplete; these shards did not report: {', '.join(map(str, silent))}")
     return [_namespace_document(each) for each in found]
 
 

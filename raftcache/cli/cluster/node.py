@@ -96,33 +96,33 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
 @node.command()
 @_nodes_argument
 @job_options
-def drain(names: tuple[str, ...], filing: JobOptions) -> None:
-    """Take all leaderships from nodes or hosts, until `undrain`.
+def drain(names: tuple[str, ...], options: JobOptions) -> None:
+    """Move all leaderships off nodes or hosts, until `undrain`.
 
     A drained node gets no more replicas. It keeps its own, votes and serves clients. It stays drained after a restart.
 
     \b
     raftcache node drain n2 --wait --reason "firmware update"
     """
-    _submit_node_job("drain", names, filing)
+    _submit_node_job("drain", names, options)
 
 
 @node.command()
 @_nodes_argument
 @job_options
-def undrain(names: tuple[str, ...], filing: JobOptions) -> None:
+def undrain(names: tuple[str, ...], options: JobOptions) -> None:
     """Let drained nodes or hosts lead again.
 
     \b
     raftcache node undrain n2
     """
-    _submit_node_job("undrain", names, filing)
+    _submit_node_job("undrain", names, options)
 
 
 @node.command()
 @_nodes_argument
 @job_options
-def decommission(names: tuple[str, ...], filing: JobOptions) -> None:
+def decommission(names: tuple[str, ...], options: JobOptions) -> None:
     """Move all replicas off nodes or hosts, then remove them. They need not be running.
 
     The cluster chooses the new places, and goes on if this command is interrupted. It refuses (exit code 6) if too few hosts would be
@@ -131,17 +131,17 @@ def decommission(names: tuple[str, ...], filing: JobOptions) -> None:
     \b
     raftcache node decommission n4 n5 --wait
     """
-    _submit_node_job("decommission", names, filing)
+    _submit_node_job("decommission", names, options)
 
 
 @node.command()
 @_nodes_argument
-@click.option("--zone", help="A shard's replicas are spread over zones.")
-@click.option("--rack", help="Within a zone they are spread over racks.")
-@click.option("--host", help="Two of them never share a host.")
+@click.option("--zone", help="The zone. A shard's replicas are spread over zones.")
+@click.option("--rack", help="The rack. Within a zone, replicas are spread over racks.")
+@click.option("--host", help="The host. Two replicas of a shard never share one.")
 @job_options
-def label(names: tuple[str, ...], filing: JobOptions, **labels: str | None) -> None:
-    """Say where nodes or hosts stand. An empty value removes a label.
+def label(names: tuple[str, ...], options: JobOptions, **labels: str | None) -> None:
+    """Set the zone, rack or host label of nodes or hosts. An empty value removes a label.
 
     The settings node.zone, node.rack and node.host do the same, and take precedence.
 
@@ -151,31 +151,31 @@ def label(names: tuple[str, ...], filing: JobOptions, **labels: str | None) -> N
     given = {name: value for name, value in labels.items() if value is not None}
     if not given:
         raise CliError("no label is given", code=ExitCode.USAGE, hint="add --zone, --rack or --host")
-    _submit_node_job("label", names, filing, given)
+    _submit_node_job("label", names, options, given)
 
 
 def _submit_node_job(
-    action: str, names: tuple[str, ...], filing: JobOptions, labels: dict[str, str] | None = None
+    action: str, names: tuple[str, ...], options: JobOptions, labels: dict[str, str] | None = None
 ) -> None:
     """Submits the job `action` (drain, undrain, decommission or label) for the named nodes or hosts, and reports it."""
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
     from raftcache.cli.toolkit.failures import translate_errors
 
-    with translate_errors(writes=not filing.dry_run), AdminClient(filing.target) as admin:
+    with translate_errors(writes=not options.dry_run), AdminClient(options.target) as admin:
         request = admin_pb2.ChangeNodesRequest(
             action=admin_pb2.NodeAction.Value(f"NODE_ACTION_{action.upper()}"),
-            nodes=_resolve_nodes(admin, names, action, filing),
+            nodes=_resolve_nodes(admin, names, action, options),
             labels=labels,
-            dry_run=filing.dry_run,
-            key=filing.key,
-            reason=filing.reason,
+            dry_run=options.dry_run,
+            key=options.key,
+            reason=options.reason,
         )
         submitted = admin.retry_during_startup(lambda: admin.change_nodes(request))
-    filing.report(f"node-{action}", {}, submitted.description, [submitted.job])
+    options.report(f"node-{action}", {}, submitted.description, [submitted.job])
 
 
-def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, filing: JobOptions) -> list[int]:
+def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, options: JobOptions) -> list[int]:
     """Returns the ids of the named nodes or hosts.
 
     If they no longer exist because an earlier job with the same idempotency key removed them, it reports that job and
@@ -187,9 +187,9 @@ def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, fi
     try:
         return [found.node for name in names for found in find_nodes(cluster, name)]
     except CliError as failure:
-        if failure.code != ExitCode.NOT_FOUND or not filing.key or (job := admin.job(filing.key).job).kind != action:
+        if failure.code != ExitCode.NOT_FOUND or not options.key or (job := admin.job(options.key).job).kind != action:
             raise
-    filing.report(f"node-{action}", {}, f"job {job.id}: {job.what} ({job.state} already)", [job.id])
+    options.report(f"node-{action}", {}, f"job {job.id}: {job.what} ({job.state} already)", [job.id])
     raise click.exceptions.Exit
 
 
@@ -198,11 +198,11 @@ def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, fi
 @click.argument("peer_address")
 @click.option("--force", is_flag=True, help="Replace NODE even though it works.")
 @job_options
-def replace(name: str, peer_address: str, force: bool, filing: JobOptions) -> None:
+def replace(name: str, peer_address: str, force: bool, options: JobOptions) -> None:
     """Move all replicas of NODE to a fresh node, then remove NODE.
 
     PEER_ADDRESS is where the fresh node or host listens for other nodes. Hosts may differ in their number of nodes. The command
-    refuses (exit code 6) if the node at PEER_ADDRESS holds replicas or lacks room, and, without --force, if NODE works.
+    refuses (exit code 6) if the node at PEER_ADDRESS holds replicas or lacks disk space, and, without --force, if NODE works.
     The fresh node may have NODE's name. The cluster does the work, and goes on if this command is interrupted. A fresh node with
     NODE's name and NODE's peer address needs no command.
 
@@ -216,19 +216,19 @@ def replace(name: str, peer_address: str, force: bool, filing: JobOptions) -> No
     from raftcache.cli.toolkit.failures import translate_errors
 
     check_address(peer_address, "PEER_ADDRESS")
-    target = with_default_timeout(click.get_current_context(), filing.target, JOIN_SECONDS)
-    with translate_errors(writes=not filing.dry_run), AdminClient(target) as admin:
-        nodes = _resolve_nodes(admin, (name,), "replace", filing)
+    target = with_default_timeout(click.get_current_context(), options.target, JOIN_SECONDS)
+    with translate_errors(writes=not options.dry_run), AdminClient(target) as admin:
+        nodes = _resolve_nodes(admin, (name,), "replace", options)
         request = admin_pb2.ReplaceNodeRequest(
             nodes=nodes,
             force=force,
             peer_address=peer_address,
-            dry_run=filing.dry_run,
-            key=filing.key,
-            reason=filing.reason,
+            dry_run=options.dry_run,
+            key=options.key,
+            reason=options.reason,
         )
         submitted = admin.retry_during_startup(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
-    filing.report("node-replace", {}, submitted.description, list(submitted.jobs))
+    options.report("node-replace", {}, submitted.description, list(submitted.jobs))
 
 
 @node.command()

@@ -36,26 +36,26 @@ _node_argument = click.argument("node")
 @_shard_argument
 @_node_argument
 @job_options
-def add(shard: int, node: str, filing: JobOptions) -> None:
+def add(shard: int, node: str, options: JobOptions) -> None:
     """Add a replica of SHARD on NODE.
 
     \b
     raftcache shard replicas add 3 n4 --wait
     """
-    _submit_replica_job("add", shard, node, None, filing)
+    _submit_replica_job("add", shard, node, None, options)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
 @job_options
-def remove(shard: int, node: str, filing: JobOptions) -> None:
+def remove(shard: int, node: str, options: JobOptions) -> None:
     """Remove the replica of SHARD from NODE.
 
     \b
     raftcache shard replicas remove 3 n4 --dry-run
     """
-    _submit_replica_job("remove", shard, node, None, filing)
+    _submit_replica_job("remove", shard, node, None, options)
 
 
 @replicas.command()
@@ -63,29 +63,29 @@ def remove(shard: int, node: str, filing: JobOptions) -> None:
 @_node_argument
 @click.argument("to")
 @job_options
-def move(shard: int, node: str, to: str, filing: JobOptions) -> None:
+def move(shard: int, node: str, to: str, options: JobOptions) -> None:
     """Move the replica of SHARD from NODE to another node, without losing fault tolerance meanwhile.
 
     \b
     raftcache shard replicas move 3 n2 n4 --wait --timeout 5m
     """
-    _submit_replica_job("move", shard, node, to, filing)
+    _submit_replica_job("move", shard, node, to, options)
 
 
 @replicas.command()
 @_shard_argument
 @_node_argument
 @job_options
-def promote(shard: int, node: str, filing: JobOptions) -> None:
+def promote(shard: int, node: str, options: JobOptions) -> None:
     """Turn the learner of SHARD on NODE into a voter.
 
     \b
     raftcache shard replicas promote 3 n4
     """
-    _submit_replica_job("promote", shard, node, None, filing)
+    _submit_replica_job("promote", shard, node, None, options)
 
 
-def _submit_replica_job(action: str, shard: int, node: str, to: str | None, filing: JobOptions) -> None:
+def _submit_replica_job(action: str, shard: int, node: str, to: str | None, options: JobOptions) -> None:
     """Submits the job `action` (add, remove, move or promote) for the replica of `shard` on `node`, and reports it.
     `to` is the target of a move.
     """
@@ -94,19 +94,19 @@ def _submit_replica_job(action: str, shard: int, node: str, to: str | None, fili
     from raftcache.cli.toolkit.admin_client import AdminClient
     from raftcache.cli.toolkit.failures import translate_errors
 
-    call = replace(filing.target, timeout=min(filing.target.timeout, CALL_SECONDS))
-    with translate_errors(writes=not filing.dry_run), AdminClient(call) as admin:
+    call = replace(options.target, timeout=min(options.target.timeout, CALL_SECONDS))
+    with translate_errors(writes=not options.dry_run), AdminClient(call) as admin:
         cluster = admin.cluster()
         find_shard(cluster, shard)
         request = admin_pb2.ChangeReplicasRequest(
             shard=shard,
             action=admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action.upper()}"),
             node=find_node(cluster, node).node,
-            dry_run=filing.dry_run,
-            key=filing.key,
-            reason=filing.reason,
+            dry_run=options.dry_run,
+            key=options.key,
+            reason=options.reason,
         )
         if to is not None:
             request.target_node = find_node(cluster, to).node
         submitted = admin.change_replicas(request)
-    filing.report("replica-change", {"shard": shard, "action": action}, submitted.description, [submitted.job])
+    options.report("replica-change", {"shard": shard, "action": action}, submitted.description, [submitted.job])

@@ -22,18 +22,18 @@ def cluster() -> None:
 def set_(name: str, value: str, target: Target, output: str) -> None:
     """Change the setting NAME to VALUE. All nodes follow within seconds; none restarts.
 
-    read-leases (on, off; default off): leaders answer reads without asking the other nodes whether they still lead. A lone read
-    takes a third of the time. The price: a virtual machine that is paused together with its clock may answer with an old value
-    when it goes on.
+    read-leases (on, off; default off): leaders serve reads without confirming their leadership with the other nodes,
+    so a single read takes a third of the time. The risk: a virtual machine that is paused together with its clock may
+    return an old value when it resumes.
 
     \b
     heal                  on    rebuild dead nodes' replicas elsewhere
-    heal.after            10m   a node that is silent so long is dead
-    heal.limit            40%   hold still while more nodes are silent
-    balance               on    spread and level replicas
-    balance.leaders       on    level leaders; relieve nodes that lag
-    balance.after         1m    wait after a node came or an operator acted
-    balance.pin           24h   leave shards alone that were moved by hand
+    heal.after            10m   a node that is down this long counts as dead
+    heal.limit            40%   do not heal while more nodes are down
+    balance               on    spread replicas evenly
+    balance.leaders       on    spread leaders evenly; relieve slow nodes
+    balance.after         1m    delay after a node joined or an operator acted
+    balance.pin           24h   do not move shards that were moved by hand
     jobs.moves-max         8     replicas that move at once; 0 pauses
     jobs.bytes-per-second  0     limit of their snapshots; 0: none
 

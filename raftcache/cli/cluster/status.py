@@ -27,8 +27,8 @@ CLEAR_SCREEN = "\x1b[H\x1b[2J"
 def status(target: Target, output: str, watch: bool, interval: float) -> None:
     """Show the cluster and what is wrong with it.
 
-    Nodes, shards, leaders, replicas that are behind, and how many more nodes may fail before a shard stops. Exit code 0: nothing
-    needs attention; 5: something does; 4: no node answers.
+    Lists nodes, shards, leaders, lagging replicas, and how many more node failures the cluster survives. Exit code 0: nothing
+    needs attention; 5: something does; 4: no node responds.
 
     \b
     raftcache status

@@ -7,7 +7,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.findings_view import finding_document, findings_text
 from raftcache.cli.cluster.job_view import job_document, jobs_text
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import Document, table
+from raftcache.cli.toolkit.output import Document, plural, table
 from raftcache.labels import LABELS
 
 SHARDS_SHOWN_MAX = 32
@@ -89,7 +89,7 @@ def status_text(cluster: Cluster) -> str:
     rest = ""
     if len(shown) > SHARDS_SHOWN_MAX:
         shown = [shard for shard in shown if needs_attention(shard)]
-        rest = f"\n{len(cluster.shards) - len(shown)} more shards with a leader and nothing to do: raftcache shard list"
+        rest = f"\n{plural(len(cluster.shards) - len(shown), 'more shard')} with a leader and no change in progress: see `raftcache shard list`"
     parts = [heading, nodes_text(cluster), *([jobs_text(cluster.jobs)] if cluster.jobs else [])]
     parts.append((shards_text(cluster, shown) if shown else "") + rest)
     parts += findings_text(cluster)
@@ -107,10 +107,10 @@ def _tolerance_text(tolerance: int) -> str:
     majority is already lost.
     """
     if tolerance < 0:
-        return "some shard has lost its majority"
+        return "a shard has lost its majority"
     if tolerance == 0:
-        return "no more nodes may fail"
-    return f"any {tolerance} more node{'s'[: tolerance > 1]} may fail"
+        return "tolerates no node failure"
+    return f"tolerates {plural(tolerance, 'node failure')}"
 
 
 def nodes_text(cluster: Cluster) -> str:
@@ -164,7 +164,7 @@ def _replica_text(cluster: Cluster, replica: admin_pb2.Replica) -> str:
     """Formats a replica as its node's name and anything unusual about it, as in `n3(learner,12 behind)`."""
     facts = [] if replica.membership == "voter" else [replica.membership]
     if replica.role == "unknown":
-        facts.append("no answer")
+        facts.append("no response")
     elif replica.HasField("lag_entries") and replica.lag_entries:
         facts.append(f"{replica.lag_entries} behind")
     return node_name(cluster, replica.node) + (f"({','.join(facts)})" if facts else "")

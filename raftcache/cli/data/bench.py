@@ -25,7 +25,7 @@ from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, duration, keys_options, size
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
+from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
 
 if TYPE_CHECKING:
     from raftcache.client import AsyncClient
@@ -75,7 +75,13 @@ class BenchResult:
     "--clients", type=click.IntRange(1, CLIENTS_MAX), default=16, show_default=True, help="Concurrent requests."
 )
 @click.option(
-    "--duration", "seconds", type=duration, default="10s", show_default=True, metavar="DURATION", help="Duration."
+    "--duration",
+    "seconds",
+    type=duration,
+    default="10s",
+    show_default=True,
+    metavar="DURATION",
+    help="How long to run.",
 )
 @click.option(
     "--size", type=size, metavar="SIZE", default="100", show_default=True, help="Size of values: 100, 4KiB, 1MiB."
@@ -144,11 +150,11 @@ async def _run(load: BenchWorkload, target: Target, routing: "Routing", *, keep:
     ) as client:
         # Fail here if the cluster is down; otherwise the cleanup would time out, too.
         await client.ping()
-        note(f"writing {load.keys} keys of {load.size} bytes under {load.prefix.decode()}")
+        note(f"writing {plural(load.keys, 'key')} of {plural(load.size, 'byte')} under {load.prefix.decode()}")
         value = bytes(load.size)
         try:
             await _run_in_batches(client, load, [ops.put(load.key(number), value) for number in range(load.keys)])
-            note(f"{load.clients} clients for {load.seconds:g} s")
+            note(f"{plural(load.clients, 'client')} for {load.seconds:g} s")
             return await _measure(client, load)
         finally:
             if not keep:

@@ -20,7 +20,7 @@ from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import to_cli_error, translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
-from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, write_json
+from raftcache.cli.toolkit.output import JSON, bytes_document, note, output_option, plural, write_json
 from raftcache.clock import NS_PER_MS, SystemClock
 from raftcache.errors import InvalidRequest, RaftCacheError
 
@@ -66,12 +66,12 @@ def export(prefix: bytes | None, target: Target) -> None:
                 line = {"key": bytes_document(entry.key), "value": bytes_document(entry.value), "expire_at_ms": at_ms}
                 click.echo(json.dumps(line))
                 exported += 1
-    note(f"exported {exported:,} keys" + (f"; left out {leased:,} with a lease" if leased else ""))
+    note(f"exported {plural(exported, 'key')}" + (f"; left out {leased:,} with a lease" if leased else ""))
 
 
 @click.command("import")
 @click.argument("source", metavar="[FILE|URL]", default="-")
-@click.option("--resume", default="", metavar="TOKEN", help="Go on with an import from Redis, which printed TOKEN.")
+@click.option("--resume", default="", metavar="TOKEN", help="Continue an import from Redis that printed TOKEN.")
 @keys_options
 @output_option
 def import_keys(source: str, resume: str, target: Target, output: str) -> None:
@@ -148,7 +148,9 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     if output == JSON:
         write_json("import", {"imported": str(imported), "expired": str(expired)})
     else:
-        click.echo(f"imported {imported:,} keys" + (f"; skipped {expired:,} that have expired" if expired else ""))
+        click.echo(
+            f"imported {plural(imported, 'key')}" + (f"; skipped {plural(expired, 'expired key')}" if expired else "")
+        )
 
 
 def _read_batches(

@@ -64,7 +64,7 @@ def consistency_option(function: Decorated) -> Decorated:
         type=click.Choice(["linearizable", "stale"]),
         default="linearizable",
         show_default=True,
-        help="stale: any one replica answers, even without a majority; the answer may be old.",
+        help="stale: read from any one replica, even without a majority; the value may be old.",
     )(function)
 
 
@@ -101,7 +101,10 @@ def condition_options(function: Decorated) -> Decorated:
     decorated: Any = run
     for option in (
         click.option(
-            "--guard", type=parse_guard, metavar="LOCK:TOKEN", help="Only if no later holder of the lock was here."
+            "--guard",
+            type=parse_guard,
+            metavar="LOCK:TOKEN",
+            help="Only if no write has used a newer token of this lock.",
         ),
         click.option("--if-revision", type=parse_uint64, metavar="N", help="Only if the key has this revision."),
         click.option(
@@ -136,7 +139,7 @@ def entry_document(entry: "Entry | None") -> Document | None:
 @click.argument("words", metavar="KEY...", nargs=-1, shell_complete=complete_key)
 @key_option
 @click.option(
-    "--max-age", type=duration, metavar="DURATION", help="Any replica may answer that is at most so far behind."
+    "--max-age", type=duration, metavar="DURATION", help="Read from any replica that is at most this far behind."
 )
 @click.option("--set", "new", metavar="VALUE", help="Replace the value, atomically with the read.")
 @click.option("--touch", type=parse_ttl, metavar="TTL", help="Give the key this TTL, atomically with the read.")
@@ -214,7 +217,7 @@ def keys_not_found(keys: list[bytes]) -> CliError:
 @key_option
 @click.option("--file", type=click.Path(path_type=Path), help="Read the value from this file; - is standard input.")
 @ttl_options(replaces=True)
-@click.option("--lease", type=parse_uint64, metavar="ID", help="The key vanishes when this lease ends.")
+@click.option("--lease", type=parse_uint64, metavar="ID", help="Delete the key when this lease ends.")
 @condition_options
 @keys_options
 @output_option
@@ -313,7 +316,7 @@ def _abbreviate(value: bytes) -> str:
 @click.command("del", cls=TextCommand)
 @click.argument("words", metavar="KEY...", nargs=-1, shell_complete=complete_key)
 @key_option
-@click.option("--ignore-missing", is_flag=True, help="Exit with 0 also if a key does not exist.")
+@click.option("--ignore-missing", is_flag=True, help="Exit with 0 even if a key does not exist.")
 @condition_options
 @keys_options
 @output_option
@@ -411,10 +414,10 @@ def cas(
     metavar="N",
     default=0,
     show_default=True,
-    help="The number that an absent key counts as.",
+    help="The value to start from if the key does not exist.",
 )
-@click.option("--min", "minimum", type=parse_int64, metavar="N", help="Exit code 6 instead of a lower sum.")
-@click.option("--max", "maximum", type=parse_int64, metavar="N", help="Exit code 6 instead of a higher sum.")
+@click.option("--min", "minimum", type=parse_int64, metavar="N", help="Refuse a lower sum (exit code 6).")
+@click.option("--max", "maximum", type=parse_int64, metavar="N", help="Refuse a higher sum (exit code 6).")
 @ttl_options(replaces=False)
 @keys_options
 @output_option

@@ -20,7 +20,8 @@ lease_argument = click.argument("number", metavar="LEASE", type=parse_uint64)
 def lease() -> None:
     """Grant, renew and revoke leases.
 
-    Keys that are put with a lease vanish together when it ends. They lie in the lease's slot: give them a common {tag}.
+    Keys that are put with a lease are deleted together when it ends. They must be in the lease's slot: give them a
+    common {tag}.
 
     \b
     id=$(raftcache lease grant '{worker1}' --ttl 30s)
@@ -32,7 +33,12 @@ def lease() -> None:
 @lease.command()
 @click.argument("key")
 @click.option(
-    "--ttl", type=duration, default="15s", metavar="DURATION", show_default=True, help="Life without a renewal."
+    "--ttl",
+    type=duration,
+    default="15s",
+    metavar="DURATION",
+    show_default=True,
+    help="How long the lease lasts without a renewal.",
 )
 @target_options
 @output_option

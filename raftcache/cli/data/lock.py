@@ -52,8 +52,8 @@ without the lock.
     show_default=True,
     help="How long the lock outlives a holder that has died.",
 )
-@click.option("--wait", type=duration, metavar="DURATION", help="Give up after so long; by default never.")
-@click.option("--no-wait", is_flag=True, help="Give up if the lock is held.")
+@click.option("--wait", type=duration, metavar="DURATION", help="Give up after this long. Default: wait for ever.")
+@click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
 @target_options
 @output_option
 def lock(

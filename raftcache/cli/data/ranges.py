@@ -8,7 +8,7 @@ from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
-from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
+from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, plural, printable, write_json
 
 
 @click.command("del-range")
@@ -47,7 +47,7 @@ def delete_range(
     if output == JSON:
         write_json("delete-range", {"deleted": str(deleted)})
     else:
-        click.echo(f"deleted {deleted} key{'' if deleted == 1 else 's'}")
+        click.echo(f"deleted {plural(deleted, 'key')}")
 
 
 def _status_line(text: str) -> None:

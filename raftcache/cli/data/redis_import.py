@@ -23,7 +23,7 @@ from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import JSON, note, write_json
+from raftcache.cli.toolkit.output import JSON, note, plural, write_json
 from raftcache.client.model.ops import Operation, put
 from raftcache.client.model.results import PutResult
 from raftcache.client.sync_client import Client
@@ -63,7 +63,7 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
         token_prefix = f"{checksum:08x}-"
         if resume and not resume.startswith(token_prefix):
             raise CliError(
-                "the token is of another import, or Redis has restarted",
+                "the token belongs to another import, or Redis has restarted",
                 code=ExitCode.PRECONDITION,
                 hint="begin again, without --resume",
             )
@@ -107,13 +107,13 @@ def _note_differences(copy: "_RedisCopier", others: dict[int, int] | None) -> No
     `others` maps each other database to its number of keys. It is None if Redis refused to tell.
     """
     if copy.cut_ttls:
-        note(f"{copy.cut_ttls:,} TTLs were cut to 100 years")
+        note(f"shortened {plural(copy.cut_ttls, 'TTL')} to 100 years")
     if copy.skipped_types:
         note("left out by type: " + ", ".join(f"{count:,} {name}" for name, count in copy.skipped_types.most_common()))
     if others is None:
         note("other databases may have keys: this user may call neither INFO, nor SELECT and DBSIZE")
     elif others:
-        listed = ", ".join(f"database {number} with {size:,} keys" for number, size in others.items())
+        listed = ", ".join(f"database {number} with {plural(size, 'key')}" for number, size in others.items())
         note(f"left out: {listed}; to import one, end the URL with its number, as in /{min(others)}")
 
 
@@ -126,14 +126,14 @@ def _report_result(
         write_json("import", {name: str(count) for name, count in asdict(counts).items()} | {"other_databases": left})
     else:
         click.echo(
-            f"imported {counts.imported:,} keys into namespace {namespace}; "
-            f"skipped {counts.other_types:,} that are no strings and {counts.expired:,} that have expired"
+            f"imported {plural(counts.imported, 'key')} into namespace {namespace}; "
+            f"skipped {plural(counts.other_types, 'non-string key')} and {plural(counts.expired, 'expired key')}"
         )
     if evicted > 0:
         hint = f"to keep all: raftcache namespace set {namespace} --max-bytes SIZE, and import again"
         raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)
     if counts.refused:
-        raise CliError(f"{counts.refused:,} keys were refused", hint="all other strings are imported")
+        raise CliError(f"{plural(counts.refused, 'key')} could not be imported", hint="all other strings are imported")
 
 
 class _RedisCopier:
@@ -166,7 +166,7 @@ class _RedisCopier:
                     read = sum(asdict(self._counts).values())
                     note(f"read {read:,}{of_total} keys (--resume {token_prefix}{cursor})")
         except (CliError, RaftCacheError, KeyboardInterrupt):
-            note(f"stopped after {self._counts.imported:,} keys; go on with --resume {token_prefix}{cursor}")
+            note(f"stopped after {plural(self._counts.imported, 'key')}; continue with --resume {token_prefix}{cursor}")
             raise
 
     def _copy_page(self, keys: list[bytes]) -> None:

@@ -27,7 +27,7 @@ from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, read_file
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, printable, write_json
+from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, printable, write_json
 from raftcache.cli.toolkit.ttl_options import parse_ttl
 from raftcache.client.model.arguments import INT64_MAX, INT64_MIN, UINT64_MAX
 
@@ -109,7 +109,7 @@ def txn(file: Path | None, target: Target, output: str) -> None:
             click.echo(f"{number}  {_result_line(line)}")
         branch = "then" if result.succeeded else "otherwise"
         count = len(document["results"])
-        note(f"{branch}: {count} operation{'s'[: count != 1]} (shard {result.shard}, revision {result.revision})")
+        note(f"{branch}: {plural(count, 'operation')} (shard {result.shard}, revision {result.revision})")
     if not result.succeeded:
         raise CliError("a condition does not hold", code=ExitCode.PRECONDITION)
 

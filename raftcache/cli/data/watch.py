@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @click.option("--prefix", type=text_bytes, metavar="TEXT", help="All keys that begin with this.")
 @click.option("--from", "start", type=text_bytes, metavar="KEY", help="First key.")
 @click.option("--to", "end", type=text_bytes, metavar="KEY", help="End before this key.")
-@click.option("--position", metavar="TOKEN", help="Go on where an earlier watch ended.")
+@click.option("--position", metavar="TOKEN", help="Continue where an earlier watch ended.")
 @click.option("--previous", is_flag=True, help="Show the previous value too.")
 @click.option(
     "--only",
@@ -84,7 +84,7 @@ def watch(
             advice = f"list the keys again, then: --position {error.position}"
             raise
         finally:
-            note(advice or f"to go on: --position {changes.position}")
+            note(advice or f"to continue: --position {changes.position}")
 
 
 def _print_position(position: str, output: str) -> None:

@@ -26,7 +26,7 @@ from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
-from raftcache.cli.toolkit.output import note
+from raftcache.cli.toolkit.output import note, plural
 from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of, is_alive, send_signal, wait_gone
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.config.load import ENVIRONMENT_PREFIX
@@ -239,7 +239,7 @@ def start(cluster: DevCluster) -> int:
     for node in cluster.nodes:
         spawn(cluster, node)
     count = len(cluster.nodes)
-    note(f"starting {count} node{'s'[: count > 1]}")
+    note(f"starting {plural(count, 'node')}")
     wait_ready(cluster, cluster.nodes)
     _init_cluster(cluster)
     return wait_leaders(cluster)
@@ -254,7 +254,7 @@ def _init_cluster(cluster: DevCluster) -> None:
             admin.cluster()
             return
         peers = [node.peer for node in cluster.nodes]
-        note(f"making a cluster of {cluster.shards} shard{'s'[: cluster.shards > 1]}")
+        note(f"making a cluster of {plural(cluster.shards, 'shard')}")
         admin.init(admin_pb2.InitRequest(peer_addresses=peers, shards=cluster.shards))
 
 
@@ -262,7 +262,7 @@ def wait_leaders(cluster: DevCluster) -> int:
     """Waits until every shard has a leader and every node responds, and returns the cluster's id. Raises:
     `CliError`.
     """
-    missing = "no node answers"
+    missing = "no node responds"
     identity = 0
 
     def all_led() -> bool:
@@ -280,7 +280,9 @@ def wait_leaders(cluster: DevCluster) -> int:
         identity = info.cluster
         leaderless = [str(shard.shard) for shard in info.shards if not shard.leader]
         silent = [node.name for node in info.nodes if not node.alive]
-        missing = f"no leader in shards {', '.join(leaderless)}" if leaderless else f"no answer of {', '.join(silent)}"
+        missing = (
+            f"no leader in shard {', '.join(leaderless)}" if leaderless else f"no response from {', '.join(silent)}"
+        )
         return len(info.shards) > 1 and not leaderless and not silent
 
     if not _wait_until(all_led, LEADER_SECONDS):
@@ -317,7 +319,7 @@ def kill(processes: Iterable[ProcessIdentity]) -> None:
     left = wait_gone(processes, STOP_SECONDS)
     reap()
     if left:
-        raise CliError(f"processes {', '.join(str(process.pid) for process in left)} do not end, not even by SIGKILL")
+        raise CliError(f"processes {', '.join(str(process.pid) for process in left)} are still running after SIGKILL")
 
 
 def stop_node(cluster: DevCluster, node: DevNode) -> None:

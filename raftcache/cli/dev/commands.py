@@ -26,7 +26,7 @@ from raftcache.cli.dev.lock import locked
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import DEFAULT_TAG, DevCluster, DevNode
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import JSON, note, output_option, table, write_json
+from raftcache.cli.toolkit.output import JSON, note, output_option, plural, table, write_json
 from raftcache.cli.toolkit.pids import identity_of, is_alive, set_paused
 
 POLL_SECONDS = 0.5
@@ -57,7 +57,7 @@ def tag_option(function: Callable[..., None]) -> Callable[..., None]:
     help="Keep the data in this directory, and start from it.",
 )
 @click.option("--base-port", type=click.IntRange(1024, 65_000), help="Client port of the first node.  [default: 7400]")
-@click.option("--random-ports", is_flag=True, help="Use any free ports.")
+@click.option("--random-ports", is_flag=True, help="Use random free ports.")
 @click.option("--redis", is_flag=True, help="Also open ports for Redis clients and Redis Cluster clients.")
 @click.option("--ephemeral", is_flag=True, help="Use a temporary directory, deleted at the end (default).")
 @click.option("--detach", is_flag=True, help="Return when the cluster is ready; `raftcache dev stop` ends it.")
@@ -201,7 +201,7 @@ def _check_settings(settings: list[str]) -> None:
     flags = dict(parse_assignment(text) for text in settings)
     for path in flags:
         if path.partition(".")[0] in RESERVED_SECTIONS:
-            raise click.UsageError(f"--set {path}: names, addresses and TLS of a development cluster are its own")
+            raise click.UsageError(f"--set {path}: a development cluster chooses its names, addresses and TLS itself")
     load(flags=flags)
 
 
@@ -256,7 +256,7 @@ def _clear_stale(tag: str) -> None:
         raise CliError(
             f"development cluster {tag!r} runs already: {', '.join(found.endpoints)}",
             code=ExitCode.PRECONDITION,
-            hint="`raftcache dev ps` shows it, `raftcache dev stop` ends it; with --tag NAME you have a second one"
+            hint="`raftcache dev ps` shows it, `raftcache dev stop` ends it; --tag NAME starts a second one"
             + (
                 ""
                 if any(node.state != "dead" for node in found.nodes)
@@ -317,7 +317,7 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
     endpoints = ",".join(node.client for node in cluster.nodes)
     others = [c.tag for c in dev_state.running_clusters() if c.tag != cluster.tag]
     lines = [
-        f"raftcache {count} node{'s'[: count > 1]}, {cluster.shards} shard{'s'[: cluster.shards > 1]}, "
+        f"raftcache {plural(count, 'node')}, {plural(cluster.shards, 'shard')}, "
         f"every shard has a leader (cluster {identity})",
         "",
         *(f"  {line}" for line in nodes.splitlines()),
@@ -458,9 +458,7 @@ def ps(ctx: click.Context, tag: str | None, output: str) -> None:
             click.echo()
         kept = "temporary" if cluster.ephemeral else "kept"
         watched = "in the foreground" if _is_in_foreground(cluster) else "detached"
-        click.echo(
-            f"{cluster.tag}: {cluster.shards} shard{'s'[: cluster.shards > 1]}, {watched}, data {kept} in {cluster.directory}"
-        )
+        click.echo(f"{cluster.tag}: {plural(cluster.shards, 'shard')}, {watched}, data {kept} in {cluster.directory}")
         rows = [(node.name, node.state, _pid_text(node), *_addresses(node).values()) for node in cluster.nodes]
         click.echo(table(("NODE", "STATE", "PID", *_addresses(cluster.nodes[0])), rows, right=frozenset({2})))
 
@@ -583,11 +581,11 @@ def kill(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None
 @output_option
 @click.pass_context
 def pause(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None:
-    """Pause nodes (SIGSTOP): they keep their connections and do not answer.
+    """Pause nodes (SIGSTOP): they keep their connections and do not respond.
 
     \b
     raftcache dev pause 1
-    raftcache status               reports that it does not answer
+    raftcache status               reports that it is down
     raftcache dev resume 1
     """
 
@@ -676,8 +674,15 @@ def restart(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> N
 
 @dev.command()
 @click.argument("names", metavar="[NODE]...", nargs=-1)
-@click.option("-f", "--follow", is_flag=True, help="Go on as more is written, until Ctrl-C.")
-@click.option("-n", "--lines", type=click.IntRange(0, 1_000_000), default=50, show_default=True, help="Of each node.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
+@click.option(
+    "-n",
+    "--lines",
+    type=click.IntRange(0, 1_000_000),
+    default=50,
+    show_default=True,
+    help="Lines to show of each node.",
+)
 @tag_option
 @output_option
 @click.pass_context

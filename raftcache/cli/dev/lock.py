@@ -36,12 +36,12 @@ def locked(tag: str) -> Iterator[None]:
             except BlockingIOError:
                 if clock.monotonic_ns() > give_up_ns:
                     raise CliError(
-                        f"another `raftcache dev` has been at work on cluster {tag!r} for {LOCK_SECONDS:.0f} s",
+                        f"another `raftcache dev` has been changing cluster {tag!r} for {LOCK_SECONDS:.0f} s",
                         code=ExitCode.UNAVAILABLE,
                         hint="find it with `ps`, end it, and try again",
                     ) from None
                 if not told:
-                    note(f"waiting for another `raftcache dev` that is at work on cluster {tag!r}")
+                    note(f"waiting for another `raftcache dev` that is changing cluster {tag!r}")
                     told = True
                 time.sleep(LOCK_POLL_SECONDS)
         yield

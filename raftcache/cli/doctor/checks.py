@@ -22,7 +22,7 @@ does not depend on it, but expiry times and the order of events do.
 UNFIT_FILE_SYSTEMS = {
     **dict.fromkeys(("tmpfs", "ramfs"), "which a reboot empties"),
     **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3", "9p"), "where locks and memory maps are unreliable"),
-    "overlay": "which goes with its container",
+    "overlay": "which is deleted with its container",
 }
 """The file system types that should not hold a data directory, each with the reason."""
 UNIFORM_SETTINGS = {
@@ -132,7 +132,9 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
     free, floor = facts.disk_free_bytes, facts.settings["storage.disk_free_bytes_min"]
     if free < max(2 * floor, facts.disk_bytes // 10):
         text = f"{free // MIB:,} of {facts.disk_bytes // MIB:,} MiB are free; writes stop at {floor // MIB:,} MiB"
-        yield CheckResult("disk", FAILURE if free < floor else WARNING, text, "make room: docs/operating/disk-full.md")
+        yield CheckResult(
+            "disk", FAILURE if free < floor else WARNING, text, "free some space: docs/operating/disk-full.md"
+        )
     if why := UNFIT_FILE_SYSTEMS.get(facts.file_system):
         text = f"the data is on {facts.file_system}, {why}"
         yield CheckResult("disk", WARNING, text, "put node.data_dir on a local disk or a block volume")
@@ -140,7 +142,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
         hangs = facts.sync_ms > facts.settings["raft.tick_ms"] * facts.settings["raft.election_timeout_ticks"]
         text = f"a durable write takes {facts.sync_ms:.0f} ms"
         yield CheckResult(
-            "disk", FAILURE if hangs else WARNING, text, "use an SSD of its own: docs/operating/slow-disk.md"
+            "disk", FAILURE if hangs else WARNING, text, "use a dedicated SSD: docs/operating/slow-disk.md"
         )
 
 
@@ -166,7 +168,7 @@ def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING
         yield CheckResult("certificates", verdict, notice, "renew it: docs/operating/certificates.md")
     if settings["tls.insecure"] and not (settings["tls.client_cert"] and settings["tls.peer_cert"]):
-        text = "tls.insecure is on: whoever reaches the ports owns the data"
+        text = "tls.insecure is on: anybody who reaches the ports can read and change the data"
         yield CheckResult("config", WARNING, text, "create certificates: docs/operating/install.md")
     elif settings["tls.client_cert"] and not settings["tls.client_ca"]:
         yield CheckResult(

@@ -21,6 +21,7 @@ from raftcache.cli.doctor.checks import (
 )
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError
+from raftcache.cli.toolkit.output import plural
 from raftcache.clock import SystemClock
 from raftcache.config.load import load, parse_assignment
 from raftcache.config.processes import hosted_nodes
@@ -73,7 +74,7 @@ def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = Fa
     response's `error` says why.
     """
     if not node.alive:
-        return admin_pb2.ExamineNodeResponse(error="no answer")
+        return admin_pb2.ExamineNodeResponse(error="no response")
     try:
         request = admin_pb2.ExamineNodeRequest(node=node.node, metrics=metrics)
         return admin.query("ExamineNode", request, admin_pb2.ExamineNodeResponse)
@@ -89,10 +90,12 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
             "cluster", FAILURE, first + (f" (and {len(more)} more)" if more else ""), "see `raftcache status`"
         )
     elif cluster.failure_tolerance < 1:
-        yield CheckResult("cluster", WARNING, "the loss of one node stops a shard", "give every shard three replicas")
+        yield CheckResult(
+            "cluster", WARNING, "the loss of one node makes a shard unavailable", "give every shard three replicas"
+        )
     else:
         yield CheckResult(
-            "cluster", OK, f"{len(cluster.nodes)} nodes, of which any {cluster.failure_tolerance} may fail"
+            "cluster", OK, f"{len(cluster.nodes)} nodes; tolerates {plural(cluster.failure_tolerance, 'node failure')}"
         )
     advice = "finish the upgrade with `raftcache upgrade`"
     if told := describe_differences([(node.name, node.version) for node in cluster.nodes if node.alive]):

@@ -15,16 +15,18 @@ from raftcache.cli.toolkit.output import JSON, output_option, write_json
 @target_options
 @output_option
 @click.option("--local", is_flag=True, help="Check this machine before a node starts, instead of a cluster.")
-@click.option("--config", "path", type=click.Path(path_type=Path), metavar="FILE", help="Settings; implies --local.")
+@click.option(
+    "--config", "path", type=click.Path(path_type=Path), metavar="FILE", help="TOML file of settings; implies --local."
+)
 @click.option("--set", "assignments", multiple=True, metavar="SECTION.KEY=VALUE", help="One setting; implies --local.")
-@click.option("--strict", is_flag=True, help="Let warnings count as failures.")
+@click.option("--strict", is_flag=True, help="Treat warnings as failures.")
 def doctor(
     target: Target, output: str, local: bool, path: Path | None, assignments: tuple[str, ...], strict: bool
 ) -> None:
     """Check settings, disks, clocks, ports and certificates.
 
-    Also versions and limits, of every node. It changes nothing and needs no quorum; --timeout applies to each node. Exit code 0:
-    at most warnings; 5: a check failed; 4: no node answers.
+    It also checks versions and limits, on every node. It changes nothing and needs no quorum; --timeout applies to each node. Exit code 0:
+    at most warnings; 5: a check failed; 4: no node responds.
 
     \b
     raftcache doctor

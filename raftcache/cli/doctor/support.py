@@ -26,7 +26,7 @@ def bundle(file: Path | None, target: Target, output: str) -> None:
     """Write status, events, checks, settings and metrics of all nodes into a ZIP file.
 
     It holds no keys, values, private keys or environment variables. It does hold addresses, paths, and the names of nodes and
-    namespaces. Nodes that do not answer are listed as missing; --timeout applies to each node. Nothing is uploaded.
+    namespaces. Nodes that do not respond are listed as missing; --timeout applies to each node. Nothing is uploaded.
 
     \b
     raftcache support bundle                 raftcache-support-TIME.zip

@@ -50,7 +50,7 @@ FLAGS = {
 @click.option("--set", "assignments", multiple=True, metavar="SECTION.KEY=VALUE", help="One setting; may be repeated.")
 @click.option("--data-dir", metavar="DIR", help="Data directory.")
 @click.option("--name", help="Name in lists and logs.  [default: the host name]")
-@click.option("--processes", metavar="N|auto", help="Nodes to run on this host; auto: one a core.  [default: 1]")
+@click.option("--processes", metavar="N|auto", help="Nodes to run on this host; auto: one per core.  [default: 1]")
 @click.option("--seat", type=int, hidden=True, help="Given by the supervisor: which of the host's nodes this is.")
 @click.option("--listen-client", metavar="HOST:PORT", help="Address for clients.  [default: 127.0.0.1:7400]")
 @click.option("--listen-peer", metavar="HOST:PORT", help="Address for other nodes.  [default: 127.0.0.1:7401]")

@@ -16,8 +16,8 @@ ADVICE = {
     "sound": "No damage.",
     "repairs_itself": "Nothing is lost. Check the disk, then start the node: it repairs these files.",
     "needs_peers": f"Check the disk, then start the node: it fetches what is lost here from the other replicas.\n{_LAST_RESORT}",
-    "needs_replacing": "This node may have forgotten what it promised, and cannot come back as the same member.\n"
-    f"Start it while the others run: it moves these files to quarantine and is filled again. If it refuses, replace it (docs/operating/node-lost.md).\n{_LAST_RESORT}",
+    "needs_replacing": "This node may have lost votes or acknowledged writes, and cannot come back as the same member.\n"
+    f"Start it while the others run: it quarantines these files and gets its data from the other nodes. If it refuses, replace it (docs/operating/node-lost.md).\n{_LAST_RESORT}",
 }
 
 
@@ -26,10 +26,10 @@ ADVICE = {
 @output_option
 @click.pass_context
 def verify(ctx: click.Context, directory: str, output: str) -> None:
-    """Check a data directory for damage. It is a stopped node's, or a copy, and is not changed.
+    """Check a data directory for damage. It must be a stopped node's, or a copy, and is not changed.
 
-    Reads identity, log, hard state, checkpoints and live states. Says what is damaged, what only other nodes have, and what to
-    do. Exit code 0: sound; 5: damaged.
+    Reads identity, log, hard state, checkpoints and live states. Reports what is damaged, what only other nodes
+    have, and what to do. Exit code 0: intact; 5: damaged.
 
     \b
     raftcache verify /var/lib/raftcache

@@ -46,10 +46,10 @@ def log() -> None:
 def dump(
     ctx: click.Context, directory: str, *, shard: int | None, first: int, last: int, values: bool, output: str
 ) -> None:
-    """Print the log's entries, shard by shard, also those behind damage. Changes nothing.
+    """Print the log's entries, shard by shard, including those after damage. It changes nothing.
 
-    One line per command: shard, index, term, status, command. The status is `committed`, `unknown` (this node had not noted a
-    commit yet) or `remnant` (behind damage). JSON has one line per entry. Exit code 5: the log is damaged.
+    One line per command: shard, index, term, status, command. The status is `committed`, `unknown` (this node had not
+    recorded a commit yet) or `remnant` (after damage). JSON has one line per entry. Exit code 5: the log is damaged.
 
     \b
     raftcache log dump ./copy-of-n2 | grep greeting

@@ -106,7 +106,7 @@ class AdminClient:
         first.
 
         The search ends at the first endpoint that reaches a majority of every shard.
-        Raises: `RaftCacheError`, `CliError` where no node answers.
+        Raises: `RaftCacheError`, `CliError` where no node responds.
         """
         request, response = admin_pb2.GetClusterRequest(), admin_pb2.GetClusterResponse
         untried = list(self._endpoints)
@@ -278,7 +278,7 @@ class AdminClient:
                     return answer
                 if answer.timed_out and not answer.definite:
                     raise OutcomeUnknown(
-                        f"{endpoint} has not answered within {self._target.timeout:g} s: the change may be under way"
+                        f"{endpoint} has not responded within {self._target.timeout:g} s: the change may be under way"
                     ) from answer.error
                 took = seconds - self.seconds_left
                 elsewhere = answer.reason in _NODE_LOCAL_REASONS and self.seconds_left >= took + RESPONSE_SECONDS_MAX
@@ -314,9 +314,9 @@ class AdminClient:
         if any(failure.reason == Unauthenticated.reason for failure in failed):
             return Unauthenticated(reasons)
         return CliError(
-            f"no node answers: {reasons}",
+            f"no node responds: {reasons}",
             code=ExitCode.UNAVAILABLE,
-            hint=f"the addresses come from {self._target.origin}; are they those for clients, and is TLS as it should be?",
+            hint=f"the addresses come from {self._target.origin}; check that they are client addresses, and the TLS options",
         )
 
 

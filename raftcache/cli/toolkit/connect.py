@@ -45,7 +45,7 @@ def require_cluster(target: Target) -> None:
         if all_tags():
             start = "all nodes of the development cluster are dead: `raftcache dev start` brings them back"
         raise CliError(
-            f"no cluster runs here: nobody listens on {address}",
+            f"no cluster runs here: nothing listens on {address}",
             code=ExitCode.UNAVAILABLE,
             hint=f"{start}\n--endpoints or RAFTCACHE_ENDPOINTS names one that runs elsewhere",
         ) from None

@@ -40,13 +40,13 @@ EXIT_CODES: dict[str, ExitCode] = {
 class.
 """
 
-_TIMEOUT_HINT = "`raftcache status` shows what is wrong; --timeout gives it longer"
-_UNKNOWN_OUTCOME_HINT = "the write may have happened, or may yet: read before you repeat it"
+_TIMEOUT_HINT = "`raftcache status` shows what is wrong; --timeout allows more time"
+_UNKNOWN_OUTCOME_HINT = "the write may have happened, or may still happen: read before you repeat it"
 
 HINTS: dict[str, str] = {
     "NOT_LEADER": "an election is under way; `raftcache status` shows who leads",
     "OVERLOADED": "the node is at a limit: send less at once, or try again in a moment",
-    "STORAGE_FULL": "an operator must make room; reads still work",
+    "STORAGE_FULL": "an operator must free some space; reads still work",
     "DEADLINE_EXPIRED": _TIMEOUT_HINT,
     "DEADLINE_EXCEEDED": _TIMEOUT_HINT,
     "UNAUTHENTICATED": "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates",

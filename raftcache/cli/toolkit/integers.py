@@ -25,4 +25,4 @@ def parse_uint64(value: str | int) -> int:
     text = str(value)
     if text.isascii() and text.isdigit() and len(text) <= DIGITS_MAX and int(text) <= UINT64_MAX:
         return int(text)
-    raise click.BadParameter(f"{text!r} is not a whole number from 0 on")
+    raise click.BadParameter(f"{text!r} is not a whole number of 0 or more")

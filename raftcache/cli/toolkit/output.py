@@ -36,7 +36,7 @@ def output_option(function: Decorated) -> Decorated:
         type=click.Choice([TABLE, JSON]),
         default=TABLE,
         show_default=True,
-        help="For people, or for programs.",
+        help="Output format.",
     )(function)
 
 
@@ -48,6 +48,11 @@ def write_json(schema: str, document: Document) -> None:
 def note(text: str) -> None:
     """Prints a line for the user to standard error. Raises: `OSError` if that is closed, which ends most commands."""
     click.echo(text, err=True)
+
+
+def plural(count: int, noun: str) -> str:
+    """Returns a count with its noun in the right number, as in `1 key` or `2,000 keys`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]], *, right: frozenset[int] = frozenset()) -> str:

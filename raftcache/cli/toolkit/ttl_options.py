@@ -40,7 +40,7 @@ def ttl_options(*, replaces: bool) -> Callable[[Decorated], Decorated]:
 
         decorated: Any = run
         if replaces:
-            decorated = click.option("--keep-ttl", is_flag=True, help="The key keeps the TTL that it has.")(decorated)
+            decorated = click.option("--keep-ttl", is_flag=True, help="Keep the key's current TTL.")(decorated)
         about = f"{'The' if replaces else 'A new'} key expires after this time (30s, 7d), or at it (2030-01-01T12:00Z)."
         result: Decorated = click.option("--ttl", type=parse_ttl, metavar="TTL", help=about)(sliding_option(decorated))
         return result

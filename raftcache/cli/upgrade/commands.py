@@ -27,20 +27,24 @@ def _rolling_options(function: Decorated) -> Decorated:
         "command",
         metavar="COMMAND",
         callback=_require_host_placeholder,
-        help="A shell command that does it to {host}: the label `host`, or else the node's name. Default: you do it.",
+        help="A shell command to run for each {host}: its `host` label, or the node's name. Default: you act by hand.",
     )
     force = click.option(
         "--force",
         is_flag=True,
-        help="Go on although `status` lists problems, or a shard stops with a host. Requests may fail.",
+        help="Continue even if `status` lists problems, or a shard loses its majority. Requests may fail.",
     )
-    dry_run = click.option("--dry-run", is_flag=True, help="Check and say what would be done.")
+    dry_run = click.option("--dry-run", is_flag=True, help="Only check, and print the steps.")
     return run(force(dry_run(target_options(output_option(function)))))
 
 
 @click.command()
-@click.option("--to", metavar="RELEASE", help="Default: the newest that a node or this command has.")
-@click.option("--keep-level", is_flag=True, help="Leave the feature level as it is, so that nodes can go back.")
+@click.option(
+    "--to", metavar="RELEASE", help="The release to move to. Default: the newest that a node or this command runs."
+)
+@click.option(
+    "--keep-level", is_flag=True, help="Do not raise the feature level, so that nodes can still be downgraded."
+)
 @_rolling_options
 def upgrade(
     *, to: str | None, keep_level: bool, command: str | None, force: bool, dry_run: bool, target: Target, output: str
@@ -76,10 +80,10 @@ def upgrade(
 def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, output: str) -> None:
     """Restart all nodes, host by host.
 
-    For new settings or a new kernel. Says which host to restart next, and waits until it is back and has caught up. If it is
-    interrupted, run it again.
+    Use it for new settings or a new kernel. The command names the next host to restart, and waits until that host is
+    back and has caught up. If the command is interrupted, run it again.
 
-    --timeout is for each host, an hour unless given; then it ends with exit code 6.
+    --timeout limits the wait for each host (default: one hour). If a host takes longer, the command exits with code 6.
 
     \b
     raftcache restart

@@ -71,7 +71,7 @@ class RollingPlan:
     def next_step(self, cluster: Cluster) -> WaitForCluster | RestartHost | FinishRestart:
         """Takes the status from a new poll, compares it with the previous one, and returns what to do now."""
         if cluster.epoch < self.cluster.epoch or not cluster.nodes:
-            return WaitForCluster("the node that answers has an old directory")
+            return WaitForCluster("the node that responded has stale cluster metadata")
         before, self.cluster = self.cluster, cluster
         self._update_done()
         pending = self.pending_hosts()
@@ -107,7 +107,7 @@ class RollingPlan:
             return
         # A restart that brings new timeouts makes them uneven until it ends.
         passing = {finding.text for finding in cluster.findings if finding.code == "uneven_timeouts"}
-        yield from (f"{problem} (--force goes on)" for problem in cluster.problems if problem not in passing)
+        yield from (f"{problem} (--force ignores this)" for problem in cluster.problems if problem not in passing)
         for shard in cluster.shards:
             lost = sum(each.node in stopping and each.membership in VOTING for each in shard.replicas)
             if lost > shard.failure_tolerance:
@@ -119,7 +119,7 @@ def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
     for node in cluster.nodes:
         if not node.alive:
             advice = "" if node.replicas else "; it holds nothing: `raftcache node remove` it if it is gone for good"
-            yield f"{node.name} does not answer{advice}"
+            yield f"{node.name} does not respond{advice}"
     steady = {(node.node, node.version, node.started_ms) for node in before.nodes if node.alive}
     for node in cluster.nodes:
         if (node.node, node.version, node.started_ms) not in steady:

@@ -60,7 +60,9 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
             )
     release = wanted or max([*(node.version for node in cluster.nodes), VERSION], key=_release_order)
     if not re.fullmatch(r"\d+\.\d+\.\d+[\w.+-]{0,32}", release):
-        raise CliError(f"{release!r} is no release", code=ExitCode.USAGE, hint=f"name one as in --to {VERSION}")
+        raise CliError(
+            f"{release!r} is not a release number", code=ExitCode.USAGE, hint=f"name one as in --to {VERSION}"
+        )
     oldest = FIRST_RELEASES.get(cluster.feature_level, VERSION)
     if is_older(release, than=oldest):
         raise CliError(
@@ -156,7 +158,7 @@ class RollingRunner:
                 raise CliError(
                     f"no progress in {self._timeout_seconds:g} s at: {self._describe_step(step)}",
                     code=ExitCode.PRECONDITION,
-                    hint="`raftcache status` shows what is wrong; the same command goes on from here",
+                    hint="`raftcache status` shows what is wrong; the same command continues from here",
                 )
 
     def _poll(self) -> WaitForCluster | RestartHost | FinishRestart:
@@ -225,7 +227,7 @@ class RollingRunner:
         if status := subprocess.call(line, shell=True, stdout=STANDARD_ERROR):
             raise CliError(
                 f"`{line}` ended with status {status}",
-                hint=f"see that {host} runs; then the same command goes on from here",
+                hint=f"make sure that {host} is running; then the same command continues from here",
             )
         self._last_commanded_host = host
 

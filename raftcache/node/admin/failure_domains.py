@@ -5,7 +5,7 @@ or host.
 from collections.abc import Iterator
 
 from raftcache.catalog.jobs import format_nodes
-from raftcache.catalog.metadata import ClusterMetadata, NodeState, format_shard_ranges
+from raftcache.catalog.metadata import ClusterMetadata, NodeState, format_shards
 from raftcache.catalog.placement import Locality, missing_label
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.findings import Finding
@@ -51,7 +51,7 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
             if fatal:
                 break
     for name, shards in sorted(exposed.items()):
-        text = f"a failure of {name} would stop shards {format_shard_ranges(shards)}: it holds at least half of their voters"
+        text = f"a failure of {name} would stop {format_shards(shards)}: it holds at least half of their voters"
         yield Finding("spread_lost", text)
 
 

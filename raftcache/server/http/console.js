@@ -272,7 +272,7 @@ async function fetchDocument(name) {
       errors.set(name, body.error ?? response.statusText);
     }
   } catch {
-    errors.set(name, "This node does not answer. Grey parts are out of date. Any other node serves the same console.");
+    errors.set(name, "This node does not respond. Grey parts are out of date. Any other node serves the same console.");
   }
 }
 

@@ -224,9 +224,7 @@ def _host_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
         except ValueError:
             pass
         if not host or not host.isascii() or any(character in " /:[]" for character in host):
-            raise ConfigError(
-                f"{host!r} is neither a host name nor an IP address; ports do not belong into certificates"
-            )
+            raise ConfigError(f"{host!r} is neither a host name nor an IP address; leave out the port")
         names.append(x509.DNSName(host))
     return names
 

@@ -48,7 +48,7 @@ def test_no_job_is_submitted_whose_only_receiver_is_full(command: str, lack: str
         "add": lambda: asked.change_replicas(ReplicaChangeSpec(SHARD, "add", D), dry_run=dry_run),
         "replace": lambda: asked.node_replace([C], nodes[4].address, dry_run=dry_run, force=True),
     }
-    with pytest.raises(PreconditionFailed, match="no room for the replicas of shards"):
+    with pytest.raises(PreconditionFailed, match="no room for the replicas of shard 1,"):
         administer(nodes, calls[command]())
     assert epoch == nodes[1].engine.metadata.epoch
 
@@ -61,7 +61,7 @@ def test_a_fresh_successor_needs_room_for_the_measured_shards() -> None:
     nodes[1].replica().state_bytes = 100 * MIB
     fresh = nodes.add()
     fresh.disk_free = nodes.settings.disk_free_bytes_min + 200 * MIB
-    with pytest.raises(PreconditionFailed, match="shards 1, which take 300 MiB"):
+    with pytest.raises(PreconditionFailed, match="shard 1, which take 300 MiB"):
         administer(nodes, nodes[1].administration.node_replace([C], fresh.address))
 
 
@@ -69,9 +69,9 @@ def test_a_decommission_needs_room_for_all_its_replicas() -> None:
     """Two nodes with room for one replica each are enough, unless they share a disk."""
     free_bytes = {D: ROOM_FOR_ONE, E: ROOM_FOR_ONE}
     check(cluster(), DecommissionSpec((A,)), free_bytes)
-    with pytest.raises(PreconditionFailed, match="shards 2, which take 300 MiB"):
+    with pytest.raises(PreconditionFailed, match="shard 2, which take 300 MiB"):
         check(file(cluster(), LabelSpec((D, E), {"host": "h"})), DecommissionSpec((A,)), free_bytes)
-    with pytest.raises(PreconditionFailed, match="shards 2, which take 300 MiB"):
+    with pytest.raises(PreconditionFailed, match="shard 2, which take 300 MiB"):
         check(cluster(), ReplaceSpec(A, D), free_bytes)
 
 
@@ -82,7 +82,7 @@ def test_room_that_an_older_job_needs_is_not_promised_again(begun: bool) -> None
     if begun:
         directory = advance_jobs(directory, NodeConditions(2, set(directory.nodes)))
     check(directory, ReplicaChangeSpec(TWO, "move", A, D), {D: REPLICA_BYTES + ROOM_FOR_ONE})
-    with pytest.raises(PreconditionFailed, match="shards 2"):
+    with pytest.raises(PreconditionFailed, match="shard 2"):
         check(directory, ReplicaChangeSpec(TWO, "move", A, D), {D: ROOM_FOR_ONE})
 
 

@@ -31,7 +31,7 @@ def test_status_of_a_healthy_cluster_ends_with_zero(run: Run, admin: FakeAdmin) 
     """And shows nodes, shards and how many may fail."""
     result = run("status", "--endpoint", admin.address)
     assert ExitCode.OK == result.exit_code
-    assert f"cluster {CLUSTER}: healthy; any 1 more node may fail; feature level 1" in result.stdout
+    assert f"cluster {CLUSTER}: healthy; tolerates 1 node failure; feature level 1" in result.stdout
     assert "catalog  n1" in result.stdout
     assert "n1 n2 n3" in result.stdout
 
@@ -72,12 +72,12 @@ def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, ad
     result = run("status", "--endpoint", admin.address)
     assert ExitCode.UNHEALTHY == result.exit_code
     for text in (
-        "UNHEALTHY; no more nodes may fail",
+        "UNHEALTHY; tolerates no node failure",
         "DOWN",
         "NONE",
         "LOST",
         "n2(12 behind)",
-        "n3(learner,no answer)",
+        "n3(learner,no response)",
         "move, waits",
     ):
         assert text in result.stdout, text
@@ -129,7 +129,7 @@ def test_what_many_shards_have_in_common_is_said_once(run: Run, admin: FakeAdmin
     admin.clusters[0].findings.extend(admin_pb2.Finding(severity="problem", text=text) for text in problems)
     said = run("status", "--endpoints", admin.address).stdout
     assert said.endswith(
-        "problems:\n  shard 0 refuses writes: the disk is full on n1 (and 1023 more shards)\n  node n1: no room\n"
+        "problems:\n  shard 0 refuses writes: the disk is full on n1 (and 1,023 more shards)\n  node n1: no room\n"
     )
     assert problems == json.loads(run("status", "-o", "json", "--endpoints", admin.address).stdout)["problems"]
 
@@ -328,7 +328,10 @@ def test_init_of_a_cluster_that_is_there_changes_nothing(run: Run, admin: FakeAd
     result = run("init", "--endpoint", admin.address, "--peers", peers, "-o", "json")
     assert {"schema": "raftcache.init/v1", "cluster": str(CLUSTER), "made": False} == json.loads(result.stdout)
     result = run("init", "--endpoint", admin.address, "--peers", peers, "--shards", "5")
-    assert (ExitCode.OK, "the cluster has 1 shards, not 5; their number stays\n") == (result.exit_code, result.stderr)
+    assert (ExitCode.OK, "the cluster has 1 shard, not 5; that cannot be changed\n") == (
+        result.exit_code,
+        result.stderr,
+    )
     result = run("init", "--endpoint", admin.address, "--peers", f"{peers},x:1")
     assert ExitCode.PRECONDITION == result.exit_code
     assert "raftcache node join" in result.stderr

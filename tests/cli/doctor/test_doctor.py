@@ -157,7 +157,7 @@ def test_a_wrong_filter_is_refused(run: Run, option: str, hint: str) -> None:
 
 def test_follow_shows_each_event_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also one that comes late, and after an outage."""
-    answers = iter([[2, 4], CliError("no node answers"), [1, 2, 3, 4, 5], [4, 5], KeyboardInterrupt()])
+    answers = iter([[2, 4], CliError("no node responds"), [1, 2, 3, 4, 5], [4, 5], KeyboardInterrupt()])
 
     def ask(*_: object) -> admin_pb2.ListEventsResponse:
         if isinstance(answer := next(answers), BaseException):

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.cli.toolkit import output
-from raftcache.cli.toolkit.output import bytes_document, printable, table
+from raftcache.cli.toolkit.output import bytes_document, plural, printable, table
 
 
 @given(st.binary(max_size=40))
@@ -63,3 +63,8 @@ def test_a_terminal_gets_lines_and_a_pipe_gets_bytes(monkeypatch: pytest.MonkeyP
 def test_columns_line_up_and_numbers_stand_right() -> None:
     """No boxes, and nothing behind the last column."""
     assert "A    N\nx   10\nyy   9" == table(("A", "N"), [("x", 10), ("yy", 9)], right=frozenset({1}))
+
+
+def test_only_one_is_singular() -> None:
+    """Zero takes the plural, and large counts get separators."""
+    assert ["0 keys", "1 key", "2,000 keys"] == [plural(count, "key") for count in (0, 1, 2000)]

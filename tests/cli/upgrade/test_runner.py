@@ -45,12 +45,12 @@ def test_next_host_waits_for_a_second_look_at_the_last() -> None:
 @pytest.mark.parametrize(
     ("spoil", "reason"),
     [
-        (lambda c: setattr(c.nodes[2], "alive", False), "n3 does not answer"),
+        (lambda c: setattr(c.nodes[2], "alive", False), "n3 does not respond"),
         (lambda c: setattr(c.shards[1], "leader", 0), "shard 1 has no leader"),
         (lambda c: setattr(c.shards[1].replicas[2], "match_index", 8), "n3 is catching up"),
         (lambda c: setattr(c.shards[1].replicas[2], "role", "pre-candidate"), "n3 is catching up"),
         (lambda c: setattr(c.shards[1].replicas[2], "role", "unknown"), "on n3 does not run"),
-        (lambda c: setattr(c, "epoch", 2), "old directory"),
+        (lambda c: setattr(c, "epoch", 2), "stale cluster metadata"),
         (lambda c: c.problems.append("a full disk"), "a full disk (--force"),
         (lambda c: setattr(c.shards[1], "failure_tolerance", 0), "no majority without n2 (--force"),
         (lambda c: setattr(c.nodes[2], "host", "n2"), "no majority without n2 (--force"),
@@ -145,7 +145,7 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (["--to", "latest"], ExitCode.USAGE, "is no release"),
+        (["--to", "latest"], ExitCode.USAGE, "is not a release number"),
         (["--to", "0.1.1"], ExitCode.PRECONDITION, "choose 0.4.0 or newer"),
         (["--run", "true"], ExitCode.USAGE, "must contain {host}"),
         (["--run", "false {host}"], ExitCode.FAILURE, "`false n1` ended with status 1"),

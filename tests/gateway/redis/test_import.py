@@ -68,8 +68,8 @@ def test_strings_arrive_with_their_ttls_and_the_rest_is_named(both: Both) -> Non
     both.old.set("mortal", "", ex=9000)
     both.old.rpush("list", 1)
     said = both.run("import", both.url, code=ExitCode.FAILURE)
-    assert "imported 2 keys into namespace redis-2; skipped 1 that are no strings" in said
-    assert "4 keys were refused" in said
+    assert "imported 2 keys into namespace redis-2; skipped 1 non-string key" in said
+    assert "4 keys could not be imported" in said
     assert [b"\0\r\n", b""] == both.new.mget(b"\xff\r\n", "mortal")
     assert (-1, 9000) == (both.new.ttl(b"\xff\r\n"), round(both.new.ttl("mortal"), -3))
 
@@ -136,7 +136,7 @@ def test_a_far_expiry_is_cut_like_a_long_ttl_at_the_redis_port(both: Both) -> No
     """Programs write 9999999999 for "never"."""
     both.old.set("far", 1, exat=9_999_999_999)
     both.new.set("direct", 1, ex=9_999_999_999)
-    assert "1 TTLs were cut to 100 years" in both.run("import", both.url)
+    assert "shortened 1 TTL to 100 years" in both.run("import", both.url)
     assert round(both.new.ttl("direct"), -4) == round(both.new.ttl("far"), -4)
 
 

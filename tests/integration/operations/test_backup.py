@@ -190,7 +190,7 @@ def test_the_cluster_decides_which_imported_lines_have_expired(old: Cluster, mon
     lines = "\n".join(json.dumps({"key": key, "value": "new", "expire_at_ms": at}) for key, at in times_ms.items())
     with client(old, "ahead") as rc:
         rc.put("expired", b"kept")
-        assert "imported 1 keys; skipped 1" in command(old, "import", "--namespace", "ahead", stdin=lines)
+        assert "imported 1 key; skipped 1" in command(old, "import", "--namespace", "ahead", stdin=lines)
         assert [(b"alive", b"new"), (b"expired", b"kept")] == [(entry.key, entry.value) for entry in rc.scan()]
 
 
