@@ -35,7 +35,7 @@ from raftcache.controller.quota_allocator import QuotaAllocator
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import (
-    Append,
+    AppendEntries,
     Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
@@ -446,7 +446,7 @@ class Engine:
             # The process was paused. This leader may be deposed and its commit index old, so it sends none.
             if isinstance(message, Heartbeat):
                 message.caught_up = False
-            elif isinstance(message, Append):
+            elif isinstance(message, AppendEntries):
                 message.commit = Index(0)
         node = self.registry.node_of(message.to)
         if node is not None:
@@ -486,7 +486,7 @@ class Engine:
             if replica is None or replica.shard != shard or not self.registry.check_sender(message.from_, from_node):
                 self.misaddressed_messages += 1
                 continue
-            if replica.stopped or (message.to in self.log.backlogged and isinstance(message, Append)):
+            if replica.stopped or (message.to in self.log.backlogged and isinstance(message, AppendEntries)):
                 continue
             if replica.is_quiesced:
                 if isinstance(message, HeartbeatReply) and message.term == replica.raft.term:
@@ -494,7 +494,7 @@ class Engine:
                 replica.unquiesce()
             try:
                 replica.raft.step(message, now_ns)
-                if (isinstance(message, Append) and message.commit) or (
+                if (isinstance(message, AppendEntries) and message.commit) or (
                     isinstance(message, Heartbeat) and message.caught_up
                 ):
                     if replica.raft.leader == message.from_:

@@ -38,8 +38,8 @@ from raftcache.raft.configuration import (
 from raftcache.raft.core import ProgressStatus, Raft, RaftConfig, RaftStatus
 from raftcache.raft.log import LogReader, RaftLog
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     HardState,
@@ -62,8 +62,8 @@ from raftcache.raft.messages import (
 from raftcache.raft.progress import Inflights, Progress, ProgressState
 
 __all__ = [
-    "Append",
-    "AppendReply",
+    "AppendEntries",
+    "AppendEntriesReply",
     "Configuration",
     "ConfigurationChange",
     "EntryKind",

@@ -7,7 +7,7 @@ leader transfer, snapshots), each with its message handlers.
 The *shell* is the code that drives this class. In each event-loop iteration it calls `tick`, `step`, `propose` and
 `read_index` as often as it likes. These change only the state in memory. `ready()` then collects the output: messages
 that may be sent at once, data to persist, messages that must wait for the fsync, entries to apply and reads to serve.
-Append messages are built in `ready()`, so each follower gets one message however many proposals the iteration brought.
+AppendEntries messages are built in `ready()`, so each follower gets one message however many proposals the iteration brought.
 
 Rules of this file:
 - **A message is sent only after the state that it reports is durable.** Votes, acknowledgements *and vote requests* go
@@ -59,8 +59,8 @@ from raftcache.raft.configuration import check as check_configuration
 from raftcache.raft.log import LogReader, RaftLog
 from raftcache.raft.log_repair import LogEnd
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     HardState,
@@ -492,9 +492,9 @@ class Raft:
         if message.term != self.term and not self._check_term(message):
             return
         match message:  # hottest first
-            case Append():
+            case AppendEntries():
                 self._on_append(message)
-            case AppendReply():
+            case AppendEntriesReply():
                 self._on_append_reply(message)
             case Heartbeat():
                 self._on_heartbeat(message)
@@ -905,7 +905,7 @@ class Raft:
                 self._become_follower(message.term, NO_REPLICA)
             case VoteReply(pre=True, granted=True):
                 pass  # its term is the one that we asked about
-            case Append() | Heartbeat() | InstallSnapshot():
+            case AppendEntries() | Heartbeat() | InstallSnapshot():
                 self._become_follower(message.term, message.from_)
             case _:
                 # Raft §5.1: a replica that sees a higher term adopts it and becomes a follower.
@@ -930,8 +930,10 @@ class Raft:
         """
         to, nothing = message.from_, Index(0)
         match message:
-            case Append() | InstallSnapshot():
-                self._output.messages_after_persist.append(AppendReply(to, self.id, self.term, nothing, rejected=True))
+            case AppendEntries() | InstallSnapshot():
+                self._output.messages_after_persist.append(
+                    AppendEntriesReply(to, self.id, self.term, nothing, rejected=True)
+                )
             case Heartbeat():
                 self._output.messages_after_persist.append(HeartbeatReply(to, self.id, self.term))
             case RequestVote():
@@ -1180,7 +1182,7 @@ class Raft:
             raise self._not_leader()
         if self.lead_transferee != NO_REPLICA:
             # Thesis §3.10: or the target would never catch up.
-            raise Unavailable(f"leadership is being handed to {self.lead_transferee}")
+            raise Unavailable(f"leadership is being transferred to replica {self.lead_transferee}")
 
     def _not_leader(self) -> NotLeader:
         return NotLeader(
@@ -1272,11 +1274,11 @@ class Raft:
                 return False
             size = data_bytes_of(entries)
         commit = self.log.commit
-        self._output.messages.append(Append(peer, self.id, self.term, previous, previous_term, commit, entries))
+        self._output.messages.append(AppendEntries(peer, self.id, self.term, previous, previous_term, commit, entries))
         progress.sent(len(entries), size, commit)
         return True
 
-    def _on_append_reply(self, message: AppendReply) -> None:
+    def _on_append_reply(self, message: AppendEntriesReply) -> None:
         peer = message.from_
         progress = self.progress.get(peer)
         if progress is None or peer == self.id:
@@ -1302,7 +1304,7 @@ class Raft:
         if peer == self.lead_transferee and self.role is Role.LEADER:
             self._maybe_send_timeout_now()
 
-    def _on_rejected(self, progress: Progress, message: AppendReply) -> None:
+    def _on_rejected(self, progress: Progress, message: AppendEntriesReply) -> None:
         hint = message.hint_index
         if message.hint_term > 0:
             # The same skip on our side: nothing above can have the term that the follower's entry there has.
@@ -1363,7 +1365,7 @@ class Raft:
         self._election_elapsed = 0
         self._leader_contact_ns = self._now_ns
 
-    def _on_append(self, message: Append) -> None:
+    def _on_append(self, message: AppendEntries) -> None:
         self._follow(message.from_)
         log = self.log
         previous, entries = message.previous_index, message.entries
@@ -1375,7 +1377,7 @@ class Raft:
             # Raft §5.3, the consistency check. The hint skips whatever cannot match, term by term.
             hint = log.find_conflict_by_term(min(previous, log.last_index), message.previous_term)
             self._output.messages_after_persist.append(
-                AppendReply(message.from_, self.id, self.term, previous, True, hint[0], hint[1])
+                AppendEntriesReply(message.from_, self.id, self.term, previous, True, hint[0], hint[1])
             )
             return
         matched = Index(previous + len(entries))
@@ -1429,14 +1431,14 @@ class Raft:
         if queue:
             newest = queue[-1]
             if (
-                type(newest) is AppendReply
+                type(newest) is AppendEntriesReply
                 and not newest.rejected
                 and newest.term == self.term
                 and newest.to == self.leader
             ):
                 newest.index = max(newest.index, index)
                 return
-        queue.append(AppendReply(self.leader, self.id, self.term, index))
+        queue.append(AppendEntriesReply(self.leader, self.id, self.term, index))
 
     def _commit_to(self, index: Index) -> None:
         if index <= self.log.commit:

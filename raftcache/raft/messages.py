@@ -89,7 +89,7 @@ class SnapshotMeta:
 
 
 @dataclass(slots=True)
-class Append:
+class AppendEntries:
     """Raft's AppendEntries request: the leader sends a follower the entries after (`previous_index`, `previous_term`),
     and its commit index.
 
@@ -107,7 +107,7 @@ class Append:
 
 
 @dataclass(slots=True)
-class AppendReply:
+class AppendEntriesReply:
     """A follower's response to AppendEntries. It is sent only when the entries that it acknowledges are durable.
 
     If accepted, `index` is the last index known to match the leader's log *and be durable*. If rejected, `index` is the
@@ -245,8 +245,8 @@ class SnapshotRequest:
 
 
 Message = (
-    Append
-    | AppendReply
+    AppendEntries
+    | AppendEntriesReply
     | Heartbeat
     | HeartbeatReply
     | RequestVote

@@ -11,7 +11,7 @@ Rules of this file:
 - integers are little-endian and of fixed width, so a record takes one `struct` call in each direction;
 - encoding never copies an entry's `data`. It goes into the list of buffers by reference, and is copied once, when the
   frame is joined;
-- the indexes of an Append's entries are not on the wire: they follow `previous_index` without a gap;
+- the indexes of an AppendEntries's entries are not on the wire: they follow `previous_index` without a gap;
 - decoding is strict. Anything but an exact section raises `ProtocolError`, and a newer version `UnsupportedVersion`. A
   count in the input never makes the decoder allocate more than the input's size justifies.
 """
@@ -23,8 +23,8 @@ from raftcache.errors import Corruption, ProtocolError, UnsupportedVersion
 from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.configuration import decode_configuration, encode_configuration
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     EntryKind,
     Heartbeat,
     HeartbeatReply,
@@ -69,11 +69,11 @@ _KIND_READ_INDEX_REPLY: Final = 8
 _KIND_SNAPSHOT_REQUEST: Final = 9
 
 _APPEND: Final = struct.Struct("<BIQQQQQQI")
-"""The start of an Append: kind, shard, to, from, term, previous index, previous term, commit, number of entries."""
+"""The start of an AppendEntries: kind, shard, to, from, term, previous index, previous term, commit, number of entries."""
 _ENTRY: Final = struct.Struct("<QBI")
-"""The start of a log entry within an Append: term, entry kind, length of the data."""
+"""The start of a log entry within an AppendEntries: term, entry kind, length of the data."""
 _APPEND_REPLY: Final = struct.Struct("<BIQQQQBQQ")
-"""An AppendReply: kind, shard, to, from, term, index, rejected, hint index, hint term."""
+"""An AppendEntriesReply: kind, shard, to, from, term, index, rejected, hint index, hint term."""
 _REQUEST_VOTE: Final = struct.Struct("<BIQQQQQB")
 """A RequestVote: kind, shard, to, from, term, last index, last term, flags (1 = pre-vote, 2 = leader transfer)."""
 _VOTE_REPLY: Final = struct.Struct("<BIQQQB")
@@ -110,9 +110,9 @@ def encode_message(shard: ShardId, message: Message, out: list[bytes]) -> int:
     # Attributes, not positional patterns: a pattern with nine fields takes longer than the packing.
     m = message
     match m:
-        case Append():
+        case AppendEntries():
             return _encode_append(shard, m, out)
-        case AppendReply():
+        case AppendEntriesReply():
             record = _APPEND_REPLY.pack(
                 _KIND_APPEND_REPLY, shard, m.to, m.from_, m.term, m.index, m.rejected, m.hint_index, m.hint_term
             )
@@ -145,7 +145,7 @@ def encode_message(shard: ShardId, message: Message, out: list[bytes]) -> int:
     return len(record)
 
 
-def _encode_append(shard: ShardId, m: Append, out: list[bytes]) -> int:
+def _encode_append(shard: ShardId, m: AppendEntries, out: list[bytes]) -> int:
     entries = m.entries
     count = len(entries)
     if count:
@@ -244,7 +244,7 @@ def _decode_message(payload: Payload, position: int) -> tuple[ShardId, Message, 
     if kind == _KIND_APPEND_REPLY:
         layout = _APPEND_REPLY
         _, shard, to, from_, term, index, flags, hint_index, hint_term = layout.unpack_from(payload, position)
-        message = AppendReply(to, from_, term, index, _flags(flags, 1) == 1, hint_index, hint_term)
+        message = AppendEntriesReply(to, from_, term, index, _flags(flags, 1) == 1, hint_index, hint_term)
     elif kind == _KIND_READ_INDEX_REQUEST:
         layout = _READ_INDEX_REQUEST
         _, shard, to, from_, term, read = layout.unpack_from(payload, position)
@@ -278,7 +278,7 @@ def _decode_message(payload: Payload, position: int) -> tuple[ShardId, Message, 
     return shard, message, position + layout.size
 
 
-def _decode_append(payload: Payload, position: int) -> tuple[ShardId, Append, int]:
+def _decode_append(payload: Payload, position: int) -> tuple[ShardId, AppendEntries, int]:
     _, shard, to, from_, term, previous_index, previous_term, commit, count = _APPEND.unpack_from(payload, position)
     position += _APPEND.size
     entries: list[LogEntry] = []
@@ -292,7 +292,7 @@ def _decode_append(payload: Payload, position: int) -> tuple[ShardId, Append, in
             raise ProtocolError(f"an entry of {data_bytes} bytes ends at byte {position} of {length}")
         index += 1
         entries.append(LogEntry(entry_term, index, _ENTRY_KINDS[kind], bytes(payload[start:position])))
-    return shard, Append(to, from_, term, previous_index, previous_term, commit, entries), position
+    return shard, AppendEntries(to, from_, term, previous_index, previous_term, commit, entries), position
 
 
 def _decode_install_snapshot(payload: Payload, position: int) -> tuple[ShardId, InstallSnapshot, int]:

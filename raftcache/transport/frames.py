@@ -9,7 +9,7 @@ Rules of this file:
   parser wait or allocate for bytes that never come. The checksum is checked before a payload is returned;
 - after an error, parser and connection are unusable. There is no resynchronising with a damaged stream;
 - every byte is copied a bounded number of times, however the stream is split. A payload is a view of the received
-  bytes, and the caller copies the parts that it keeps (a second copy of a 1 MiB Append costs 1 ms in page faults).
+  bytes, and the caller copies the parts that it keeps (a second copy of a 1 MiB AppendEntries costs 1 ms in page faults).
 """
 
 import struct
@@ -30,7 +30,7 @@ _BLANK_HEADER: Final = bytes(HEADER_BYTES)
 
 FRAME_BYTES_MAX = 128 << 20
 """The hard limit of a frame's payload, and the highest allowed value of `limits.frame_bytes_max`. A connection uses the
-configured value: by default 8 MiB, enough for a full Append of 1 MiB or a request of `limits.batch_bytes_max`, with
+configured value: by default 8 MiB, enough for a full AppendEntries of 1 MiB or a request of `limits.batch_bytes_max`, with
 headers.
 """
 

@@ -62,7 +62,7 @@ class PeerSettings:
     advertise: Address | None = None
     """The address that other nodes should dial, or None to use the listening address."""
     frame_bytes_max: int = 8 << 20
-    """The largest frame payload: enough for a full Append (1 MiB) or a request of 4 MiB, with headers. A connection
+    """The largest frame payload: enough for a full AppendEntries (1 MiB) or a request of 4 MiB, with headers. A connection
     uses the lower value of its two ends.
     """
     bulk_bytes_max: int = BULK_BYTES_MAX

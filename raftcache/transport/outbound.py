@@ -34,7 +34,7 @@ from raftcache.net.addresses import format_address
 from raftcache.net.dial import dial
 from raftcache.net.tls import describe_peer_error
 from raftcache.net.tls_alerts import sending_alert
-from raftcache.raft.messages import Append, Message
+from raftcache.raft.messages import AppendEntries, Message
 from raftcache.transport.connection import PeerConnection
 from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import (
@@ -144,7 +144,7 @@ class OutboundLink:
         queue is full.
         """
         state = self.state
-        if state is LinkState.UP or (state <= LinkState.DIALING and type(message) is not Append):
+        if state is LinkState.UP or (state <= LinkState.DIALING and type(message) is not AppendEntries):
             if not self.bootstrap_only and self.outbox.add_message(shard, message):
                 if not self._dirty:
                     self._mark_dirty()

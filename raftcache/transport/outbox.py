@@ -5,7 +5,7 @@ There are three queues, each bounded:
 - *urgent*: heartbeats, votes, acknowledgements and pings. They are written first. A heartbeat that waits behind tens of
   MiB of Appends (head-of-line blocking) causes needless elections.
 - *RPC*: requests and responses, which must not be dropped silently. When the queue is full, they are refused.
-- *bulk*: Appends, in order, because a follower rejects an Append that has overtaken another. When the queue is full,
+- *bulk*: Appends, in order, because a follower rejects an AppendEntries that has overtaken another. When the queue is full,
   they are dropped, and Raft sends them again.
 
 Rules of this file:
@@ -19,7 +19,7 @@ Rules of this file:
 from collections import deque
 
 from raftcache.ids import ReplicaId, ShardId
-from raftcache.raft.messages import Append, Heartbeat, HeartbeatReply, Message
+from raftcache.raft.messages import AppendEntries, Heartbeat, HeartbeatReply, Message
 from raftcache.transport.codec import (
     HEARTBEAT_BYTES,
     HEARTBEAT_REPLY_BYTES,
@@ -98,7 +98,7 @@ class Outbox:
         self._rpc_frames: deque[RpcFrame] = deque()
         self._rpc_bytes = 0
         self._bulk: deque[tuple[int, list[bytes]]] = deque()
-        """The size and the buffers of each queued Append."""
+        """The size and the buffers of each queued AppendEntries."""
         self._bulk_bytes = 0
         self._bulk_bytes_max = bulk_bytes_max
         self._rpc_bytes_max = rpc_bytes_max
@@ -126,8 +126,8 @@ class Outbox:
         if SECTION_HEAD_BYTES + size > self.frame_bytes_max:
             self.messages_too_large += 1
             return False
-        if isinstance(message, Append):
-            # An Append larger than the limit is still accepted into an empty queue: a limit must not stop progress.
+        if isinstance(message, AppendEntries):
+            # An AppendEntries larger than the limit is still accepted into an empty queue: a limit must not stop progress.
             if self._bulk and self._bulk_bytes + size > self._bulk_bytes_max:
                 return False
             self._bulk.append((size, buffers))

@@ -66,7 +66,7 @@ def test_the_messages_of_the_hot_path_are_among_them() -> None:
         "KeyEntry",
         "GrpcCall",
         "HeadersReceived",
-        "Append",
+        "AppendEntries",
         "Ready",
     } <= names
 

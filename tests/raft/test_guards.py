@@ -20,7 +20,7 @@ import pytest
 
 import raftcache.raft.core as core
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import Append, Heartbeat, Role, VoteReply
+from raftcache.raft.messages import AppendEntries, Heartbeat, Role, VoteReply
 from tests.framework.raft import cluster as cluster_module
 
 RAFT = Path(core.__file__).parent
@@ -235,7 +235,7 @@ GUARDS = [
         "core.test_replication::test_follower_handles_an_append",
         (("self._commit_to(min(message.commit, matched))", "self._commit_to(min(message.commit, log.last_index))"),),
         arguments={
-            "message": Append(ReplicaId(1), ReplicaId(2), Term(2), Index(1), Term(1), Index(3)),
+            "message": AppendEntries(ReplicaId(1), ReplicaId(2), Term(2), Index(1), Term(1), Index(3)),
             "accepted": True,
             "last": 3,
             "commit": 1,
@@ -314,8 +314,8 @@ GUARDS = [
         (("or not self.committed_in_own_term():\n            return 0", "or False:\n            return 0"),),
     ),
     Guard(
-        "a hand-over ends the lease",
-        "core.test_leases::test_hand_over_ends_the_lease_for_the_term",
+        "a leader transfer ends the lease",
+        "core.test_leases::test_leader_transfer_ends_the_lease_for_the_term",
         (("self._timeout_now_sent = True", "pass"),),
     ),
     Guard(
@@ -401,7 +401,7 @@ GUARDS = [
     ),
     Guard(
         "no proposals during a transfer",
-        "core.test_leader_transfer::test_proposals_are_refused_while_leadership_is_handed_over",
+        "core.test_leader_transfer::test_proposals_are_refused_during_a_leader_transfer",
         (
             (
                 "        if self.lead_transferee != NO_REPLICA:\n            # Thesis §3.10: or",

@@ -10,8 +10,8 @@ import pytest
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     EntryKind,
     Heartbeat,
     HeartbeatReply,
@@ -43,9 +43,11 @@ def shell_in(role: Role, **options: object) -> Shell:
     return shell
 
 
-def append(to: int, from_: int, term: int, previous: tuple[int, int], *entries: LogEntry, commit: int = 0) -> Append:
+def append(
+    to: int, from_: int, term: int, previous: tuple[int, int], *entries: LogEntry, commit: int = 0
+) -> AppendEntries:
     """An append after `previous` = (index, term)."""
-    return Append(
+    return AppendEntries(
         ReplicaId(to), ReplicaId(from_), Term(term), Index(previous[0]), Term(previous[1]), Index(commit), list(entries)
     )
 
@@ -60,7 +62,7 @@ def append(to: int, from_: int, term: int, previous: tuple[int, int], *entries: 
         append(1, 2, 5, (1, 1)),
         Heartbeat(ONE, TWO, Term(5), Index(0)),
         RequestVote(ONE, TWO, Term(5), Index(1), Term(1)),
-        AppendReply(ONE, TWO, Term(5), Index(1), rejected=True),
+        AppendEntriesReply(ONE, TWO, Term(5), Index(1), rejected=True),
         HeartbeatReply(ONE, TWO, Term(5)),
         VoteReply(ONE, TWO, Term(5), granted=False),
     ],
@@ -71,7 +73,7 @@ def test_higher_term_makes_any_role_a_follower(role: Role, message: Message) -> 
     shell = shell_in(role)
     shell.deliver(message)
     assert (shell.raft.role, shell.raft.term) == (Role.FOLLOWER, 5)
-    assert shell.raft.leader == (2 if isinstance(message, (Append, Heartbeat)) else NO_REPLICA)
+    assert shell.raft.leader == (2 if isinstance(message, (AppendEntries, Heartbeat)) else NO_REPLICA)
 
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER], ids=lambda role: role.name.lower())
@@ -83,7 +85,7 @@ def test_messages_of_an_old_term_change_nothing(role: Role) -> None:
         append(1, 3, 1, (1, 1), entry(1, 2), commit=2),
         Heartbeat(ONE, THREE, Term(1), Index(2)),
         RequestVote(ONE, THREE, Term(1), Index(9), Term(1)),
-        AppendReply(ONE, THREE, Term(1), Index(9)),
+        AppendEntriesReply(ONE, THREE, Term(1), Index(9)),
         HeartbeatReply(ONE, THREE, Term(1), read_position=9),
         VoteReply(ONE, THREE, Term(1), granted=True),
     )
@@ -92,7 +94,7 @@ def test_messages_of_an_old_term_change_nothing(role: Role) -> None:
     for reply in replies:
         assert reply.term == 2
         assert not (isinstance(reply, VoteReply) and reply.granted)
-        assert not (isinstance(reply, AppendReply) and not reply.rejected and reply.index > BOOT_INDEX)
+        assert not (isinstance(reply, AppendEntriesReply) and not reply.rejected and reply.index > BOOT_INDEX)
 
 
 # --- §5.2 Elections -----------------------------------------------------------------------------------------------------
@@ -215,7 +217,7 @@ def test_leader_appends_and_sends_with_the_position_before() -> None:
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.run()
     index = shell.propose(b"x")
-    appends = only(shell.run(), Append)
+    appends = only(shell.run(), AppendEntries)
     expected = LogEntry(Term(2), index, EntryKind.COMMANDS, b"x")
     assert [(a.to, a.previous_index, a.previous_term, a.entries) for a in appends if a.entries] == [
         (peer, index - 1, 2, [expected]) for peer in ids(2, 3)
@@ -232,7 +234,7 @@ def test_leader_commits_when_a_majority_has_the_entry_and_tells_the_others() -> 
     sent = shell.acknowledge(2)
     assert shell.raft.commit == index
     assert shell.data() == [b"x"]
-    assert {a.to for a in only(sent, Append) if a.commit == index} == set(ids(2, 3))
+    assert {a.to for a in only(sent, AppendEntries) if a.commit == index} == set(ids(2, 3))
 
 
 @pytest.mark.parametrize(
@@ -306,12 +308,14 @@ def test_follower_checks_the_entry_before_and_hints_where_to_go(
 ) -> None:
     """§5.3: without the entry before, an append is refused, with the best lower candidate for a match as a hint."""
     shell = Shell(1, log=(1, 2), term=2)
-    replies = only(shell.deliver(append(1, 2, 5, previous)), AppendReply)
+    replies = only(shell.deliver(append(1, 2, 5, previous)), AppendEntriesReply)
     if accepted_to is not None:
-        assert replies == [AppendReply(TWO, ONE, Term(5), Index(accepted_to))]
+        assert replies == [AppendEntriesReply(TWO, ONE, Term(5), Index(accepted_to))]
     else:
         assert hint is not None
-        assert replies == [AppendReply(TWO, ONE, Term(5), Index(previous[0]), True, Index(hint[0]), Term(hint[1]))]
+        assert replies == [
+            AppendEntriesReply(TWO, ONE, Term(5), Index(previous[0]), True, Index(hint[0]), Term(hint[1]))
+        ]
     assert shell.terms() == [1, 2]
 
 

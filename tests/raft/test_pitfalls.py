@@ -17,8 +17,8 @@ from raftcache.errors import Overloaded, PreconditionFailed
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import ConfigurationChange, encode_configuration
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     HardState,
@@ -75,7 +75,7 @@ def test_pitfall_01_interleaved_changes_of_two_leaders(
     cluster[1].call("propose_configuration", first)
     cluster.settle()
     cluster.lose_patience(*range(3, voters + 1))
-    with cluster.dropping(lambda m: isinstance(m, AppendReply) and m.to == 2):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntriesReply) and m.to == 2):
         cluster.elect(2)
         with pytest.raises(PreconditionFailed):
             cluster[2].call("propose_configuration", second)
@@ -122,7 +122,7 @@ def test_pitfall_03_joint_configuration_outlives_its_leader() -> None:
     for number in (4, 5, 6):
         cluster.add(number)
     is_new = encode_configuration(Configuration(voters=ids(4, 5, 6)))
-    with cluster.dropping(lambda m: isinstance(m, Append) and any(e.data == is_new for e in m.entries)):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntries) and any(e.data == is_new for e in m.entries)):
         cluster[1].call("propose_configuration", ConfigurationChange(add_voters=ids(4, 5, 6), remove=ids(1, 2, 3)))
         cluster.settle()
     cluster.crash(1)
@@ -154,7 +154,7 @@ def test_pitfall_04_slow_apply_does_not_delay_a_configuration() -> None:
 
 
 def test_pitfall_04_truncated_configuration_is_rolled_back() -> None:
-    """Append-time configurations go when their entry goes, at a leader that lost its majority and at its follower."""
+    """AppendEntries-time configurations go when their entry goes, at a leader that lost its majority and at its follower."""
     cluster = Cluster(5)
     cluster.elect(1)
     cluster.tick()
@@ -272,7 +272,7 @@ def test_pitfall_12_transfer_survives_the_death_of_its_target(step: str) -> None
     cluster.elect(1)
     cluster.propose(1, b"x")
     cluster.tick()
-    kinds = {"caught up": TimeoutNow, "told": RequestVote, "voted": VoteReply, "won": Append}
+    kinds = {"caught up": TimeoutNow, "told": RequestVote, "voted": VoteReply, "won": AppendEntries}
     with cluster.dropping(lambda m: isinstance(m, kinds[step])):
         cluster[1].call("transfer_leadership", TWO)
         cluster.settle()
@@ -292,11 +292,11 @@ def test_pitfall_13_read_waits_for_the_first_commit_of_the_term() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     # 2 has the entry, but does not know that it is committed.
-    with cluster.dropping(lambda m: isinstance(m, Append) and not m.entries and m.to == 2):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntries) and not m.entries and m.to == 2):
         index = cluster.propose(1, b"x")
     cluster.crash(1)
     assert cluster[2].raft.commit < index
-    with cluster.dropping(lambda m: isinstance(m, AppendReply)):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntriesReply)):
         cluster.elect(2)
         context = cluster.read(2)
         cluster.tick(3)
@@ -397,11 +397,11 @@ def test_pitfall_19_late_append_does_not_truncate() -> None:
     """Entries 2..6 are there; a delayed append of 2..4 arrives: all five stay."""
     shell = Shell(1)
     everything = [entry(2, index) for index in range(2, 7)]
-    shell.deliver(Append(ONE, TWO, Term(2), Index(1), Term(1), Index(1), everything))
+    shell.deliver(AppendEntries(ONE, TWO, Term(2), Index(1), Term(1), Index(1), everything))
     for count in (3, 1, 0):
-        replies = shell.deliver(Append(ONE, TWO, Term(2), Index(1), Term(1), Index(1), everything[:count]))
+        replies = shell.deliver(AppendEntries(ONE, TWO, Term(2), Index(1), Term(1), Index(1), everything[:count]))
         assert shell.raft.last_index == 6
-        assert [r.index for r in only(replies, AppendReply)] == [1 + count]
+        assert [r.index for r in only(replies, AppendEntriesReply)] == [1 + count]
 
 
 def test_pitfall_20_nothing_is_promised_before_it_is_durable() -> None:
@@ -440,7 +440,7 @@ def test_pitfall_20_canary_promise_before_fsync_is_noticed(promise: str) -> None
     message = (
         RequestVote(ONE, TWO, Term(2), Index(1), Term(1))
         if promise == "vote"
-        else Append(ONE, TWO, Term(1), Index(1), Term(1), Index(1), [entry(1, 2)])
+        else AppendEntries(ONE, TWO, Term(1), Index(1), Term(1), Index(1), [entry(1, 2)])
     )
     with pytest.raises(InvariantViolated, match="durable"):
         shell.deliver(message)
@@ -462,13 +462,13 @@ def test_pitfall_21_duplicates_do_not_acknowledge_ahead_of_the_disk() -> None:
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     shell.stalled = True
-    append = Append(ONE, TWO, Term(2), Index(1), Term(1), Index(1), [entry(2, 2)])
-    for message in (append, append, Append(ONE, TWO, Term(2), Index(2), Term(2), Index(2)), beat(2, 1, 2, 2)):
+    append = AppendEntries(ONE, TWO, Term(2), Index(1), Term(1), Index(1), [entry(2, 2)])
+    for message in (append, append, AppendEntries(ONE, TWO, Term(2), Index(2), Term(2), Index(2)), beat(2, 1, 2, 2)):
         shell.step(message)
-        assert only(shell.run(), AppendReply) == []
+        assert only(shell.run(), AppendEntriesReply) == []
     shell.stalled = False
     shell.sync()
-    assert {reply.index for reply in only(shell.run(), AppendReply)} == {2}
+    assert {reply.index for reply in only(shell.run(), AppendEntriesReply)} == {2}
 
 
 def test_pitfall_22_single_voter_waits_for_its_disk() -> None:
@@ -544,7 +544,7 @@ def test_pitfall_25_crash_at_each_step_of_an_installation(reached: int) -> None:
 def test_pitfall_26_truncated_entries_do_not_come_back() -> None:
     """1..5 of term 1, from 3 on overwritten in term 2, compacted at 4, restarted: the log ends at (4, term 2)."""
     shell = Shell(1, log=(1, 1, 1, 1), term=1)
-    shell.deliver(Append(ONE, TWO, Term(2), Index(2), Term(1), Index(4), [entry(2, 3), entry(2, 4)]))
+    shell.deliver(AppendEntries(ONE, TWO, Term(2), Index(2), Term(1), Index(4), [entry(2, 3), entry(2, 4)]))
     shell.compact(4)
     shell.crash()
     shell.restart()
@@ -620,8 +620,8 @@ def test_pitfall_30_big_entries_do_not_starve_heartbeats() -> None:
         shell.propose(bytes(900))
     shell.run()
     sent = shell.acknowledge(2, 2)
-    assert all(len(a.entries) == 1 for a in only(sent, Append))
-    assert len(only(sent, Append)) == 3
+    assert all(len(a.entries) == 1 for a in only(sent, AppendEntries))
+    assert len(only(sent, AppendEntries)) == 3
     shell.tick()
     assert len(only(shell.run(), Heartbeat)) == 1
 
@@ -806,11 +806,11 @@ def test_pitfall_04_configuration_entry_of_a_deposed_leader_reaches_nobody() -> 
     joint = Configuration(voters=ids(1, 4, 5), voters_outgoing=ids(1, 2, 3))
     data = encode_configuration(joint)
     shell.deliver(
-        Append(
+        AppendEntries(
             ONE, TWO, Term(2), Index(1), Term(1), Index(1), [LogEntry(Term(2), Index(2), EntryKind.CONFIGURATION, data)]
         )
     )
-    shell.deliver(Append(ONE, THREE, Term(3), Index(1), Term(1), Index(1), [entry(3, 2)]))
+    shell.deliver(AppendEntries(ONE, THREE, Term(3), Index(1), Term(1), Index(1), [entry(3, 2)]))
     shell.raft.randomized_timeout_ticks = ELECTION_TICKS
     shell.tick(ELECTION_TICKS)
     assert [r.to for r in only(shell.run(), RequestVote)] == [2, 3]

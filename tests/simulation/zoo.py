@@ -31,7 +31,7 @@ from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.log import RaftLog
 from raftcache.raft.messages import (
-    AppendReply,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     HardState,
@@ -397,7 +397,7 @@ def promise_before_fsync(patch: Patches) -> None:
 @_bug("a follower acknowledges what it has, not what is durable", "pitfall 21; yugabyte #32875")
 def ack_above_durable(patch: Patches) -> None:
     def acknowledge(self: Raft, index: Index) -> None:
-        self._output.messages.append(AppendReply(self.leader, self.id, self.term, index))
+        self._output.messages.append(AppendEntriesReply(self.leader, self.id, self.term, index))
 
     patch.set(Raft, "_acknowledge", acknowledge)
 
@@ -450,7 +450,7 @@ def commit_of_old_term(patch: Patches) -> None:
     patch.set(Raft, "_maybe_commit", maybe_commit)
 
 
-@_bug("every Append cuts the log behind it", "pitfall 19")
+@_bug("every AppendEntries cuts the log behind it", "pitfall 19")
 def truncate_always(patch: Patches) -> None:
     def drop_known(self: Raft, entries: list[LogEntry]) -> list[LogEntry]:
         first = entries[0].index

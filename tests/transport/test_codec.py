@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftcache.errors import ProtocolError, UnsupportedVersion
 from raftcache.ids import Index, ReplicaId, ShardId, Term
-from raftcache.raft.messages import Append, EntryKind, Heartbeat, HeartbeatReply, LogEntry, Message, TimeoutNow
+from raftcache.raft.messages import AppendEntries, EntryKind, Heartbeat, HeartbeatReply, LogEntry, Message, TimeoutNow
 from raftcache.transport.codec import SECTION_VERSION, decode_section, encode_head, encode_message
 from tests.framework.network.message_strategies import MESSAGES, sections, shards
 from tests.framework.network.raft_messages import section as encode
@@ -46,7 +46,7 @@ def test_entry_data_goes_into_the_frame_by_reference() -> None:
     """The bytes that the log has are the bytes that are joined: they are encoded once, for every peer."""
     data = bytes(1 << 16)
     entry = LogEntry(Term(1), Index(8), EntryKind.COMMANDS, data)
-    message = Append(ReplicaId(1), ReplicaId(2), Term(1), Index(7), Term(1), Index(7), [entry])
+    message = AppendEntries(ReplicaId(1), ReplicaId(2), Term(1), Index(7), Term(1), Index(7), [entry])
     buffers: list[bytes] = []
     encode_message(ShardId(1), message, buffers)
     assert any(buffer is data for buffer in buffers)
@@ -55,7 +55,7 @@ def test_entry_data_goes_into_the_frame_by_reference() -> None:
 def test_append_with_a_gap_is_a_bug() -> None:
     """Indexes are not on the wire, so entries that do not follow `previous_index` must not pass."""
     entry = LogEntry(Term(1), Index(9), EntryKind.COMMANDS, b"")
-    message = Append(ReplicaId(1), ReplicaId(2), Term(1), Index(7), Term(1), Index(7), [entry])
+    message = AppendEntries(ReplicaId(1), ReplicaId(2), Term(1), Index(7), Term(1), Index(7), [entry])
     with pytest.raises(AssertionError, match="append after 7 starts at 9"):
         encode((ShardId(1), message))
 

@@ -1,7 +1,7 @@
 """What leaves first, what waits, and what is dropped."""
 
 from raftcache.ids import Index, ReplicaId, ShardId, Term
-from raftcache.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Message, VoteReply
+from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, Message, VoteReply
 from raftcache.transport.codec import decode_section
 from raftcache.transport.frames import FrameParser, FrameType
 from raftcache.transport.outbox import QUANTUM_BYTES, SECTION_BYTES_MAX, URGENT_BYTES_MAX, Outbox, RpcFrame
@@ -39,7 +39,7 @@ def test_one_flush_of_small_messages_is_one_frame() -> None:
     data = outbox.take(MIB)
     assert len(frames_of(data)) == 1
     kinds = [type(message) for _, message in messages_of(data)]
-    assert kinds == [Heartbeat] * 64 + [VoteReply, Append]
+    assert kinds == [Heartbeat] * 64 + [VoteReply, AppendEntries]
     assert outbox.is_empty()
 
 
@@ -56,7 +56,7 @@ def test_heartbeats_leave_before_the_appends_that_came_earlier() -> None:
         first = decode_section(frames_of(data)[0][1])
         assert first == [(7, heartbeat(commit=writes))]
         assert len(data) < 2 * MIB + 1000, "a write hands over little more than it was asked for"
-        received += [(shard, message) for shard, message in messages_of(data) if isinstance(message, Append)]
+        received += [(shard, message) for shard, message in messages_of(data) if isinstance(message, AppendEntries)]
         writes += 1
     assert received == [(1, append(index, MIB)) for index in range(1, 65)]
     assert writes >= 32
@@ -120,7 +120,7 @@ def test_no_frame_exceeds_what_the_peer_allows() -> None:
         outbox.add_message(ShardId(shard), heartbeat())
         outbox.add_message(ShardId(shard), HeartbeatReply(ReplicaId(2), ReplicaId(1), Term(1)))
         for number in range(5):
-            outbox.add_message(ShardId(shard), AppendReply(ReplicaId(number), ReplicaId(1), Term(1), Index(1)))
+            outbox.add_message(ShardId(shard), AppendEntriesReply(ReplicaId(number), ReplicaId(1), Term(1), Index(1)))
     for index in range(1, 40):
         outbox.add_message(ShardId(1), append(index, 50_000))
     sizes = []

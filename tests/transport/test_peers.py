@@ -11,7 +11,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.ids import NodeId, ReplicaId, ShardId, Term
-from raftcache.raft.messages import Append, Heartbeat, Message, VoteReply
+from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.transport.frames import FrameType, encode_frame
 from raftcache.transport.handshake import decode_refusal
 from raftcache.transport.local_node import PeerSettings
@@ -150,8 +150,8 @@ async def test_heartbeats_overtake_appends_when_a_stopped_peer_reads_again() -> 
             await done.wait()
         kinds = [type(message) for _, message in received[1:]]
         assert kinds.index(Heartbeat) <= 6, "what had left already: the write in progress and the kernels' buffers"
-        assert kinds.count(Append) == 64
-        assert [message.entries[0].index for _, message in received if isinstance(message, Append)] == list(
+        assert kinds.count(AppendEntries) == 64
+        assert [message.entries[0].index for _, message in received if isinstance(message, AppendEntries)] == list(
             range(1, 65)
         )
         assert one.network.status()[0].traffic.messages_dropped == 0

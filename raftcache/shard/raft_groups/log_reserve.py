@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raftcache.ids import CATALOG_SHARD, ReplicaId, ShardId
-from raftcache.raft.messages import AppendReply, EntryKind, Message, Ready, RequestVote
+from raftcache.raft.messages import AppendEntriesReply, EntryKind, Message, Ready, RequestVote
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.codec import adds_data
 
@@ -76,7 +76,7 @@ def _depends_on_log(message: Message) -> bool:
     """Returns whether the message states how far its sender's log reaches, so that it must wait until those entries are
     durable.
     """
-    return isinstance(message, RequestVote) or (isinstance(message, AppendReply) and not message.rejected)
+    return isinstance(message, RequestVote) or (isinstance(message, AppendEntriesReply) and not message.rejected)
 
 
 def allot_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[ReplicaId, int]:

@@ -4,8 +4,8 @@ from hypothesis import strategies as st
 
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     Heartbeat,
@@ -32,13 +32,13 @@ header = {"to": replicas, "from_": replicas, "term": terms}
 
 
 @st.composite
-def appends(draw: st.DrawFn) -> Append:
+def appends(draw: st.DrawFn) -> AppendEntries:
     previous = draw(indexes)
     bodies = draw(st.lists(st.tuples(terms, st.sampled_from(EntryKind), st.binary(max_size=200)), max_size=6))
     entries = [
         LogEntry(term, Index(previous + 1 + offset), kind, data) for offset, (term, kind, data) in enumerate(bodies)
     ]
-    return Append(draw(replicas), draw(replicas), draw(terms), previous, draw(terms), draw(indexes), entries)
+    return AppendEntries(draw(replicas), draw(replicas), draw(terms), previous, draw(terms), draw(indexes), entries)
 
 
 @st.composite
@@ -61,9 +61,9 @@ def _meta() -> st.SearchStrategy[SnapshotMeta]:
 install_snapshots = st.builds(InstallSnapshot, **header, meta=_meta())
 
 MESSAGES: dict[type, st.SearchStrategy[Message]] = {
-    Append: appends(),
-    AppendReply: st.builds(
-        AppendReply, **header, index=indexes, rejected=st.booleans(), hint_index=indexes, hint_term=terms
+    AppendEntries: appends(),
+    AppendEntriesReply: st.builds(
+        AppendEntriesReply, **header, index=indexes, rejected=st.booleans(), hint_index=indexes, hint_term=terms
     ),
     Heartbeat: st.builds(Heartbeat, **header, commit=indexes, read_position=u64, caught_up=st.booleans()),
     HeartbeatReply: st.builds(HeartbeatReply, **header, read_position=u64),

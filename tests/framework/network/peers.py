@@ -12,7 +12,7 @@ from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.net.tls import PeerTls
-from raftcache.raft.messages import Append, EntryKind, Heartbeat, LogEntry, Message
+from raftcache.raft.messages import AppendEntries, EntryKind, Heartbeat, LogEntry, Message
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.transport.codec import decode_section
 from raftcache.transport.frames import FrameParser, FrameType, encode_frame
@@ -52,9 +52,9 @@ def heartbeat(commit: int = 1, to: int = 2) -> Heartbeat:
     return Heartbeat(ReplicaId(to), ReplicaId(1), Term(1), Index(commit))
 
 
-def append(index: int, size: int, to: int = 2) -> Append:
+def append(index: int, size: int, to: int = 2) -> AppendEntries:
     entry = LogEntry(Term(1), Index(index), EntryKind.COMMANDS, bytes(size))
-    return Append(ReplicaId(to), ReplicaId(1), Term(1), Index(index - 1), Term(1), Index(0), [entry])
+    return AppendEntries(ReplicaId(to), ReplicaId(1), Term(1), Index(index - 1), Term(1), Index(0), [entry])
 
 
 @dataclass

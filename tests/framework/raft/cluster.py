@@ -27,8 +27,8 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     HardState,
@@ -467,7 +467,7 @@ class Shell:
     def acknowledge(self, peer: int, index: int | None = None) -> list[Message]:
         """A follower reports everything up to `index` (by default the whole log) durable."""
         position = self.raft.last_index if index is None else Index(index)
-        return self.deliver(AppendReply(self.id, ReplicaId(peer), self.raft.term, position))
+        return self.deliver(AppendEntriesReply(self.id, ReplicaId(peer), self.raft.term, position))
 
     def propose(self, data: bytes = b"x") -> Index:
         """Proposes and returns the index."""
@@ -557,9 +557,9 @@ class Shell:
                     case VoteReply(granted=True, pre=False):
                         ghost.check_granted_vote_is_durable(message.to, message.term, self.durable())
                         ghost.check_vote_is_given_once(self.id, message.term, message.to)
-                    case AppendReply(rejected=False):
+                    case AppendEntriesReply(rejected=False):
                         ghost.check_acknowledgement_is_durable(message.index, self.image.last_index(), self.id)
-                    case Append():
+                    case AppendEntries():
                         previous = message.previous_term
                         for offset, item in enumerate(message.entries):
                             assert item.index == message.previous_index + 1 + offset, f"hole in {message}"

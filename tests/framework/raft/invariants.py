@@ -186,7 +186,7 @@ def check_own_acknowledgement_is_durable(state: State) -> None:
 
 
 def check_transferee_is_a_voter(state: State) -> None:
-    """Leadership is being handed only by a leader, to another voter."""
+    """Leadership is being transferred only by a leader, to another voter."""
     if state.transferee == NO_REPLICA:
         return
     if (

@@ -25,8 +25,8 @@ from raftcache.raft import log_repair
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.log_repair import OPEN_END, LogEnd, TermSpan, spans_of
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     HardState,
     Heartbeat,
@@ -83,7 +83,7 @@ class Group(NamedTuple):
 
 
 def _append(raft: Raft, term: Term, log: Log, after: Index, commit: Index) -> None:
-    raft.step(Append(ME, PEER, term, after, _end(log[:after])[0], commit, _entries(log)[after:]), 0)
+    raft.step(AppendEntries(ME, PEER, term, after, _end(log[:after])[0], commit, _entries(log)[after:]), 0)
 
 
 def _heartbeat(raft: Raft, term: Term, commit: Index) -> None:
@@ -128,7 +128,7 @@ def _step(state: State, action: Callable[..., None], *arguments: object) -> tupl
     raft.tick(0)
     after = State(raft.term, tuple(each.term for each in storage.held), raft.commit, raft.vote_floor)
     match ready.messages_after_persist:
-        case [AppendReply(rejected=False, index=index)]:
+        case [AppendEntriesReply(rejected=False, index=index)]:
             return after, index
         case [VoteReply(granted=True)]:
             return after, 1

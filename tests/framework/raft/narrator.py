@@ -12,7 +12,7 @@ from typing import Any
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.messages import (
-    AppendReply,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     InstallSnapshot,
@@ -84,7 +84,7 @@ class Narrator:
     # --- Observer ---------------------------------------------------------------------------------------------------
 
     def called(self, shell: Shell, name: str, argument: Any, before: State, after: State) -> None:
-        """A call into a core: role, term, leader, commit, configuration and hand-over changes."""
+        """A call into a core: role, term, leader, commit, configuration and leader transfer changes."""
         if isinstance(argument, RequestVote) and name == "step":
             key = (shell.id, argument.from_, argument.term, argument.pre)
             self._reasons[key] = self._voting_reason(before, argument)
@@ -98,11 +98,9 @@ class Narrator:
             self.say(f"{shell.id} {back} {configuration_words(after.configuration)}")
         if after.transferee != before.transferee:
             if after.transferee != NO_REPLICA:
-                self.say(
-                    f"{shell.id} prepares to hand leadership to {after.transferee} and takes no proposals meanwhile"
-                )
+                self.say(f"{shell.id} starts a leader transfer to {after.transferee} and takes no proposals meanwhile")
             elif after.role is Role.LEADER:
-                self.say(f"{shell.id} gives up handing leadership to {before.transferee}")
+                self.say(f"{shell.id} cancels the leader transfer to {before.transferee}")
 
     def taken(self, shell: Shell, ready: Ready) -> None:
         """A `Ready`: what goes to disk, and what may be read."""
@@ -140,7 +138,7 @@ class Narrator:
                     (False, True): "would not vote for",
                 }[message.granted, message.pre]
                 self.say(f"{shell.id} {verb} {message.to} in term {message.term}: {reason}")
-            case AppendReply(rejected=True):
+            case AppendEntriesReply(rejected=True):
                 self.say(
                     f"{shell.id} refuses entries after index {message.index}; it points {message.to} to "
                     f"{position(message.hint_index, message.hint_term)}"

@@ -15,7 +15,7 @@ happened, and the test compares. Positions are written (index, term).
     propose 1 x y         propose 1 x unsettled  proposals; `unsettled`: nothing is delivered before the next command
     settle                                       deliver everything
     isolate 1    cut 1 2    cut 1 -> 2    split 1 2 | 3 4 5    heal
-    hold Append 1 -> 2    release                keep messages of a kind (or `all`) back; let them go
+    hold AppendEntries 1 -> 2    release                keep messages of a kind (or `all`) back; let them go
     stop holding                                 what is held stays held, later messages pass
     lose VoteReply        lose nothing           messages of a kind vanish
     lose all 1 -> 3 once log 3 = 1 2 2           ... from the moment when that is replica 3's log
@@ -275,7 +275,7 @@ class Script:
         assert actual == right, f"{what} of {number} is {actual}"
 
     def _matcher(self, words: list[str]) -> Callable[[Message], bool]:
-        """`Append 1 -> 2`, `all 1 -> 2`, `VoteReply`: which messages are meant."""
+        """`AppendEntries 1 -> 2`, `all 1 -> 2`, `VoteReply`: which messages are meant."""
         before, _, condition = " ".join(words).partition(" once log ")
         kind, *link = before.split()
         numbers = [int(word) for word in link if word != "->"]

@@ -6,8 +6,8 @@ from typing import TypeVar
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.core import Raft, RaftConfig
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     HardState,
     Heartbeat,
@@ -106,15 +106,15 @@ class Solo:
     def acknowledge(self, *peers: int) -> None:
         """These followers have everything."""
         for peer in peers:
-            self.step(AppendReply(self.raft.id, ReplicaId(peer), self.raft.term, self.raft.last_index))
+            self.step(AppendEntriesReply(self.raft.id, ReplicaId(peer), self.raft.term, self.raft.last_index))
 
 
 def append(
     term: int, previous: tuple[int, int], entries: list[LogEntry] | None = None, *, commit: int = 0, from_: int = 2
-) -> Append:
-    """An Append to replica 1 after (index, term) `previous`."""
+) -> AppendEntries:
+    """An AppendEntries to replica 1 after (index, term) `previous`."""
     index, previous_term = previous
-    return Append(
+    return AppendEntries(
         ReplicaId(1), ReplicaId(from_), Term(term), Index(index), Term(previous_term), Index(commit), entries or []
     )
 

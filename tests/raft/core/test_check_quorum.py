@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.errors import NotLeader
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import Append, HeartbeatReply, RequestVote, Role, VoteReply
+from raftcache.raft.messages import AppendEntries, HeartbeatReply, RequestVote, Role, VoteReply
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)
@@ -232,7 +232,7 @@ def test_answers_to_the_deposed_tell_the_newer_term() -> None:
     shell = Shell(1, term=5)
     sent = shell.deliver(
         beat(2, 1, 3),
-        Append(ONE, TWO, Term(3), Index(1), Term(1), Index(1)),
+        AppendEntries(ONE, TWO, Term(3), Index(1), Term(1), Index(1)),
         RequestVote(ONE, TWO, Term(3), Index(9), Term(9), pre=True),
     )
     assert {m.term for m in sent} == {5}

@@ -5,8 +5,8 @@ import pytest
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     Heartbeat,
     HeartbeatReply,
@@ -48,7 +48,7 @@ def test_single_voter_needs_its_disk_to_lead_and_to_commit() -> None:
 
 
 def test_duplicate_append_is_acknowledged_behind_the_write_of_its_first_copy() -> None:
-    """With the disk stalled, a repeated Append brings nothing to write; its reply still waits for the earlier write."""
+    """With the disk stalled, a repeated AppendEntries brings nothing to write; its reply still waits for the earlier write."""
     solo = Solo()
     message = append(1, (1, 1), [entry(2, 1)])
     solo.step(message)
@@ -56,8 +56,8 @@ def test_duplicate_append_is_acknowledged_behind_the_write_of_its_first_copy() -
     solo.step(message)
     second = solo.take()
     assert not second.must_sync
-    assert [] == of(AppendReply, first.messages) + of(AppendReply, second.messages)
-    assert [Index(2)] == [reply.index for reply in of(AppendReply, second.messages_after_persist)]
+    assert [] == of(AppendEntriesReply, first.messages) + of(AppendEntriesReply, second.messages)
+    assert [Index(2)] == [reply.index for reply in of(AppendEntriesReply, second.messages_after_persist)]
     with pytest.raises(AssertionError, match="ready 2 before ready 1"):
         solo.raft.persisted(second)
     solo.raft.persisted(first)
@@ -78,7 +78,7 @@ def test_acknowledgements_of_one_turn_are_one_message() -> None:
     solo = Solo()
     for index in range(2, 6):
         solo.step(append(1, (index - 1, 1), [entry(index, 1)]))
-    replies = of(AppendReply, solo.turn())
+    replies = of(AppendEntriesReply, solo.turn())
     assert [Index(5)] == [reply.index for reply in replies]
 
 
@@ -114,7 +114,7 @@ def test_leader_sends_each_follower_one_append_for_all_proposals_of_a_turn() -> 
     solo.turn()
     for at in range(5):
         solo.raft.propose(b"%d" % at)
-    appends = of(Append, solo.turn())
+    appends = of(AppendEntries, solo.turn())
     assert [(2, 5), (3, 5)] == [(message.to, len(message.entries)) for message in appends]
 
 
@@ -132,10 +132,10 @@ def test_leader_is_told_of_acknowledged_entries_that_are_gone() -> None:
     last, term = solo.raft.last_index, solo.raft.term
     solo.raft.report_unreachable(ReplicaId(2))
     solo.step(beaten(term, from_=2))
-    assert [last] == [message.previous_index for message in of(Append, solo.turn()) if message.to == 2]
-    refusal = AppendReply(ReplicaId(1), ReplicaId(2), term, last, True, Index(2), Term(2))
+    assert [last] == [message.previous_index for message in of(AppendEntries, solo.turn()) if message.to == 2]
+    refusal = AppendEntriesReply(ReplicaId(1), ReplicaId(2), term, last, True, Index(2), Term(2))
     solo.step(refusal)
-    sent = [message for message in of(Append, solo.turn()) if message.to == 2]
+    sent = [message for message in of(AppendEntries, solo.turn()) if message.to == 2]
     assert 1 == solo.raft.log_regressions
     assert [3, 4, 5] == [each.index for each in sent[0].entries]
     assert last == solo.raft.commit
@@ -173,7 +173,7 @@ def test_removed_leader_does_not_count_itself_and_steps_down() -> None:
     assert Role.LEADER is solo.raft.role
     solo.acknowledge(3)
     assert (index, Role.FOLLOWER) == (solo.raft.commit, solo.raft.role)
-    assert [(2, index), (3, index)] == [(message.to, message.commit) for message in of(Append, solo.turn())]
+    assert [(2, index), (3, index)] == [(message.to, message.commit) for message in of(AppendEntries, solo.turn())]
 
 
 def test_stale_requests_are_refused_with_the_newer_term() -> None:
@@ -183,7 +183,7 @@ def test_stale_requests_are_refused_with_the_newer_term() -> None:
     solo.step(heartbeat(5, from_=3))
     solo.step(ask_vote(6, (9, 6), from_=3))
     replies = solo.turn()
-    assert [(2, True)] == [(reply.to, reply.rejected) for reply in of(AppendReply, replies)]
+    assert [(2, True)] == [(reply.to, reply.rejected) for reply in of(AppendEntriesReply, replies)]
     assert [3] == [reply.to for reply in of(HeartbeatReply, replies)]
     assert [False] == [reply.granted for reply in of(VoteReply, replies)]
     assert {7} == {reply.term for reply in replies}

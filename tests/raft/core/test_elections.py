@@ -4,8 +4,8 @@ import pytest
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     HardState,
     HeartbeatReply,
     RequestVote,
@@ -149,7 +149,7 @@ def test_all_servers_step_down_for_a_newer_term() -> None:
     for prepare in ("follower", "pre-candidate", "candidate", "leader"):
         for message in (
             RequestVote(ONE, TWO, Term(5), Index(9), Term(4)),
-            Append(ONE, TWO, Term(5), Index(1), Term(1), Index(1)),
+            AppendEntries(ONE, TWO, Term(5), Index(1), Term(1), Index(1)),
         ):
             shell = Shell(1, pre_vote=prepare == "pre-candidate", check_quorum=False)
             if prepare == "leader":
@@ -160,7 +160,7 @@ def test_all_servers_step_down_for_a_newer_term() -> None:
             last = shell.raft.last_index
             shell.deliver(message)
             assert (shell.raft.role, shell.raft.term, shell.raft.last_index) == (Role.FOLLOWER, 5, last)
-            assert shell.raft.leader == (2 if isinstance(message, Append) else NO_REPLICA)
+            assert shell.raft.leader == (2 if isinstance(message, AppendEntries) else NO_REPLICA)
 
 
 @pytest.mark.parametrize("kind", ["heartbeat", "append"])
@@ -258,7 +258,7 @@ def test_own_acknowledgement_of_an_old_term_does_not_count() -> None:
     shell.propose(b"old")
     shell.run()
     # Deposed, and its tail replaced by leader 2; then it leads again, with the first write finished only now.
-    shell.step(Append(ONE, TWO, Term(3), Index(1), Term(1), Index(1), []))
+    shell.step(AppendEntries(ONE, TWO, Term(3), Index(1), Term(1), Index(1), []))
     shell.run()
     shell.stalled = False
     shell.sync(1)
@@ -343,7 +343,7 @@ def test_late_replies_to_a_leader_are_harmless() -> None:
         VoteReply(ONE, THREE, Term(2), granted=True),
         VoteReply(ONE, TWO, Term(2), granted=False),
         VoteReply(ONE, TWO, Term(2), granted=True, pre=True),
-        AppendReply(ONE, ReplicaId(9), Term(2), Index(1)),
+        AppendEntriesReply(ONE, ReplicaId(9), Term(2), Index(1)),
         HeartbeatReply(ONE, ReplicaId(9), Term(2)),
     )
     assert shell.observe() == before

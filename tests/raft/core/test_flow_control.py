@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.errors import Overloaded
 from raftcache.ids import Index, Term
-from raftcache.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Role
+from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, Role
 from raftcache.raft.progress import ProgressState
 from tests.framework.raft.cluster import Cluster, Shell, beat, entry, ids, only
 
@@ -23,7 +23,7 @@ def test_leader_is_never_paused_by_its_own_disk() -> None:
     shell.stalled = True
     for number in range(5):
         shell.propose(b"%d" % number)
-        assert [len(a.entries) for a in only(shell.run(), Append)] == [1]
+        assert [len(a.entries) for a in only(shell.run(), AppendEntries)] == [1]
 
 
 def test_probing_sends_one_message_and_waits() -> None:
@@ -32,20 +32,20 @@ def test_probing_sends_one_message_and_waits() -> None:
     assert shell.raft.progress[TWO].state is ProgressState.PROBE
     for _ in range(3):
         shell.propose()
-        assert only(shell.run(), Append) == []
+        assert only(shell.run(), AppendEntries) == []
 
 
 def test_heartbeat_reply_resumes_a_paused_probe() -> None:
     """An answered heartbeat says that the follower is there though the probe's answer is not: one more probe."""
     shell = Shell(1, voters=(1, 2), check_quorum=False).become_leader()
     shell.propose()
-    assert only(shell.run(), Append) == []
+    assert only(shell.run(), AppendEntries) == []
     shell.tick()
     assert [m.to for m in only(shell.run(), Heartbeat)] == [2]
     for _ in range(3):
-        probes = only(shell.deliver(HeartbeatReply(ONE, TWO, Term(2))), Append)
+        probes = only(shell.deliver(HeartbeatReply(ONE, TWO, Term(2))), AppendEntries)
         assert [(p.previous_index, bool(p.entries)) for p in probes] == [(1, True)]
-        assert only(shell.run(), Append) == []
+        assert only(shell.run(), AppendEntries) == []
 
 
 def test_probe_carries_entries() -> None:
@@ -56,7 +56,7 @@ def test_probe_carries_entries() -> None:
     shell.step(_granted(shell, pre=True))
     shell.run()
     sent = shell.deliver(_granted(shell, pre=False))
-    assert [len(a.entries) for a in only(sent, Append)] == [1]
+    assert [len(a.entries) for a in only(sent, AppendEntries)] == [1]
 
 
 def _granted(shell: Shell, *, pre: bool):  # type: ignore[no-untyped-def]
@@ -71,7 +71,7 @@ def test_replicating_pipelines_without_waiting() -> None:
     progress = shell.raft.progress[TWO]
     for number in range(1, 6):
         shell.propose()
-        assert [a.previous_index for a in only(shell.run(), Append)] == [1 + number]
+        assert [a.previous_index for a in only(shell.run(), AppendEntries)] == [1 + number]
         assert (progress.match, progress.next) == (2, 3 + number)
 
 
@@ -83,7 +83,7 @@ def test_pipelined_messages_are_bounded_by_count() -> None:
         shell.run()
     assert shell.raft.progress[TWO].next == 6
     sent = shell.acknowledge(2, 3)
-    carried = [e.index for a in only(sent, Append) for e in a.entries]
+    carried = [e.index for a in only(sent, AppendEntries) for e in a.entries]
     assert carried[0] == 6
     assert len(shell.raft.progress[TWO].inflights) <= 3
 
@@ -99,7 +99,7 @@ def test_pipelined_messages_are_bounded_by_bytes() -> None:
     shell.acknowledge(2, 5)
     shell.acknowledge(2)
     shell.propose(bytes(1000))
-    assert [len(a.entries[0].data) for a in only(shell.run(), Append)] == [1000]
+    assert [len(a.entries[0].data) for a in only(shell.run(), AppendEntries)] == [1000]
 
 
 def test_window_slides_only_forward() -> None:
@@ -123,7 +123,7 @@ def test_full_window_recovers_by_heartbeats_after_loss() -> None:
     """If all of a full window is lost, heartbeats alone get replication going again."""
     cluster = Cluster(2, inflight_messages_max=2, check_quorum=False)
     cluster.elect(1)
-    with cluster.dropping(lambda m: isinstance(m, Append)):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntries)):
         for number in range(4):
             cluster.propose(1, b"%d" % number)
     assert cluster[1].raft.progress[TWO].inflights.full()
@@ -137,7 +137,7 @@ def test_full_window_allows_an_empty_append_after_a_heartbeat_reply() -> None:
     shell.propose()
     shell.run()
     for _ in range(2):
-        sent = only(shell.deliver(HeartbeatReply(ONE, TWO, Term(2))), Append)
+        sent = only(shell.deliver(HeartbeatReply(ONE, TWO, Term(2))), AppendEntries)
         assert [a.entries for a in sent] == [[]]
         assert shell.run() == []
 
@@ -148,7 +148,7 @@ def test_append_messages_are_bounded_in_bytes() -> None:
     for size in (100, 100, 100, 400, 50):
         shell.propose(bytes(size))
     shell.run()
-    pages = [[len(e.data) for e in a.entries] for a in only(shell.acknowledge(2, 2), Append)]
+    pages = [[len(e.data) for e in a.entries] for a in only(shell.acknowledge(2, 2), AppendEntries)]
     assert pages == [[100, 100], [100], [400], [50]]
 
 
@@ -159,11 +159,11 @@ def test_refusal_in_pipeline_falls_back_to_probing() -> None:
         shell.propose()
         shell.run()
     progress = shell.raft.progress[TWO]
-    sent = only(shell.deliver(AppendReply(ONE, TWO, Term(2), Index(4), True, Index(2), Term(2))), Append)
+    sent = only(shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(4), True, Index(2), Term(2))), AppendEntries)
     assert progress.state is ProgressState.PROBE
     assert [a.previous_index for a in sent] == [2]
     shell.propose()
-    assert only(shell.run(), Append) == []
+    assert only(shell.run(), AppendEntries) == []
 
 
 def test_unreachable_follower_is_probed() -> None:
@@ -190,7 +190,7 @@ def test_an_answer_that_brings_nothing_new_ends_a_probe() -> None:
     assert progress.state is ProgressState.REPLICATE
     for _ in range(3):
         shell.propose()
-        assert [len(a.entries) for a in only(shell.run(), Append)] == [1]
+        assert [len(a.entries) for a in only(shell.run(), AppendEntries)] == [1]
 
 
 def test_unreachable_report_of_a_stranger_or_by_a_follower_is_ignored() -> None:
@@ -243,15 +243,15 @@ def test_uncommitted_bytes_start_anew_with_leadership() -> None:
 def test_follower_that_is_far_ahead_in_next_still_gets_the_first_entry() -> None:
     """A follower whose log is longer than the leader's is brought back to it by probing."""
     shell = Shell(1, voters=(1, 2), log=(1,), term=1, check_quorum=False).become_leader()
-    sent = shell.deliver(AppendReply(ONE, TWO, Term(2), Index(2), True, Index(1), Term(1)))
-    assert [(a.previous_index, a.entries[0].index) for a in only(sent, Append)] == [(1, 2)]
+    sent = shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(2), True, Index(1), Term(1)))
+    assert [(a.previous_index, a.entries[0].index) for a in only(sent, AppendEntries)] == [(1, 2)]
 
 
 def test_slow_follower_does_not_hold_the_others() -> None:
     """With one window full, the other followers get everything and commit goes on."""
     cluster = Cluster(3, inflight_messages_max=2)
     cluster.elect(1)
-    held = cluster.hold(lambda m: isinstance(m, AppendReply) and m.from_ == 3)
+    held = cluster.hold(lambda m: isinstance(m, AppendEntriesReply) and m.from_ == 3)
     for number in range(50):
         cluster.propose(1, b"%d" % number)
     assert cluster[1].raft.commit == cluster[1].raft.last_index == 52
@@ -297,8 +297,8 @@ def test_appends_of_one_turn_are_acknowledged_to_the_last() -> None:
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     for index, previous_term in ((2, 1), (3, 2), (4, 2)):
-        shell.step(Append(ONE, TWO, Term(2), Index(index - 1), Term(previous_term), Index(1), [entry(2, index)]))
-    assert [reply.index for reply in only(shell.run(), AppendReply)] == [4]
+        shell.step(AppendEntries(ONE, TWO, Term(2), Index(index - 1), Term(previous_term), Index(1), [entry(2, index)]))
+    assert [reply.index for reply in only(shell.run(), AppendEntriesReply)] == [4]
 
 
 def test_uncommitted_bytes_are_exact_across_terms() -> None:
@@ -306,12 +306,12 @@ def test_uncommitted_bytes_are_exact_across_terms() -> None:
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
-    with cluster.dropping(lambda m: isinstance(m, AppendReply)):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntriesReply)):
         cluster.propose(1, bytes(100))
         cluster.elect(2)
     cluster.tick(3)
     cluster.elect(1)
-    with cluster.dropping(lambda m: isinstance(m, AppendReply)):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntriesReply)):
         cluster.propose(1, bytes(7))
         assert cluster[1].raft.status().uncommitted_bytes == 7
     cluster.tick(3)

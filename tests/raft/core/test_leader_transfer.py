@@ -6,8 +6,8 @@ from raftcache.errors import NotLeader, PreconditionFailed, Unavailable
 from raftcache.ids import NO_REPLICA, Index, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     InstallSnapshot,
     RequestVote,
     Role,
@@ -28,8 +28,8 @@ def led_by_1(**options: object) -> Cluster:
     return cluster
 
 
-def hand_over(cluster: Cluster, to: int) -> None:
-    """Asks the leader 1 to hand over, and settles."""
+def transfer_to(cluster: Cluster, to: int) -> None:
+    """Asks the leader 1 to transfer leadership, and settles."""
     cluster[1].call("transfer_leadership", ids(to)[0])
     cluster.settle()
 
@@ -37,7 +37,7 @@ def hand_over(cluster: Cluster, to: int) -> None:
 def test_up_to_date_target_takes_over_at_once() -> None:
     """No tick passes: the target stands, wins past the lease, and the old leader follows."""
     cluster = led_by_1()
-    hand_over(cluster, 2)
+    transfer_to(cluster, 2)
     assert (cluster[2].raft.role, cluster[2].raft.term) == (Role.LEADER, 3)
     assert cluster[1].raft.role is Role.FOLLOWER
     cluster.tick()
@@ -67,7 +67,7 @@ def test_lagging_target_is_brought_up_to_date_first() -> None:
     cluster.propose(1, b"y")
     told: list[TimeoutNow] = []
     cluster.watchers.append(lambda m: told.append(m) if isinstance(m, TimeoutNow) else None)
-    hand_over(cluster, 3)
+    transfer_to(cluster, 3)
     assert told == []
     assert cluster[1].raft.lead_transferee == 3
     cluster.heal()
@@ -80,7 +80,7 @@ def test_lagging_target_is_brought_up_to_date_first() -> None:
 def test_transfer_to_oneself_changes_nothing() -> None:
     """The leader stays, and proposals pass."""
     cluster = led_by_1()
-    hand_over(cluster, 1)
+    transfer_to(cluster, 1)
     assert cluster[1].raft.lead_transferee == NO_REPLICA
     cluster.propose(1, b"y")
 
@@ -100,7 +100,7 @@ def test_transfer_is_given_up_after_an_election_timeout() -> None:
     """If the target does not take over in that time, the leader takes proposals again."""
     cluster = led_by_1()
     cluster.crash(3)
-    hand_over(cluster, 3)
+    transfer_to(cluster, 3)
     assert cluster[1].raft.lead_transferee == 3
     cluster.tick(ELECTION_TICKS)
     assert cluster[1].raft.lead_transferee == NO_REPLICA
@@ -109,11 +109,11 @@ def test_transfer_is_given_up_after_an_election_timeout() -> None:
     assert cluster[1].data() == [b"x", b"y"]
 
 
-def test_proposals_are_refused_while_leadership_is_handed_over() -> None:
+def test_proposals_are_refused_during_a_leader_transfer() -> None:
     """Commands and membership changes alike, definitely."""
     cluster = led_by_1()
     cluster.isolate(3)
-    hand_over(cluster, 3)
+    transfer_to(cluster, 3)
     last = cluster[1].raft.last_index
     for name, argument in (("propose", b"y"), ("propose_configuration", ConfigurationChange(add_learners=ids(4)))):
         with pytest.raises(Unavailable) as caught:
@@ -123,10 +123,10 @@ def test_proposals_are_refused_while_leadership_is_handed_over() -> None:
 
 
 def test_newer_term_ends_a_transfer() -> None:
-    """A leader that sees a newer term forgets whom it was handing over to."""
+    """A leader that sees a newer term forgets whom it was transferring leadership to."""
     cluster = led_by_1()
     cluster.isolate(3)
-    hand_over(cluster, 3)
+    transfer_to(cluster, 3)
     cluster[1].deliver(RequestVote(ONE, TWO, Term(9), Index(99), Term(9), transfer=True))
     assert (cluster[1].raft.role, cluster[1].raft.lead_transferee) == (Role.FOLLOWER, NO_REPLICA)
 
@@ -138,11 +138,11 @@ def test_target_that_is_no_voter_any_more_ends_the_transfer(change: str) -> None
     cluster = led_by_1()
     cluster.add(4)
     how = {"remove": ids(3)} if change == "remove" else {"add_learners": ids(3)}
-    held = cluster.hold(lambda m: isinstance(m, AppendReply) and m.from_ in (2, 4))
+    held = cluster.hold(lambda m: isinstance(m, AppendEntriesReply) and m.from_ in (2, 4))
     cluster.change(1, ConfigurationChange(add_voters=ids(4), **how))
     assert cluster[1].raft.configuration.voters_outgoing == (1, 2, 3)
     with pytest.raises(PreconditionFailed):
-        hand_over(cluster, 3)
+        transfer_to(cluster, 3)
     cluster.release(held)
     cluster.settle()
     cluster.tick(3)
@@ -153,7 +153,7 @@ def test_target_that_is_no_voter_any_more_ends_the_transfer(change: str) -> None
 def test_leadership_can_be_handed_back() -> None:
     """There and back again, without a tick in between."""
     cluster = led_by_1()
-    hand_over(cluster, 2)
+    transfer_to(cluster, 2)
     cluster[2].call("transfer_leadership", ONE)
     cluster.settle()
     assert (cluster[1].raft.role, cluster[1].raft.term) == (Role.LEADER, 4)
@@ -163,8 +163,8 @@ def test_second_transfer_to_another_supersedes_the_first() -> None:
     """The newer wish counts."""
     cluster = led_by_1()
     cluster.isolate(3)
-    hand_over(cluster, 3)
-    hand_over(cluster, 2)
+    transfer_to(cluster, 3)
+    transfer_to(cluster, 2)
     assert cluster[2].raft.role is Role.LEADER
 
 
@@ -172,9 +172,9 @@ def test_second_transfer_to_the_same_target_does_not_extend_the_time() -> None:
     """Asking again is no reason to wait longer."""
     cluster = led_by_1()
     cluster.isolate(3)
-    hand_over(cluster, 3)
+    transfer_to(cluster, 3)
     cluster.tick(ELECTION_TICKS // 2)
-    hand_over(cluster, 3)
+    transfer_to(cluster, 3)
     cluster.tick(ELECTION_TICKS // 2)
     assert cluster[1].raft.lead_transferee == NO_REPLICA
 
@@ -217,13 +217,13 @@ def test_target_dies_during_the_transfer(kill: str) -> None:
         cluster.propose(1, b"y")
         cluster.crash(2)
         cluster.heal()
-        hand_over(cluster, 2)
+        transfer_to(cluster, 2)
     elif kill == "when it is told":
         with cluster.dropping(lambda m: isinstance(m, RequestVote)):
-            hand_over(cluster, 2)
+            transfer_to(cluster, 2)
         cluster.crash(2)
     else:
-        hand_over(cluster, 2)
+        transfer_to(cluster, 2)
         cluster.crash(2)
     cluster.tick(2 * ELECTION_TICKS)
     leader = cluster.wait_for_leader(ticks_max=5 * ELECTION_TICKS)
@@ -246,16 +246,16 @@ def test_target_that_asks_for_votes_stands_at_once() -> None:
         cluster[2].call("campaign")
         cluster.settle()
     assert cluster[2].raft.role is Role.PRE_CANDIDATE
-    hand_over(cluster, 2)
+    transfer_to(cluster, 2)
     assert cluster[2].raft.role is Role.LEADER
 
 
 def test_target_that_missed_an_append_takes_over_at_once() -> None:
     """The leader asks where its log ends, instead of waiting for a heartbeat: no tick passes."""
     cluster = led_by_1()
-    with cluster.dropping(lambda m: isinstance(m, Append) and m.to == 3):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntries) and m.to == 3):
         cluster.propose(1, b"y")
-    hand_over(cluster, 3)
+    transfer_to(cluster, 3)
     assert cluster[3].raft.role is Role.LEADER
     assert cluster[3].data()[:2] == [b"x", b"y"]
 
@@ -264,7 +264,7 @@ def test_lost_word_to_stand_is_said_again() -> None:
     """With the next answer to a heartbeat, not after an election timeout."""
     cluster = led_by_1()
     with cluster.dropping(lambda m: isinstance(m, TimeoutNow)):
-        hand_over(cluster, 2)
+        transfer_to(cluster, 2)
     assert cluster[1].raft.lead_transferee == 2
     cluster.tick()
     assert cluster[2].raft.role is Role.LEADER
@@ -278,13 +278,13 @@ def test_leader_goes_on_where_the_target_cannot_lead() -> None:
         cluster.settle()
     with cluster.dropping(lambda m: isinstance(m, InstallSnapshot)):
         assert cluster[1].raft.is_transfer_candidate(TWO)
-        hand_over(cluster, 2)
+        transfer_to(cluster, 2)
         assert cluster[1].raft.lead_transferee == NO_REPLICA
         cluster.propose(1, b"y")
         assert not cluster[1].raft.is_transfer_candidate(TWO)
     cluster.tick(2 * ELECTION_TICKS)
     assert cluster[1].raft.is_transfer_candidate(TWO)
-    hand_over(cluster, 2)
+    transfer_to(cluster, 2)
     assert cluster[2].raft.role is Role.LEADER
 
 
@@ -306,7 +306,7 @@ def test_lost_connection_to_the_target_ends_the_transfer() -> None:
     cluster = led_by_1()
     cluster.isolate(3)
     cluster.propose(1, b"y")
-    hand_over(cluster, 3)
+    transfer_to(cluster, 3)
     cluster[1].call("report_unreachable", THREE)
     assert cluster[1].raft.lead_transferee == NO_REPLICA
     cluster.propose(1, b"z")
@@ -317,7 +317,7 @@ def test_transfer_works_with_every_setting() -> None:
     for pre_vote in (True, False):
         for check_quorum in (True, False):
             cluster = led_by_1(pre_vote=pre_vote, check_quorum=check_quorum)
-            hand_over(cluster, 3)
+            transfer_to(cluster, 3)
             assert cluster[3].raft.role is Role.LEADER
             assert entry(1, 1).index == 1
 
@@ -325,10 +325,10 @@ def test_transfer_works_with_every_setting() -> None:
 def test_entries_appended_before_the_transfer_are_committed_by_the_target() -> None:
     """What the old leader had accepted when it was asked to go is in the new leader's log."""
     cluster = led_by_1()
-    with cluster.dropping(lambda m: isinstance(m, AppendReply)):
+    with cluster.dropping(lambda m: isinstance(m, AppendEntriesReply)):
         cluster.propose(1, b"y")
-    with cluster.dropping(lambda m: isinstance(m, Append) and m.to == 3):
-        hand_over(cluster, 2)
+    with cluster.dropping(lambda m: isinstance(m, AppendEntries) and m.to == 3):
+        transfer_to(cluster, 2)
         cluster.tick(3)
     cluster.tick_until(lambda: cluster[2].raft.role is Role.LEADER, ticks_max=2 * ELECTION_TICKS)
     cluster.tick(2)

@@ -78,8 +78,8 @@ def test_new_leader_has_no_lease_before_its_first_commit() -> None:
     assert shell.raft.lease_ends_ns() == left_ns + LEASE_NS
 
 
-def test_hand_over_ends_the_lease_for_the_term() -> None:
-    """The word to take over may arrive at any time, also when the hand-over was given up long ago."""
+def test_leader_transfer_ends_the_lease_for_the_term() -> None:
+    """The TimeoutNow may arrive at any time, also when the leader transfer was given up long ago."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     answer(shell, 2, 3)
     shell.call("transfer_leadership", TWO)

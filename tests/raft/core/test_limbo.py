@@ -5,8 +5,8 @@ import pytest
 from raftcache.errors import NotLeader, Unavailable
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     InstallSnapshot,
     RequestVote,
     Role,
@@ -64,7 +64,7 @@ def test_replica_without_state_votes_and_acknowledges() -> None:
     """Its log is whole, so its word counts."""
     solo = lost_state()
     solo.step(append(1, (14, 1), [entry(15, 1)]))
-    assert [Index(15)] == [reply.index for reply in of(AppendReply, solo.turn())]
+    assert [Index(15)] == [reply.index for reply in of(AppendEntriesReply, solo.turn())]
     for _ in range(2 * TIMEOUT):
         solo.tick()
     solo.step(ask_vote(2, (15, 1), from_=3))
@@ -134,7 +134,7 @@ def test_leader_keeps_replicating_to_a_follower_that_asks_for_a_snapshot() -> No
     solo.step(request)
     assert [2] == [message.meta.index for message in of(InstallSnapshot, solo.turn())]
     solo.raft.propose(b"x")
-    assert [2, 3] == [message.to for message in of(Append, solo.turn())]
+    assert [2, 3] == [message.to for message in of(AppendEntries, solo.turn())]
     solo.raft.report_snapshot(ReplicaId(2), ok=False)
     solo.step(request)
     assert 1 == len(of(InstallSnapshot, solo.turn()))

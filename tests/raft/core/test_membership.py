@@ -16,8 +16,8 @@ from raftcache.raft.configuration import (
     leave_joint,
 )
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     Heartbeat,
@@ -140,7 +140,7 @@ def test_newcomer_is_probed_at_once() -> None:
     """The first message to a new member leaves with the change, not at the next heartbeat."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.call("propose_configuration", adding(4))
-    assert only(shell.run(), Append, to=4) != []
+    assert only(shell.run(), AppendEntries, to=4) != []
     assert shell.raft.progress[FOUR].state is ProgressState.PROBE
 
 
@@ -181,7 +181,7 @@ def test_removed_member_is_forgotten() -> None:
     shell.tick()
     sent = shell.run()
     assert [m for m in sent if m.to == 3] == []
-    shell.deliver(AppendReply(ONE, THREE, Term(2), shell.raft.last_index))
+    shell.deliver(AppendEntriesReply(ONE, THREE, Term(2), shell.raft.last_index))
     assert shell.raft.commit == 2
     shell.acknowledge(2)
     assert shell.raft.commit == shell.raft.last_index
@@ -229,9 +229,9 @@ def test_uncommitted_change_goes_with_its_entry() -> None:
     """When another leader overwrites the entry, the configuration before it is in force again."""
     shell = Shell(1)
     four = Configuration(voters=ids(1, 2, 3, 4))
-    shell.deliver(Append(ONE, TWO, Term(2), Index(1), Term(1), Index(1), [configuration_entry(2, 2, four)]))
+    shell.deliver(AppendEntries(ONE, TWO, Term(2), Index(1), Term(1), Index(1), [configuration_entry(2, 2, four)]))
     assert (shell.raft.configuration, shell.raft.configuration_index) == (four, 2)
-    shell.deliver(Append(ONE, THREE, Term(3), Index(1), Term(1), Index(1), [entry(3, 2)]))
+    shell.deliver(AppendEntries(ONE, THREE, Term(3), Index(1), Term(1), Index(1), [entry(3, 2)]))
     assert shell.raft.configuration == Configuration(voters=ids(1, 2, 3))
     assert shell.raft.configuration_index == 1
 
@@ -312,7 +312,7 @@ def test_leader_crash_between_the_two_configurations(moment: str) -> None:
 
         with cluster.dropping(
             lambda m: (
-                isinstance(m, Append)
+                isinstance(m, AppendEntries)
                 and any(e.kind is EntryKind.CONFIGURATION and is_left(decode_configuration(e.data)) for e in m.entries)
             )
         ):
@@ -411,7 +411,7 @@ def test_removed_leader_does_not_count_itself_and_steps_down() -> None:
     assert shell.raft.commit == index
     assert shell.raft.role is Role.FOLLOWER
     # The others learn of the commit before it goes.
-    assert {a.to for a in only(sent, Append) if a.commit == index} >= {2, 3}
+    assert {a.to for a in only(sent, AppendEntries) if a.commit == index} >= {2, 3}
     shell.tick(5 * ELECTION_TICKS)
     assert shell.raft.role is Role.FOLLOWER
 

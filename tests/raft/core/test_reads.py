@@ -6,7 +6,7 @@ from raftcache.errors import Overloaded, Unavailable
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import (
-    AppendReply,
+    AppendEntriesReply,
     Configuration,
     Heartbeat,
     HeartbeatReply,
@@ -103,7 +103,7 @@ def test_joint_configuration_needs_both_majorities_for_a_read() -> None:
     shell.become_leader()
     for peer in (2, 4):
         # The first entry commits, and with it the leader would leave the joint configuration: keep 5 and 3 silent.
-        shell.step(AppendReply(ONE, ReplicaId(peer), Term(2), Index(2)))
+        shell.step(AppendEntriesReply(ONE, ReplicaId(peer), Term(2), Index(2)))
     shell.run()
     shell.read(1)
     beats = only(shell.run(), Heartbeat)

@@ -4,8 +4,8 @@ import pytest
 
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     EntryKind,
     HardState,
     HeartbeatReply,
@@ -19,10 +19,10 @@ from tests.framework.raft.cluster import Cluster, Shell, beat, entry, ids, only
 ONE, TWO, THREE = ids(1, 2, 3)
 
 
-def append(previous: tuple[int, int], *terms: int, term: int = 2, commit: int = 0) -> Append:
+def append(previous: tuple[int, int], *terms: int, term: int = 2, commit: int = 0) -> AppendEntries:
     """An append of leader 2 to replica 1."""
     items = [entry(t, previous[0] + 1 + offset) for offset, t in enumerate(terms)]
-    return Append(ONE, TWO, Term(term), Index(previous[0]), Term(previous[1]), Index(commit), items)
+    return AppendEntries(ONE, TWO, Term(term), Index(previous[0]), Term(previous[1]), Index(commit), items)
 
 
 def test_fresh_replica_owes_nothing() -> None:
@@ -75,14 +75,14 @@ def test_promises_wait_and_the_rest_leaves_at_once() -> None:
     follower.step(RequestVote(ONE, TWO, Term(2), Index(1), Term(1)))
     follower.step(append((1, 1), 2))
     ready = follower.take()
-    assert {type(m) for m in ready.messages_after_persist} == {VoteReply, AppendReply}
+    assert {type(m) for m in ready.messages_after_persist} == {VoteReply, AppendEntriesReply}
     assert ready.messages == []
     leader = Shell(1).become_leader(acknowledged_by=(2, 3))
     leader.propose()
     leader.tick()
     ready = leader.take()
     assert ready.entries
-    assert only(ready.messages, Append)
+    assert only(ready.messages, AppendEntries)
     assert ready.messages_after_persist == []
 
 
@@ -121,7 +121,7 @@ def test_several_readies_in_flight_are_persisted_in_order() -> None:
     seen = []
     while shell.pending:
         shell.sync(1)
-        seen += [m.index for m in only(shell.run(), AppendReply)]
+        seen += [m.index for m in only(shell.run(), AppendEntriesReply)]
     assert seen == [2, 3, 4, 5]
 
 
@@ -147,10 +147,10 @@ def test_truncated_write_is_not_counted_when_it_finishes() -> None:
     shell.run()
     # The first write (three entries of term 2) is done; of the present log nothing but (1, 1) is durable.
     shell.sync(1)
-    assert [m.index for m in only(shell.run(), AppendReply) if m.term == 3] == []
+    assert [m.index for m in only(shell.run(), AppendEntriesReply) if m.term == 3] == []
     assert shell.raft.log.durable == 1
     shell.sync(1)
-    assert [m.index for m in only(shell.run(), AppendReply) if m.term == 3] == [2]
+    assert [m.index for m in only(shell.run(), AppendEntriesReply) if m.term == 3] == [2]
 
 
 def test_same_entry_truncated_and_appended_again_counts_only_when_rewritten() -> None:
@@ -163,16 +163,16 @@ def test_same_entry_truncated_and_appended_again_counts_only_when_rewritten() ->
     shell.stalled = True
     shell.step(append((1, 1), 2))
     shell.run()
-    shell.step(Append(ONE, THREE, Term(3), Index(1), Term(1), Index(0), [entry(3, 2)]))
+    shell.step(AppendEntries(ONE, THREE, Term(3), Index(1), Term(1), Index(0), [entry(3, 2)]))
     shell.run()
-    shell.step(Append(ONE, ReplicaId(4), Term(4), Index(1), Term(1), Index(0), [entry(2, 2), entry(4, 3)]))
+    shell.step(AppendEntries(ONE, ReplicaId(4), Term(4), Index(1), Term(1), Index(0), [entry(2, 2), entry(4, 3)]))
     shell.run()
     shell.sync(1)
     shell.sync(1)
     assert shell.raft.log.durable == 1
-    assert [m for m in only(shell.run(), AppendReply) if m.term == 4] == []
+    assert [m for m in only(shell.run(), AppendEntriesReply) if m.term == 4] == []
     shell.sync(1)
-    assert [m.index for m in only(shell.run(), AppendReply) if m.term == 4] == [3]
+    assert [m.index for m in only(shell.run(), AppendEntriesReply) if m.term == 4] == [3]
 
 
 def test_committed_entries_wait_for_the_local_disk() -> None:

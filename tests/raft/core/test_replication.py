@@ -6,17 +6,19 @@ import pytest
 
 from raftcache.errors import NotLeader
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import Append, AppendReply, EntryKind, Heartbeat, HeartbeatReply, Role
+from raftcache.raft.messages import AppendEntries, AppendEntriesReply, EntryKind, Heartbeat, HeartbeatReply, Role
 from raftcache.raft.progress import ProgressState
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, entry, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)
 
 
-def append(previous: tuple[int, int], *terms: int, term: int = 2, commit: int = 0, leader: int = 2) -> Append:
+def append(previous: tuple[int, int], *terms: int, term: int = 2, commit: int = 0, leader: int = 2) -> AppendEntries:
     """An append to replica 1 of entries with these terms."""
     items = [entry(t, previous[0] + 1 + offset) for offset, t in enumerate(terms)]
-    return Append(ONE, ReplicaId(leader), Term(term), Index(previous[0]), Term(previous[1]), Index(commit), items)
+    return AppendEntries(
+        ONE, ReplicaId(leader), Term(term), Index(previous[0]), Term(previous[1]), Index(commit), items
+    )
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
@@ -32,7 +34,7 @@ def test_proposals_reach_every_state_machine_in_order(size: int) -> None:
 
 
 def test_commit_index_travels_with_the_next_message_where_it_is_not_pushed() -> None:
-    """Followers hear of it from the next Append or heartbeat; of the first commit of a term, and only of that, at once."""
+    """Followers hear of it from the next AppendEntries or heartbeat; of the first commit of a term, and only of that, at once."""
     cluster = Cluster(3, push_commits=False)
     cluster.elect(1)
     assert cluster[1].raft.commit == cluster[2].raft.commit
@@ -87,7 +89,7 @@ def test_old_entries_wait_for_an_entry_of_the_new_term(with_new_entry: bool) -> 
     assert cluster[1].raft.commit == 2
     cluster.heal()
     cluster.isolate(1)
-    held = cluster.hold(lambda m: isinstance(m, Append) and any(e.kind is EntryKind.EMPTY for e in m.entries))
+    held = cluster.hold(lambda m: isinstance(m, AppendEntries) and any(e.kind is EntryKind.EMPTY for e in m.entries))
     cluster.elect(2)
     cluster.tick(3)
     assert (cluster[2].raft.role, cluster[2].raft.commit) == (Role.LEADER, 2)
@@ -106,7 +108,7 @@ def test_messages_of_a_deposed_leader_are_harmless() -> None:
     cluster.elect(2)
     cluster.elect(1)
     before = cluster[3].observe()
-    cluster[3].deliver(Append(THREE, TWO, Term(3), Index(3), Term(3), Index(9), [entry(3, 4, b"ghost")]))
+    cluster[3].deliver(AppendEntries(THREE, TWO, Term(3), Index(3), Term(3), Index(9), [entry(3, 4, b"ghost")]))
     assert cluster[3].observe() == before
     cluster.propose(1, b"x")
     cluster.tick()
@@ -185,11 +187,11 @@ def test_commit_index_is_what_a_majority_has_of_the_own_term(
         (append((3, 2), term=2, commit=9), True, 3, 3),
     ],
 )
-def test_follower_handles_an_append(message: Append, accepted: bool, last: int, commit: int) -> None:
+def test_follower_handles_an_append(message: AppendEntries, accepted: bool, last: int, commit: int) -> None:
     """A table for a log 1(1) 2(1) 3(2): consistency, truncation, and commit no further than what is proved to match."""
     terms = (1, 2) if message.previous_term != 2 or message.term != 3 else (1, 1)
     shell = Shell(1, log=terms, term=2)
-    replies = only(shell.deliver(message), AppendReply)
+    replies = only(shell.deliver(message), AppendEntriesReply)
     assert [r.rejected for r in replies] == [not accepted]
     assert (shell.raft.last_index, shell.raft.commit) == (last, commit)
 
@@ -227,22 +229,22 @@ def test_heartbeat_reply_makes_the_leader_resend_what_is_missing() -> None:
     shell.run()
     # 2 is still probed: its first append was lost. A heartbeat's answer lets the leader try again.
     sent = shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
-    again = only(sent, Append, to=2)
+    again = only(sent, AppendEntries, to=2)
     assert len(again) == 1
     assert again[0].previous_index == 1
     # Once it is up to date, a heartbeat's answer brings nothing.
     shell.acknowledge(2)
-    assert only(shell.deliver(HeartbeatReply(ONE, TWO, Term(2))), Append) == []
+    assert only(shell.deliver(HeartbeatReply(ONE, TWO, Term(2))), AppendEntries) == []
 
 
 def test_acknowledgements_move_progress_and_commit() -> None:
     """Accepted moves match; rejected moves next down to the hint; both only for the term of the leader."""
     shell = Shell(1, log=(1, 1, 1), term=1).become_leader()
     progress = shell.raft.progress[TWO]
-    sent = shell.deliver(AppendReply(ONE, TWO, Term(2), Index(4), True, Index(2), Term(1)))
+    sent = shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(4), True, Index(2), Term(1)))
     assert (progress.match, progress.next) == (0, 3) or progress.next <= 4
-    assert [a.previous_index for a in only(sent, Append, to=2)] == [2]
-    shell.deliver(AppendReply(ONE, TWO, Term(2), Index(5)))
+    assert [a.previous_index for a in only(sent, AppendEntries, to=2)] == [2]
+    shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(5)))
     assert (progress.match, progress.next) == (5, 6)
     assert shell.raft.commit == 5
 
@@ -256,7 +258,7 @@ def test_stale_rejection_does_not_move_next_below_match() -> None:
     progress = shell.raft.progress[TWO]
     assert (progress.match, progress.next, progress.state) == (5, 7, ProgressState.REPLICATE)
     for index in (2, 5):
-        assert shell.deliver(AppendReply(ONE, TWO, Term(2), Index(index), True, Index(1), Term(1))) == []
+        assert shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(index), True, Index(1), Term(1))) == []
         assert (progress.match, progress.next, progress.state) == (5, 7, ProgressState.REPLICATE)
 
 
@@ -281,7 +283,7 @@ def test_reordered_and_repeated_appends_end_in_the_same_log() -> None:
         generator = random.Random(seed)
         cluster = Cluster(3)
         cluster.elect(1)
-        held = cluster.hold(lambda m: isinstance(m, Append) and m.to == 2)
+        held = cluster.hold(lambda m: isinstance(m, AppendEntries) and m.to == 2)
         for number in range(6):
             cluster.propose(1, b"%d" % number)
 
@@ -314,8 +316,8 @@ def test_conflicts_are_found_with_one_probe_per_term(
 ) -> None:
     """Hints on both sides skip whole terms (end of §5.3)."""
     cluster = Cluster(3, logs={1: leader_log, 2: follower_log}, terms=dict.fromkeys((1, 2, 3), 7), pre_vote=False)
-    refusals: list[AppendReply] = []
-    cluster.watchers.append(lambda m: refusals.append(m) if isinstance(m, AppendReply) and m.rejected else None)
+    refusals: list[AppendEntriesReply] = []
+    cluster.watchers.append(lambda m: refusals.append(m) if isinstance(m, AppendEntriesReply) and m.rejected else None)
     cluster[1].call("campaign")
     cluster.settle()
     assert cluster[1].raft.role is Role.LEADER
@@ -354,7 +356,7 @@ def test_leader_sends_while_it_writes() -> None:
     shell.stalled = True
     index = shell.propose(b"x")
     sent = shell.run()
-    assert {a.to for a in only(sent, Append) if a.entries} == set(ids(2, 3))
+    assert {a.to for a in only(sent, AppendEntries) if a.entries} == set(ids(2, 3))
     shell.acknowledge(2)
     assert shell.raft.commit == index - 1
     # Two followers are a majority without the leader's disk; but nothing is applied here that is not durable here.

@@ -5,8 +5,8 @@ import pytest
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     Configuration,
     HeartbeatReply,
     InstallSnapshot,
@@ -51,10 +51,10 @@ def test_snapshot_replaces_an_older_log(log: tuple[int, ...]) -> None:
     message = offer(shell, 11, 3, Configuration(voters=ids(1, 2, 3, 4), learners=ids(5)))
     shell.stalled = True
     shell.step(message)
-    assert only(shell.run(), AppendReply) == []
+    assert only(shell.run(), AppendEntriesReply) == []
     shell.stalled = False
     shell.sync()
-    replies = only(shell.run(), AppendReply)
+    replies = only(shell.run(), AppendEntriesReply)
     assert [(r.to, r.index, r.rejected) for r in replies] == [(2, 11, False)]
     assert (shell.raft.commit, shell.raft.applied, shell.raft.last_index) == (11, 11, 11)
     assert shell.raft.log.term(Index(11)) == 3
@@ -117,10 +117,10 @@ def test_learner_receives_a_snapshot() -> None:
 def test_old_snapshot_is_ignored() -> None:
     """A snapshot at or below the commit index changes nothing, and is answered with the commit index."""
     shell = Shell(1, log=(1, 1, 1), term=1)
-    shell.deliver(Append(ONE, TWO, Term(1), Index(4), Term(1), Index(4)))
+    shell.deliver(AppendEntries(ONE, TWO, Term(1), Index(4), Term(1), Index(4)))
     before = shell.observe()
     for index in (2, 4):
-        replies = only(shell.deliver(offer(shell, index, 1)), AppendReply)
+        replies = only(shell.deliver(offer(shell, index, 1)), AppendEntriesReply)
         assert [(r.index, r.rejected) for r in replies] == [(4, False)]
     assert shell.observe() == before
 
@@ -146,7 +146,7 @@ def test_snapshot_of_an_old_term_is_refused() -> None:
 def test_lagging_follower_is_sent_a_snapshot() -> None:
     """When the entry before `next` is compacted, a snapshot is announced and replication pauses."""
     shell = lagging()
-    sent = shell.deliver(AppendReply(ONE, TWO, Term(2), Index(6), True, Index(1), Term(1)))
+    sent = shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(6), True, Index(1), Term(1)))
     sent += shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
     snapshots = only(sent, InstallSnapshot)
     assert [(s.to, s.meta.index, s.meta.term, s.meta.configuration) for s in snapshots] == [(2, 7, 2, VOTERS)]
@@ -162,7 +162,7 @@ def test_pending_snapshot_pauses_replication() -> None:
     for _ in range(3):
         shell.propose()
         sent = shell.run() + shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
-        assert only(sent, Append, to=2) == []
+        assert only(sent, AppendEntries, to=2) == []
         assert only(sent, InstallSnapshot) == []
 
 
@@ -184,7 +184,7 @@ def test_arrived_snapshot_is_followed_by_the_log_after_it() -> None:
     shell.call("report_snapshot", TWO, True)
     progress = shell.raft.progress[TWO]
     assert (progress.state, progress.next) == (ProgressState.PROBE, 8)
-    shell.deliver(AppendReply(ONE, TWO, Term(2), Index(7)))
+    shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(7)))
     assert (progress.state, progress.match) == (ProgressState.REPLICATE, 7)
 
 
@@ -194,18 +194,18 @@ def test_acknowledgement_that_reconnects_ends_the_snapshot_early() -> None:
     shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
     shell.propose()
     shell.run()
-    sent = shell.deliver(AppendReply(ONE, TWO, Term(2), Index(6)))
+    sent = shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(6)))
     progress = shell.raft.progress[TWO]
     assert progress.state is ProgressState.REPLICATE
     assert progress.match == 6
-    assert [e.index for a in only(sent, Append, to=2) for e in a.entries] == [7, 8]
+    assert [e.index for a in only(sent, AppendEntries, to=2) for e in a.entries] == [7, 8]
 
 
 def test_acknowledgement_below_the_log_does_not_end_the_snapshot() -> None:
     """An acknowledgement that still leaves a gap to the leader's log keeps the pause: the snapshot is needed."""
     shell = lagging()
     shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
-    shell.deliver(AppendReply(ONE, TWO, Term(2), Index(3)))
+    shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(3)))
     progress = shell.raft.progress[TWO]
     assert (progress.state, progress.match) == (ProgressState.SNAPSHOT, 3)
 
@@ -290,7 +290,7 @@ def test_follower_slower_than_compaction_still_catches_up() -> None:
 
 
 def test_transfer_to_a_follower_that_needs_a_snapshot() -> None:
-    """A hand-over waits for the snapshot as it waits for entries."""
+    """A leader transfer waits for the snapshot as it waits for entries."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(3)
@@ -433,7 +433,7 @@ def test_entries_after_a_snapshot_in_the_same_turn() -> None:
     shell = Shell(1, log=(1, 1), term=1)
     shell.stalled = True
     shell.step(offer(shell, 11, 3))
-    shell.step(Append(ONE, TWO, Term(3), Index(11), Term(3), Index(13), [entry(3, 12), entry(3, 13)]))
+    shell.step(AppendEntries(ONE, TWO, Term(3), Index(11), Term(3), Index(13), [entry(3, 12), entry(3, 13)]))
     shell.run()
     assert shell.machine == []
     shell.stalled = False

@@ -10,7 +10,7 @@ from raftcache.errors import OutcomeUnknown, StorageFull
 from raftcache.ids import Index, NodeId, ShardId, Term
 from raftcache.node.status import cluster_info, local_status
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import AppendReply, Ready, VoteReply
+from raftcache.raft.messages import AppendEntriesReply, Ready, VoteReply
 from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
 from raftcache.shard.raft_groups.log_writer import READIES_HELD_MAX
 from raftcache.shard.settings import MS
@@ -94,10 +94,10 @@ def test_no_promise_leaves_while_its_sync_is_in_flight() -> None:
     nodes.tick(5)
     sent = [type(message).__name__ for _, shard, message in follower.network.sent if shard == SHARD]
     assert "HeartbeatReply" in sent
-    assert "AppendReply" not in sent
+    assert "AppendEntriesReply" not in sent
     follower.scheduler.hold = False
     nodes.run()
-    promises = [m for _, s, m in follower.network.sent if s == SHARD and isinstance(m, AppendReply)]
+    promises = [m for _, s, m in follower.network.sent if s == SHARD and isinstance(m, AppendEntriesReply)]
     assert promises
 
 
@@ -360,7 +360,7 @@ def test_promises_held_back_by_a_full_log_are_bounded() -> None:
     node = nodes.lead()
     commit, replica = node.engine.log, node.replica()
     commit.full_reason = "no room"
-    promise = AppendReply(replica.replica_id, replica.replica_id, Term(1), Index(1))
+    promise = AppendEntriesReply(replica.replica_id, replica.replica_id, Term(1), Index(1))
     for number in range(READIES_HELD_MAX + 100):
         ready = Ready(number=number, hard_state=None, entries=[], snapshot=None, snapshot_keeps_log=False)
         ready.messages_after_persist = [promise]

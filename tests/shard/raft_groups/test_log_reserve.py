@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.errors import StorageFull
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import AppendReply, EntryKind, HardState, LogEntry, Ready, RequestVote, VoteReply
+from raftcache.raft.messages import AppendEntriesReply, EntryKind, HardState, LogEntry, Ready, RequestVote, VoteReply
 from raftcache.shard.raft_groups.log_reserve import allot_reserve, split_ready
 from raftcache.shard.rpc.messages import PEER_HEALTH
 from raftcache.shard.settings import MS
@@ -216,8 +216,8 @@ def test_last_room_goes_to_what_has_no_data_of_clients() -> None:
 def test_promises_about_the_log_wait_for_it_and_votes_do_not() -> None:
     """What leaves at once has no number: the core hears of its `Ready` when its entries are durable."""
     state = HardState(Term(2), PEER)
-    acknowledged = AppendReply(PEER, ME, Term(1), Index(7))
-    refused = AppendReply(PEER, ME, Term(2), Index(0), rejected=True)
+    acknowledged = AppendEntriesReply(PEER, ME, Term(1), Index(7))
+    refused = AppendEntriesReply(PEER, ME, Term(2), Index(0), rejected=True)
     vote = VoteReply(PEER, ME, Term(2), granted=True, pre=False)
     entry = LogEntry(Term(1), Index(7), EntryKind.EMPTY, b"")
     ready = Ready(9, state, [entry], messages_after_persist=[acknowledged, refused, vote], must_sync=True)

@@ -175,7 +175,7 @@ def test_learner_that_lags_is_not_promoted() -> None:
     send = leader.network.send
 
     def slow(node: NodeId, shard: ShardId, message: object) -> None:
-        if not (node == 4 and shard == SHARD and type(message).__name__ == "Append"):
+        if not (node == 4 and shard == SHARD and type(message).__name__ == "AppendEntries"):
             send(node, shard, message)  # type: ignore[arg-type]
 
     leader.network.send = slow  # type: ignore[method-assign]

@@ -17,7 +17,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.ids import Index, NodeId, Revision, ShardId, Slot
-from raftcache.raft.messages import Append, Heartbeat, Message, VoteReply
+from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.shard.replica import writes
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
 from raftcache.shard.request import AGE_UNKNOWN_MS, Consistency, Reply, Request
@@ -476,7 +476,7 @@ def test_leader_that_was_paused_tells_nobody_what_is_committed() -> None:
         leader.network.send = observe  # type: ignore[method-assign]
         leader.clock.advance_ns(1_200 * MS)
         asked = nodes.put(leader, b"k")
-        assert {0} == {message.commit for message in sent if isinstance(message, Append)}
+        assert {0} == {message.commit for message in sent if isinstance(message, AppendEntries)}
         nodes.until(lambda: bool(asked.replies), "the put", ticks=5)
         assert isinstance(asked.result, WriteResult)
         nodes.tick(3)

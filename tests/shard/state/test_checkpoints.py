@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.errors import RaftCacheError, StorageFull
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
-from raftcache.raft.messages import AppendReply, Configuration, InstallSnapshot, Message, SnapshotMeta
+from raftcache.raft.messages import AppendEntriesReply, Configuration, InstallSnapshot, Message, SnapshotMeta
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.state.checkpoint_result import OnCheckpoint
@@ -529,7 +529,7 @@ def test_snapshot_whose_acknowledgement_was_lost_is_not_offered_for_ever() -> No
     send = follower.network.send
 
     def acknowledgements_are_lost(node: NodeId, shard: ShardId, message: Message) -> None:
-        if not isinstance(message, AppendReply) or message.rejected:
+        if not isinstance(message, AppendEntriesReply) or message.rejected:
             send(node, shard, message)
 
     transfer = leader.network.send_snapshot

@@ -26,7 +26,7 @@ from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import (
-    AppendReply,
+    AppendEntriesReply,
     Configuration,
     EntryKind,
     HardState,
@@ -359,7 +359,7 @@ class InvariantChecker:
         """A message leaves that says: this is on my disk."""
         if node.impostor:
             return  # It says so on another's behalf, and nobody hears it.
-        if isinstance(message, AppendReply):
+        if isinstance(message, AppendEntriesReply):
             if not message.rejected:
                 self._acknowledged(node, message)
         elif isinstance(message, VoteReply):
@@ -368,7 +368,7 @@ class InvariantChecker:
         elif isinstance(message, RequestVote) and not message.pre:
             self._voted(node, message.from_, message.term, message.from_)
 
-    def _acknowledged(self, node: SimulatedNode, message: AppendReply) -> None:
+    def _acknowledged(self, node: SimulatedNode, message: AppendEntriesReply) -> None:
         promises = self._promises.setdefault(message.from_, _Promises())
         acknowledged = promises.acknowledged
         acknowledged[message.term] = max(acknowledged.get(message.term, 0), message.index)

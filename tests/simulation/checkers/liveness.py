@@ -1,7 +1,7 @@
 """The liveness phase: a majority heals, the rest stays down or cut off, and every shard must commit again within a bound.
 
 The bound. After the last fault a follower waits at most two election timeouts (thesis §9.3), a split vote costs another
-round, a replica may have to be rebuilt and a log to be repaired one rejected Append at a time; requests wait for a leader as
+round, a replica may have to be rebuilt and a log to be repaired one rejected AppendEntries at a time; requests wait for a leader as
 long as the node's patience, and a client asks again after its own timeout. Twelve simulated seconds are an order of
 magnitude above an election timeout; what seeds need in fact is reported.
 """

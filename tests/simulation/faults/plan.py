@@ -28,7 +28,7 @@ SAFETY_MS = 8_000
 """Simulated time under faults."""
 ENDS = ("kill", "cut", "torn")
 """How a node ends: kill -9 (nothing is lost), a power cut (all that was not synced), one that tears (a random part)."""
-PROMISES = ("VoteReply", "AppendReply", "RequestVote", "Append", "InstallSnapshot", "TimeoutNow")
+PROMISES = ("VoteReply", "AppendEntriesReply", "RequestVote", "AppendEntries", "InstallSnapshot", "TimeoutNow")
 """Messages after which a node may be made to end at once."""
 BUDGETS = ("minority", "scattered", "beyond")
 FIRST_LEASED_SEED = 1_798_236_000

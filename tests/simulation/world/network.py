@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId
 from raftcache.raft.messages import (
-    Append,
-    AppendReply,
+    AppendEntries,
+    AppendEntriesReply,
     EntryKind,
     Heartbeat,
     InstallSnapshot,
@@ -38,7 +38,9 @@ def _arrive(speaker: SimulatedNode, process: int, data: bytes, peer: SimulatedNo
 
 
 def _changes_membership(message: Message) -> bool:
-    return isinstance(message, Append) and any(entry.kind == EntryKind.CONFIGURATION for entry in message.entries)
+    return isinstance(message, AppendEntries) and any(
+        entry.kind == EntryKind.CONFIGURATION for entry in message.entries
+    )
 
 
 class SimulatedNetwork:
@@ -51,9 +53,9 @@ class SimulatedNetwork:
 
     def send(self, node: NodeId, shard: ShardId, message: Message) -> None:
         kind = type(message)
-        if kind is AppendReply or kind is VoteReply or kind is RequestVote:
+        if kind is AppendEntriesReply or kind is VoteReply or kind is RequestVote:
             self._world.ghost.promised(self._owner, message)
-        elif kind is Append and self._world.isolates_on_change_ms and _changes_membership(message):
+        elif kind is AppendEntries and self._world.isolates_on_change_ms and _changes_membership(message):
             self._world.change_left(self._owner.node)
         elif kind is Heartbeat and self._world.alone_with_learner_ms and self._is_learner(shard, message):
             self._world.learner_reached(self._owner, node)
