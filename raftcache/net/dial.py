@@ -1,6 +1,7 @@
 """Opens TCP connections to names that may have several addresses, some of them dead (RFC 8305, "happy eyeballs").
 
-asyncio can do this by itself, but uvloop cannot. Both accept a socket that is already connected.
+asyncio can do this by itself, but uvloop cannot; both accept a socket that is already connected. So this module resolves
+the name, and aiohappyeyeballs races the addresses.
 """
 
 import asyncio
@@ -21,31 +22,22 @@ async def dial(loop: asyncio.AbstractEventLoop, host: str, port: int, *, failed_
 
     Raises: `OSError` if the name cannot be resolved or no address accepts.
     """
-    waiting = deque(interleave_families(await _resolve(loop, host, port)))
-    waiting.rotate(-failed_before)
-    if len(waiting) == 1:
-        return await _connect(loop, waiting[0])
-    running: set[asyncio.Task[socket.socket]] = set()
-    connected: list[socket.socket] = []
-    failures: list[str] = []
-    try:
-        while not connected and (waiting or running):
-            if waiting:
-                # Not in a TaskGroup, which would wait for the slow ones. They are named, held here, and ended below.
-                running.add(loop.create_task(_connect(loop, waiting.popleft()), name=f"raftcache-connect {host}"))
-            timeout = ATTEMPT_DELAY_SECONDS if waiting else None
-            done, running = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-            connected += [task.result() for task in done if task.exception() is None]
-            failures += [str(error) for task in done if (error := task.exception()) is not None]
-    finally:
-        for task in running:
-            task.add_done_callback(_close_late)
-            task.cancel()
-    if not connected:
-        raise OSError("; ".join(failures))
-    for late in connected[1:]:
-        late.close()
-    return connected[0]
+    import aiohappyeyeballs  # Not at the top, so that importing the client does not pay for it.
+
+    addresses = deque(interleave_families(await _resolve(loop, host, port)))
+    addresses.rotate(-failed_before)
+    task = asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    cancellations = task.cancelling()
+    # The families alternate already. If the library reordered them, it could undo the rotation.
+    connected = await aiohappyeyeballs.start_connection(
+        addresses, happy_eyeballs_delay=ATTEMPT_DELAY_SECONDS, interleave=0, loop=loop
+    )
+    if task.cancelling() > cancellations:
+        # The library swallows a cancellation that arrives while it waits for the losing attempts to end.
+        connected.close()
+        raise asyncio.CancelledError
+    return connected
 
 
 def require_open(writer: asyncio.StreamWriter) -> None:
@@ -97,21 +89,3 @@ def _set_result(found: asyncio.Future[Sequence[AddressInfo]], result: Sequence[A
         found.set_exception(result)
     else:
         found.set_result(result)
-
-
-async def _connect(loop: asyncio.AbstractEventLoop, resolved: AddressInfo) -> socket.socket:
-    family, kind, protocol, _, address = resolved
-    found = socket.socket(family, kind, protocol)
-    try:
-        found.setblocking(False)
-        await loop.sock_connect(found, address)
-    except BaseException:
-        found.close()
-        raise
-    return found
-
-
-def _close_late(task: asyncio.Task[socket.socket]) -> None:
-    """Who was too late, and connected all the same."""
-    if not task.cancelled() and task.exception() is None:
-        task.result().close()

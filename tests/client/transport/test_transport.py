@@ -186,8 +186,8 @@ async def test_a_name_is_reached_by_whichever_of_its_addresses_answers(
             found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", each)) for each in (dead, 1, port)]
             resolve(monkeypatch, lambda _: found)
             assert OK_BODY == await pair.transport.call(call("several.test:7400"))
-            found[:] = [found[1], found[1]]
-            with pytest.raises(OSError, match=r"127\.0\.0\.1.*; .*127\.0\.0\.1"):
+            found[:] = [found[1], (*found[1][:4], ("127.0.0.1", 2))]
+            with pytest.raises(OSError, match=r"127\.0\.0\.1', 1\).*127\.0\.0\.1', 2\)"):
                 await connected_socket(asyncio.get_running_loop(), "several.test", 7400)
 
 
