@@ -193,7 +193,7 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Increment(self, request, context):
-        """Adds to a number.
+        """Adds to the number that is stored at a key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -207,14 +207,14 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Touch(self, request, context):
-        """Gives a key another TTL, or none.
+        """Changes or removes a key's TTL.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TimeToLive(self, request, context):
-        """Tells how long a key has left to live.
+        """Returns a key's remaining TTL.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -228,7 +228,7 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRange(self, request, context):
-        """Takes one step in deleting a range of keys.
+        """Deletes the next part of a range of keys. Repeat it until the range is done.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -249,14 +249,14 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GrantLease(self, request, context):
-        """Grants a lease: keys that are put with it vanish when it ends.
+        """Grants a lease. Keys that are put with it are deleted when it ends.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepAlive(self, request, context):
-        """Begins the TTL of a lease anew.
+        """Renews a lease: its TTL starts again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -270,21 +270,21 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetLease(self, request, context):
-        """Tells a lease's remaining time and keys.
+        """Returns a lease's remaining TTL and its keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Lock(self, request, context):
-        """Takes a lock, or queues for it; campaigns in an election.
+        """Acquires a lock, or joins its queue. It is also used to campaign in an election.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ObserveLock(self, request, context):
-        """Tells who holds a lock, or waits for it to pass on.
+        """Returns the holder of a lock, or waits for the holder to change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -313,22 +313,22 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Pipeline(self, request_iterator, context):
-        """A stream of batches. Operations on one slot take effect in the order in which they were sent; answers may arrive in
-        another order. The server stops reading while too much is unanswered.
+        """Runs a stream of batches. Operations on one slot take effect in the order in which they were sent, but responses may
+        arrive in another order. The server stops reading while too many batches are in flight.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request_iterator, context):
-        """The changes of keys, for any number of watchers on one stream.
+        """Streams the changes of keys, for any number of watchers on one stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ShardMap(self, request, context):
-        """The routing table, for clients that send each request to the leader of its shard.
+        """Returns the routing table, for clients that send each request to the leader of its shard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,12 +3,12 @@
 isort:skip_file
 Leases, locks and elections.
 
-A lease lives while somebody calls KeepAlive in time. When it ends, all keys that were put with it vanish at one revision.
-A lease and its keys lie in one slot: the id modulo 16384.
+A lease lives while somebody calls KeepAlive in time. When it ends, all keys that were put with it are deleted at one revision.
+A lease and its keys are in one slot, which is the lease id modulo 16384.
 
-To hold a lock: call Lock, then ObserveLock with the `lease` until the answer has a `token`. Call KeepAlive every third of the
-TTL, also while you wait, and RevokeLease at the end. Stop working 0.9 of the TTL after you *sent* the last KeepAlive that
-succeeded. An election is a lock whose `value` names the candidate.
+To hold a lock: call Lock, then ObserveLock with the `lease` until the response has a `token`. Call KeepAlive every third of
+the TTL, also while you wait, and RevokeLease at the end. Stop working 90 % of the TTL after you *sent* the last KeepAlive
+that succeeded. An election is a lock whose `value` names the candidate.
 """
 
 from collections import abc as _abc
@@ -39,10 +39,10 @@ class GrantLeaseRequest(_message.Message):
     key: _builtins.bytes
     """Any key of the lease's slot. It is not written."""
     ttl_ms: _builtins.int
-    """The lease ends so many milliseconds after its grant or last keep-alive, 1 to 100 years."""
+    """The lease ends this many milliseconds after its grant or last keep-alive (from 1 ms to 100 years)."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
-        """Makes the grant exactly-once."""
+        """A session stamp, which makes retries safe: at most one lease is granted."""
 
     def __init__(
         self,
@@ -61,17 +61,17 @@ Global___GrantLeaseRequest: _TypeAlias = GrantLeaseRequest  # noqa: Y015
 
 @_typing.final
 class GrantLeaseResponse(_message.Message):
-    """The answer to GrantLease."""
+    """The response to GrantLease."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     HEADER_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
-    """The id; never 0, and never used again."""
+    """The lease's id. It is never 0, and never reused."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The shard and revision that the response comes from."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ Global___GrantLeaseResponse: _TypeAlias = GrantLeaseResponse  # noqa: Y015
 
 @_typing.final
 class KeepAliveRequest(_message.Message):
-    """Begins the TTL of a lease anew. Fails with LEASE_EXPIRED if it is gone."""
+    """Renews a lease: its TTL starts again. Fails with LEASE_EXPIRED if it is gone."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -99,7 +99,7 @@ class KeepAliveRequest(_message.Message):
     """The lease."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
-        """Not needed: a repetition does no harm."""
+        """A session stamp. It is not needed, because a repeated keep-alive is harmless."""
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ Global___KeepAliveRequest: _TypeAlias = KeepAliveRequest  # noqa: Y015
 
 @_typing.final
 class KeepAliveResponse(_message.Message):
-    """The answer to KeepAlive. A majority has the new time on disk."""
+    """The response to KeepAlive. The renewal is durable on a majority of replicas."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -127,7 +127,7 @@ class KeepAliveResponse(_message.Message):
     """The TTL that the lease was granted with."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The shard and revision that the response comes from."""
 
     def __init__(
         self,
@@ -155,7 +155,7 @@ class RevokeLeaseRequest(_message.Message):
     """The lease."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
-        """Makes it exactly-once."""
+        """A session stamp, which makes retries safe: the call is applied at most once."""
 
     def __init__(
         self,
@@ -173,7 +173,7 @@ Global___RevokeLeaseRequest: _TypeAlias = RevokeLeaseRequest  # noqa: Y015
 
 @_typing.final
 class RevokeLeaseResponse(_message.Message):
-    """The answer to RevokeLease."""
+    """The response to RevokeLease."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -183,7 +183,7 @@ class RevokeLeaseResponse(_message.Message):
     """False if the lease was gone already."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The shard and revision that the response comes from."""
 
     def __init__(
         self,
@@ -223,7 +223,7 @@ Global___GetLeaseRequest: _TypeAlias = GetLeaseRequest  # noqa: Y015
 
 @_typing.final
 class GetLeaseResponse(_message.Message):
-    """The answer to GetLease."""
+    """The response to GetLease."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -237,11 +237,11 @@ class GetLeaseResponse(_message.Message):
     """The TTL that it was granted with."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The shard and revision that the response comes from."""
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Its keys, of all namespaces; at most 256."""
+        """The lease's keys, from all namespaces; at most 256 are returned."""
 
     def __init__(
         self,
@@ -261,7 +261,7 @@ Global___GetLeaseResponse: _TypeAlias = GetLeaseResponse  # noqa: Y015
 
 @_typing.final
 class LockRequest(_message.Message):
-    """Takes a lock, or a place in its queue. The claim is a new lease in the slot of `name`."""
+    """Acquires a lock, or joins its queue. The caller's *claim* on the lock is a new lease in the slot of `name`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -271,16 +271,16 @@ class LockRequest(_message.Message):
     IF_FREE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
-    """The lock. Names have the limits of keys, and are apart from the keys of all namespaces."""
+    """The name of the lock. Names have the same limits as keys, and never collide with a key of any namespace."""
     ttl_ms: _builtins.int
-    """Of the lease."""
+    """The TTL of the claim's lease, in milliseconds."""
     value: _builtins.bytes
-    """What observers see while you hold it; at most 1024 bytes."""
+    """A value that observers see while you hold the lock; at most 1024 bytes."""
     if_free: _builtins.bool
-    """Do not queue."""
+    """If set, the call does not join the queue when the lock is held."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
-        """Makes it exactly-once. Without it, a claim whose answer was lost stays in the queue for one TTL."""
+        """A session stamp, which makes retries safe. Without it, a claim whose response was lost stays in the queue for one TTL."""
 
     def __init__(
         self,
@@ -301,7 +301,7 @@ Global___LockRequest: _TypeAlias = LockRequest  # noqa: Y015
 
 @_typing.final
 class LockResponse(_message.Message):
-    """The answer to Lock."""
+    """The response to Lock."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -310,16 +310,16 @@ class LockResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
-    """Your claim; 0 if there is none, because of `if_free` or because the lock has 1024 claims."""
+    """The lease of your claim. It is 0 if you got none, because of `if_free` or because the lock already has 1024 claims."""
     token: _builtins.int
     """Your fencing token if you hold the lock, else 0."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The shard and revision that the response comes from."""
 
     @_builtins.property
     def holder(self) -> Global___LockHolder:
-        """Who holds it."""
+        """The current holder of the lock."""
 
     def __init__(
         self,
@@ -348,15 +348,15 @@ class ObserveLockRequest(_message.Message):
     WAIT_MS_FIELD_NUMBER: _builtins.int
     KNOWN_TOKEN_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
-    """The lock."""
+    """The name of the lock."""
     lease: _builtins.int
-    """Your claim, if you have one."""
+    """The lease of your claim, if you have one."""
     wait_ms: _builtins.int
-    """Wait up to so many milliseconds, and at most a second: until `lease` holds the lock, or without one until the holder's token
-    is not `known_token`. The answer may come earlier with no news; ask again.
+    """How long to wait, in milliseconds and at most a second, until `lease` holds the lock or, without a lease, until the
+    holder's token differs from `known_token`. The call may return earlier without a change; call again then.
     """
     known_token: _builtins.int
-    """Of the holder that you saw last; 0: the lock was free."""
+    """The fencing token of the holder that you saw last; 0 if the lock was free."""
     def __init__(
         self,
         *,
@@ -375,7 +375,7 @@ Global___ObserveLockRequest: _TypeAlias = ObserveLockRequest  # noqa: Y015
 
 @_typing.final
 class ObserveLockResponse(_message.Message):
-    """The answer to ObserveLock."""
+    """The response to ObserveLock."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -384,16 +384,16 @@ class ObserveLockResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
-    """Your claim; 0 if it is gone. Call Lock again then."""
+    """The lease of your claim; 0 if it has ended. Call Lock again then."""
     token: _builtins.int
     """Your fencing token if you hold the lock, else 0."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader:
-        """Where the answer comes from."""
+        """The shard and revision that the response comes from."""
 
     @_builtins.property
     def holder(self) -> Global___LockHolder:
-        """Who holds it; unset if it is free."""
+        """The current holder; unset if the lock is free."""
 
     def __init__(
         self,
@@ -422,13 +422,13 @@ class LockHolder(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
     token: _builtins.int
-    """Its fencing token: higher than that of every earlier holder of this lock."""
+    """The holder's fencing token, which is higher than that of every earlier holder of this lock."""
     lease: _builtins.int
-    """Its lease."""
+    """The holder's lease."""
     value: _builtins.bytes
-    """As in its LockRequest."""
+    """The `value` of the holder's LockRequest."""
     waiting: _builtins.int
-    """Claims behind it."""
+    """The number of claims that wait in the queue."""
     def __init__(
         self,
         *,

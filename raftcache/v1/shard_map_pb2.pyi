@@ -25,7 +25,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ShardMapRequest(_message.Message):
-    """Asks for the routing table as the answering node knows it."""
+    """Asks for the routing table as the called node knows it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -56,7 +56,7 @@ class ShardMapResponse(_message.Message):
     cluster: _builtins.int
     """The cluster's id; never changes. A different one means that the address leads to another cluster."""
     answered_by: _builtins.int
-    """The node that answered."""
+    """The node that sent this response."""
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardRoute]:
         """Every shard that owns slots, in the order of their ids."""
@@ -84,7 +84,7 @@ Global___ShardMapResponse: _TypeAlias = ShardMapResponse  # noqa: Y015
 
 @_typing.final
 class ShardRoute(_message.Message):
-    """Where one shard is."""
+    """The slots, leader and replicas of one shard."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -96,7 +96,7 @@ class ShardRoute(_message.Message):
     shard: _builtins.int
     """The shard."""
     leader_node: _builtins.int
-    """The node that leads it, as far as the answering node knows; 0 = not known. Leaders change without a new epoch."""
+    """The node that leads it, as far as the called node knows; 0 = not known. Leaders change without a new epoch."""
     leader_address: _builtins.str
     """The client address of that node; empty = not known."""
     @_builtins.property
@@ -152,7 +152,7 @@ Global___SlotRange: _TypeAlias = SlotRange  # noqa: Y015
 
 @_typing.final
 class NodeAddress(_message.Message):
-    """Where one node is."""
+    """The address and name of one node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

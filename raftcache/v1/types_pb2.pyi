@@ -36,7 +36,7 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     majority, shared by all reads of that moment.
     """
     CONSISTENCY_STALE: _Consistency.ValueType  # 2
-    """Any one replica answers with what it has; `ResponseHeader.age_ms` says how old that may be."""
+    """Any one replica serves the read from its own data; `ResponseHeader.age_ms` says how old that may be."""
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper):
     """How fresh a read must be."""
@@ -48,7 +48,7 @@ CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 1
 majority, shared by all reads of that moment.
 """
 CONSISTENCY_STALE: Consistency.ValueType  # 2
-"""Any one replica answers with what it has; `ResponseHeader.age_ms` says how old that may be."""
+"""Any one replica serves the read from its own data; `ResponseHeader.age_ms` says how old that may be."""
 Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
 class _Comparison:
@@ -135,7 +135,7 @@ Global___Condition: _TypeAlias = Condition  # noqa: Y015
 
 @_typing.final
 class Guard(_message.Message):
-    """A lock's fencing token, shown to the slot of a write. For each lock the slot keeps the highest token that it has seen, and
+    """A lock's fencing token, attached to a write. For each lock, the write's slot keeps the highest token that it has seen, and
     refuses lower ones. It forgets a lock after 30 days without a guarded call. The lock may lie in any slot.
     """
 
@@ -163,8 +163,8 @@ Global___Guard: _TypeAlias = Guard  # noqa: Y015
 
 @_typing.final
 class SessionStamp(_message.Message):
-    """Makes retries of a write safe: a shard applies each (session, sequence) once, and answers a repetition with the first
-    answer. A session belongs to one shard; open it with OpenSession. Other shards refuse it with SESSION_EXPIRED.
+    """Makes retries of a write safe: a shard applies each (session, sequence) once, and returns the first response for a
+    repetition. A session belongs to one shard; open it with OpenSession. Other shards refuse it with SESSION_EXPIRED.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -175,9 +175,9 @@ class SessionStamp(_message.Message):
     session: _builtins.int
     """The session, from OpenSessionResponse."""
     sequence: _builtins.int
-    """Counts this session's writes from 1."""
+    """The number of this write within the session, counted from 1."""
     first_unacked: _builtins.int
-    """You have received the answers to all sequence numbers below this one; the shard may forget them."""
+    """You have received the responses to all sequence numbers below this one; the shard may forget them."""
     def __init__(
         self,
         *,
@@ -211,7 +211,7 @@ class KeyEntry(_message.Message):
     key: _builtins.bytes
     """The key."""
     value: _builtins.bytes
-    """The value; empty in answers that leave values out."""
+    """The value; empty in responses that leave values out."""
     version: _builtins.int
     """How often the key was written since it was created; 1 for a new key."""
     create_revision: _builtins.int
@@ -219,13 +219,13 @@ class KeyEntry(_message.Message):
     mod_revision: _builtins.int
     """The shard revision at which the key was last written."""
     lease: _builtins.int
-    """The lease with which the key vanishes; 0: none."""
+    """The lease whose end deletes the key; 0 if there is none."""
     expiry_ms: _builtins.int
-    """When the key expires, in the time of its shard; 0: never. Compare it with no wall clock: use `ttl_ms`."""
+    """When the key expires, by its shard's own clock; 0 for never. Do not compare it with a wall clock; use `ttl_ms`."""
     ttl_ms: _builtins.int
     """Milliseconds that the key had left when it was read; 0: it does not expire."""
     sliding_ttl_ms: _builtins.int
-    """The TTL that reads restore; 0: it is fixed."""
+    """The sliding TTL that each read renews, in milliseconds; 0 if the TTL is fixed."""
     def __init__(
         self,
         *,
@@ -249,7 +249,7 @@ Global___KeyEntry: _TypeAlias = KeyEntry  # noqa: Y015
 
 @_typing.final
 class ResponseHeader(_message.Message):
-    """Where an answer comes from."""
+    """The origin of a response: its shard, and that shard's position at the time."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -260,14 +260,14 @@ class ResponseHeader(_message.Message):
     LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
-    """The shard that answered."""
+    """The shard that served the request."""
     index: _builtins.int
-    """A position in the shard's log. For a write: its own; for a read: the last one that the replica had applied."""
+    """An index in the shard's log: that of the write or, for a read, the last one that the replica had applied."""
     revision: _builtins.int
     """The shard's revision at that point. Revisions of different shards do not compare."""
     age_ms: _builtins.int
-    """For a stale read: milliseconds since this replica was last known to be up to date; 4294967295: not since its node
-    started. It then answers UNAVAILABLE instead of "no such key".
+    """For a stale read, the milliseconds since this replica was last known to be up to date. 4294967295 means not since its
+    node started; the replica then reports UNAVAILABLE instead of "no such key".
     """
     leader_address: _builtins.str
     """Set if another node leads the shard: its client address, for the next call."""
@@ -328,7 +328,7 @@ class ErrorDetail(_message.Message):
     reason: _builtins.str
     """The stable name of the error (docs/using/errors.md). Decide by this, never by the message."""
     message: _builtins.str
-    """For people."""
+    """A description of the error for people. It may change between releases."""
     definite: _builtins.bool
     """True: the operation had no effect and never will. False: it may have been applied, or may be applied later."""
     retryable: _builtins.bool

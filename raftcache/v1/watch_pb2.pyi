@@ -37,9 +37,9 @@ class _EventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventKind.V
     EVENT_KIND_DELETE: _EventKind.ValueType  # 2
     """A client deleted it."""
     EVENT_KIND_EXPIRED: _EventKind.ValueType  # 3
-    """Its time ran out."""
+    """Its TTL ran out."""
     EVENT_KIND_EVICTED: _EventKind.ValueType  # 4
-    """It was removed to make room."""
+    """It was evicted to free space."""
 
 class EventKind(_EventKind, metaclass=_EventKindEnumTypeWrapper):
     """What happened to a key."""
@@ -51,9 +51,9 @@ EVENT_KIND_PUT: EventKind.ValueType  # 1
 EVENT_KIND_DELETE: EventKind.ValueType  # 2
 """A client deleted it."""
 EVENT_KIND_EXPIRED: EventKind.ValueType  # 3
-"""Its time ran out."""
+"""Its TTL ran out."""
 EVENT_KIND_EVICTED: EventKind.ValueType  # 4
-"""It was removed to make room."""
+"""It was evicted to free space."""
 Global___EventKind: _TypeAlias = EventKind  # noqa: Y015
 
 @_typing.final
@@ -67,14 +67,14 @@ class WatchRequest(_message.Message):
     CANCEL_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     watch_id: _builtins.int
-    """The client's number for the watcher. To create one under a number in use ends the stream."""
+    """The client's number for the watcher. Creating a watcher with a number that is in use ends the stream."""
     cancel: _builtins.bool
-    """End. Answered by `ended`, unless the watcher has ended already."""
+    """Cancels the watcher. The response has `ended` set; there is none if the watcher has already ended."""
     progress: _builtins.bool
-    """Send a progress mark now, if the watcher is created."""
+    """Asks for a progress mark (a response with only a position) now, if the watcher is created."""
     @_builtins.property
     def create(self) -> Global___WatchCreate:
-        """Begin. Answered by `created`, or by `ended`."""
+        """Creates the watcher. The response has `created` or `ended` set."""
 
     def __init__(
         self,
@@ -118,11 +118,11 @@ class WatchCreate(_message.Message):
     hi: _builtins.bytes
     """The first key that is not included; empty: to the end."""
     position: _builtins.str
-    """Go on after this `WatchResponse.position`. Empty: from now. Each write is then either an event, or visible to every
-    linearizable read after `created`.
+    """The `WatchResponse.position` after which to resume. If empty, the watch starts now: each write is then either an event,
+    or visible to every linearizable read after `created`.
     """
     previous: _builtins.bool
-    """Send what was stored before with each event."""
+    """Whether each event includes the key's previous entry."""
     progress_ms: _builtins.int
     """Send a progress mark every so many milliseconds, at most once per `raft.tick_ms`; 0: never."""
     namespace: _builtins.str
@@ -154,7 +154,7 @@ Global___WatchCreate: _TypeAlias = WatchCreate  # noqa: Y015
 
 @_typing.final
 class WatchResponse(_message.Message):
-    """News for one watcher. With only a position it is a progress mark."""
+    """One message for one watcher. If it has only a position, it is a progress mark."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -169,20 +169,20 @@ class WatchResponse(_message.Message):
     watch_id: _builtins.int
     """The watcher."""
     position: _builtins.str
-    """All events up to here have been sent, and no later one. Keep the newest, to resume on any node. With the error COMPACTED:
-    list the keys again, then watch from here. Empty in a fragment, and for a watcher that was never created.
+    """A resume token: all events up to it have been sent, and no later one. Keep the newest, to resume on any node. After the
+    error COMPACTED, list the keys again and watch from here. It is empty in a fragment, and if the watcher was never created.
     """
     created: _builtins.bool
-    """The watcher has begun."""
+    """Set in the first response of a watcher that has started."""
     shard: _builtins.int
     """The shard of the events."""
     fragment: _builtins.bool
-    """The events exceed 1 MiB and go on in the next response. Hold them until a position comes."""
+    """Set if the events exceed 1 MiB and continue in the next response. Buffer them until a response has a position."""
     ended: _builtins.bool
-    """The watcher's last response."""
+    """Set in the watcher's last response."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchEvent]:
-        """Whole revisions of one shard, unless `fragment` is set."""
+        """The events of complete revisions of one shard, unless `fragment` is set."""
 
     @_builtins.property
     def error(self) -> _types_pb2.ErrorDetail:
@@ -227,11 +227,11 @@ class WatchEvent(_message.Message):
     """The shard's revision. The changes of a transaction share one."""
     @_builtins.property
     def entry(self) -> _types_pb2.KeyEntry:
-        """Of a put: what is stored now, without `ttl_ms`."""
+        """For a put, the new entry, without `ttl_ms`."""
 
     @_builtins.property
     def previous(self) -> _types_pb2.KeyEntry:
-        """What was stored before, if that was asked for and the key existed."""
+        """The previous entry, if the watcher asked for it and the key existed."""
 
     def __init__(
         self,
