@@ -23,7 +23,8 @@ from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 from raftcache.gateway.grpc.services import build_handlers
 from raftcache.gateway.listener import ClientLimiter, ClientListener
-from raftcache.gateway.redis.server import RedisServer, RedisSettings
+from raftcache.gateway.redis.server import RedisServer
+from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.gateway.routes import MetadataRoutes
 from raftcache.net.tls import ClientPortTls
 from raftcache.node.admin.cluster import ClusterAdmin
@@ -162,7 +163,7 @@ def build_listeners(
     )
     redis = RedisServer(gateway, host.relay, NamespaceUpdater(host), clients, settings, asyncio.get_running_loop())
     if config.listen.redis_cluster:
-        redis.topology.advertise(config.listen.advertise_redis_cluster or config.listen.redis_cluster)
+        redis.services.topology.advertise(config.listen.advertise_redis_cluster or config.listen.redis_cluster)
 
     def listeners(listen: ListenSection) -> list[ConfiguredListener]:
         possible = (

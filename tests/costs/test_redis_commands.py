@@ -115,7 +115,7 @@ def scaled() -> Iterator[None]:
 
 def one_node(turn_ns: int) -> RedisServers:
     fronts = RedisServers(1, settings=replace(PATIENT, turn_ns=turn_ns), limits=LIMITS)
-    fronts.fronts[fronts.nodes[1]].topology.advertise("127.0.0.1:7404")
+    fronts.fronts[fronts.nodes[1]].services.topology.advertise("127.0.0.1:7404")
     return fronts
 
 
@@ -127,7 +127,7 @@ def fronts(scaled: None) -> RedisServers:
 def send(fronts: RedisServers, data: bytes, *, cluster_port: bool = False) -> Reader:
     front = fronts.fronts[fronts.nodes[1]]
     connect = front.connect_cluster if cluster_port else front.connect
-    reader = Reader(fronts, connect(ClientListener(front.limiter, connect)))
+    reader = Reader(fronts, connect(ClientListener(front.env.limiter, connect)))
     reader.connection.data_received(data)
     return reader
 
@@ -166,7 +166,7 @@ def cost_of(fronts: RedisServers, load: Load) -> Cost:
         tracemalloc.stop()
         del scheduler.step
     front = fronts.fronts[fronts.nodes[1]]
-    assert (0, 0, 0) == (front.limiter.in_flight, front.limiter.held_bytes, front.gateway.in_flight.bytes), load.name
+    assert (0, 0, 0) == (front.env.limiter.in_flight, front.env.limiter.held_bytes, front.env.gateway.in_flight.bytes), load.name
     return cost
 
 

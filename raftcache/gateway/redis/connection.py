@@ -10,13 +10,11 @@ Rules of this file:
 - An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
 """
 
-from __future__ import annotations
-
-import asyncio
 import os
 import socket
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
@@ -25,10 +23,10 @@ from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, 
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.gateway.redis.protocol.replies import CommandError, encode
+from raftcache.gateway.redis.state.client_socket import ClientSocket
+from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.net.addresses import format_address
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.server import RedisServer
+from raftcache.time_budget import TimeBudget
 
 READ_AHEAD_BYTES_MAX: Final = 256 << 10
 """The maximum bytes that a connection reads ahead while its earlier commands run. Further input waits in the socket."""
@@ -51,39 +49,27 @@ input, TCP would discard the last replies.
 """
 
 
-class RedisConnection(asyncio.Protocol):
+class RedisConnection(ClientSocket):
     """One client's connection to a Redis port. It parses commands, passes them to its `RedisClient`, and writes the
     replies.
 
-    It implements `ServedConnection` for the listener and `Peer` for the authorization hook.
+    It implements `ServedConnection` for the listener.
     """
 
-    def __init__(self, front: RedisServer, port: ClientListener, number: int) -> None:
-        self.address = ""
-        self.local_address = ""
-        """The address that the client has connected to."""
-        self.descriptor = -1
-        self.cluster = ""
-        self.opened_ns: int = port.limiter.clock.monotonic_ns()
-        self.active_ns = self.opened_ns
-        """The monotonic time of the client's last command or, while the connection closes, of its last input."""
-        self.held_bytes = 0
-        self.identities: list[str] = []
-        """The names in the verified client certificate."""
-        self.lost = False
-        """Whether the socket is closed and no further command will start. Replies are then dropped, because no limit
-        counts them any more.
-        """
+    def __init__(
+        self,
+        scheduler: "ConnectionScheduler",
+        listener: ClientListener,
+        new_client: Callable[[ClientSocket], RedisClient],
+    ) -> None:
+        super().__init__(listener.limiter.clock.monotonic_ns())
         self._orphaned_bytes = 0
         """The bytes that the client's running commands still hold after it has disconnected. They are counted in
         `Gateway.in_flight`.
         """
-        self._server = front
-        self._listener = port
-        self._transport: Any = None
-        """The asyncio transport, or None while the socket is not open. Its type is `Any` because uvloop's transports
-        are not subclasses of asyncio's.
-        """
+        self._scheduler = scheduler
+        self._env = scheduler.env
+        self._listener = listener
         self._tls = False
         self._parser = RespParser()
         self._turn_requested = False
@@ -99,26 +85,11 @@ class RedisConnection(asyncio.Protocol):
         """Whether the connection accepts no further command."""
         self._closed_ns = 0
         """The time at which the last reply was written and the closing of the socket began, or 0."""
-        self.client: RedisClient = RedisClient(front, self, number)
-
-    @property
-    def metadata(self) -> dict[str, str | bytes]:
-        """Returns the caller's metadata for the authorization hook, which is empty because Redis commands carry
-        none.
-        """
-        return {}
-
-    def is_open(self) -> bool:
-        """Returns whether the socket is open, so that replies can still reach the client."""
-        return self._transport is not None
+        self.client: RedisClient = new_client(self)
 
     def unparsed_bytes(self) -> int:
         """Returns the bytes of memory that hold received input which has not been dispatched as commands yet."""
         return self._parser.held_bytes()
-
-    def buffered_bytes(self) -> int:
-        """Returns the bytes of replies that wait in the transport's write buffer."""
-        return int(self._transport.get_write_buffer_size()) if self.is_open() else 0
 
     # --- Called by the transport --------------------------------------------------------------------------------------
 
@@ -130,19 +101,19 @@ class RedisConnection(asyncio.Protocol):
         if isinstance(local, tuple):
             self.local_address = format_address(local[:2])
         if not self._listener.register(self, self.descriptor):
-            self._server.stats.rejected_connections += 1
+            self._env.stats.rejected_connections += 1
             transport.abort()
             return
         self._transport, self._tls = transport, transport.get_extra_info("ssl_object") is not None
         self.identities = certificate_names(transport.get_extra_info("peercert") or {})
-        self._server.connected[self.client.id] = self.client
+        self.client.services.connected[self.client.id] = self.client
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_TIME_MS // 1000)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_TIMEOUT_MS // 1000 // KEEPALIVE_PROBES)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
 
     def data_received(self, data: bytes) -> None:
-        self._server.stats.input_bytes += len(data)
+        self._env.stats.input_bytes += len(data)
         if not self._quitting:
             self._parser.feed(data)
             self.request_turn()
@@ -164,7 +135,7 @@ class RedisConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         transport, self._transport, self._writable = self._transport, None, True
-        self._server.connected.pop(self.client.id, None)
+        self.client.services.connected.pop(self.client.id, None)
         if transport is None or self._quitting:
             self._unregister()
         elif exc is not None and not self._tls:
@@ -197,7 +168,7 @@ class RedisConnection(asyncio.Protocol):
         """Schedules a call of `turn` in the next event-loop iteration, unless one is already scheduled."""
         if not self._turn_requested:
             self._turn_requested = True
-            self._server.mark_ready(self)
+            self._scheduler.add(self)
 
     def turn(self, now_ns: int) -> None:
         """Does the connection's work for one event-loop iteration: starts the received commands that may start, writes
@@ -214,12 +185,12 @@ class RedisConnection(asyncio.Protocol):
             if transport is None:
                 self._unregister()
             client.unsubscribe_all()
-            self._server.gateway.in_flight.bytes += client.held_bytes - self._orphaned_bytes
+            self._env.gateway.in_flight.bytes += client.held_bytes - self._orphaned_bytes
             self._orphaned_bytes = client.held_bytes
             return
         if replies and not gone and not self._closed_ns:
             transport.write(replies)
-            self._server.stats.output_bytes += len(replies)
+            self._env.stats.output_bytes += len(replies)
         if not starved and self._writable and client.is_ready():
             self.request_turn()
         reading = starved or not self._writable or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
@@ -259,7 +230,7 @@ class RedisConnection(asyncio.Protocol):
             if arguments:
                 self.active_ns = now_ns
                 client.start_command(arguments, now_ns)
-            if self._server.budget.spent():
+            if self._scheduler.budget.spent():
                 break
         return False
 
@@ -296,7 +267,7 @@ class RedisConnection(asyncio.Protocol):
 
     def refuse(self, error: RaftCacheError) -> None:
         """Sends Redis' error for too many clients, and closes the connection."""
-        self._server.stats.rejected_connections += 1
+        self._env.stats.rejected_connections += 1
         # Clients recognise this error by its exact words. The log names the limit.
         self._quit_with(CommandError("ERR max number of clients reached"))
 
@@ -319,7 +290,7 @@ class RedisConnection(asyncio.Protocol):
 
     def evict(self) -> None:
         """Logs that the client holds too much memory, and closes the connection at once."""
-        self._server.stats.evicted_clients += 1
+        self._env.stats.evicted_clients += 1
         self._listener.limiter.on_refused(
             self.address, "", f"it holds {self.held_bytes} bytes of limits.in_flight_bytes_max"
         )
@@ -334,3 +305,34 @@ class RedisConnection(asyncio.Protocol):
         elif not self.lost:
             self._unregister()
             self.request_turn()
+
+
+class ConnectionScheduler:
+    """Runs the `turn` of each Redis connection that has work to do, within one time budget per event-loop iteration."""
+
+    def __init__(self, env: RedisEnv) -> None:
+        self.env = env
+        self.budget: TimeBudget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
+        """The time that all connections together may use in one event-loop iteration."""
+        self.ready: list[RedisConnection] = []
+        """The connections that wait for their turn, in the order in which they are served."""
+
+    def add(self, connection: RedisConnection) -> None:
+        """Schedules a call of `connection.turn`, because the connection has commands to start or replies to write."""
+        self.ready.append(connection)
+        self.env.schedule()
+
+    def turn(self) -> None:
+        """Serves the ready connections until the time budget is spent. The rest are first in the next iteration."""
+        now_ns = self.env.gateway.clock.monotonic_ns()
+        ready, self.ready = self.ready, []
+        self.budget.restart()
+        for position, connection in enumerate(ready):
+            if position and self.budget.spent():
+                self.ready = ready[position:] + self.ready
+                break
+            try:
+                connection.turn(now_ns)
+            except Exception as error:  # noqa: BLE001 - the supervisor of connections: a bug ends only its own
+                self.env.limiter.on_bug(error)
+                connection.abort()

@@ -14,7 +14,8 @@ import hiredis
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
 from raftcache.gateway.redis.connection import RedisConnection
-from raftcache.gateway.redis.server import RedisServer, RedisSettings
+from raftcache.gateway.redis.server import RedisServer
+from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ShardId
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
@@ -134,7 +135,7 @@ class RedisServers:
     def connect(self, node: InProcessNode | None = None) -> Wire:
         """By default to a node that does not lead the first shard."""
         front = self.fronts[node or next(each for each in self.nodes if not each.leads())]
-        return Wire(self, front.connect(ClientListener(front.limiter, front.connect)))
+        return Wire(self, front.connect(ClientListener(front.env.limiter, front.connect)))
 
     def tick(self) -> None:
         self.nodes.tick()

@@ -10,7 +10,7 @@ import pytest
 
 from raftcache.errors import PermissionDenied
 from raftcache.gateway.grpc.server.handlers import Peer
-from raftcache.gateway.redis.server import RedisSettings
+from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseSession, KeyAccess, Put
@@ -31,7 +31,7 @@ def send_held(wire: Wire, *commands: Words) -> None:
 
 def assert_nothing_is_held(fronts: RedisServers) -> None:
     for front in fronts.fronts.values():
-        assert (0, 0, 0) == (front.limiter.in_flight, front.limiter.held_bytes, front.gateway.in_flight.bytes)
+        assert (0, 0, 0) == (front.env.limiter.in_flight, front.env.limiter.held_bytes, front.env.gateway.in_flight.bytes)
 
 
 # --- Order, and exactly once ------------------------------------------------------------------------------------------
@@ -83,10 +83,10 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     wire.send("INCR n")
     fronts.nodes.run()
     fronts.nodes.lose_answers = lambda call: False
-    front = wire.connection.client.front
+    front = fronts.fronts[next(each for each in fronts.nodes if not each.leads())]
     close = CloseSession(front.dispatcher._write_queues[SHARD, True].session.id)
-    deadline_ns = front.gateway.clock.monotonic_ns() + 10**9
-    front.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
+    deadline_ns = front.env.gateway.clock.monotonic_ns() + 10**9
+    front.env.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
     assert wire.replies(1)[0].startswith("UNCERTAIN")
     assert 2 == wire.call("INCR n")
 
@@ -282,7 +282,7 @@ def test_a_full_shard_takes_transactions_that_add_nothing() -> None:
 def test_many_pipelines_are_slowed_and_not_refused() -> None:
     """Together they have more commands than may be in flight. The metrics count each."""
     fronts = RedisServers()
-    clients, counted = fronts.fronts[fronts.nodes[1]].limiter, Counter[tuple[str, str]]()
+    clients, counted = fronts.fronts[fronts.nodes[1]].env.limiter, Counter[tuple[str, str]]()
     clients.limits = replace(clients.limits, in_flight_max=20)
     clients.on_ended = lambda method, code, took_ns, count=1: counted.update({(method, code): count})
     wires = [fronts.connect(fronts.nodes[1]) for _ in range(10)]
@@ -296,7 +296,7 @@ def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
     """Its whole commands take effect; half a command and an open MULTI do not."""
     fronts = RedisServers()
     wire, half, queued = fronts.connect(), fronts.connect(), fronts.connect()
-    unfinished = wire.connection.client.front.gateway.in_flight
+    unfinished = wire.connection.client.env.gateway.in_flight
     half.connection.data_received(packed("SET half 1")[:-1])
     queued.send("MULTI", "SET queued 1")
     send_held(wire, [b"MSET", b"a", bytes(50_000), b"b", b""])
@@ -327,7 +327,7 @@ def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() ->
     send_held(wire, "DBSIZE", [b"SET", b"k", bytes(50_000)])
     wire.close()
     fronts.nodes.run()
-    assert wire.connection.client.front.limiter.held_bytes > 50_000
+    assert wire.connection.client.env.limiter.held_bytes > 50_000
     wire.connection.evict()
     fronts.until(wire.connection.client.is_idle)
     assert 0 == fronts.connect().call("EXISTS k")
@@ -401,7 +401,7 @@ def test_every_way_to_a_key_passes_the_authorizer() -> None:
     """A refusal inside MULTI ends all of it."""
     fronts = RedisServers()
     for front in fronts.fronts.values():
-        front.gateway = replace(front.gateway, authorizer=Secretive())
+        front.env.gateway = replace(front.env.gateway, authorizer=Secretive())
     wire = fronts.connect()
     forms = "GET S,MGET a S,MSET a 1 F 1,RENAME {t}a F,COPY S {t}a,WATCH S,MEMORY USAGE S,GETEX F PERSIST,UNLINK a F"
     for form in forms.split(","):

@@ -57,7 +57,7 @@ def test_a_change_of_namespaces_is_answered_after_the_removal(fronts: RedisServe
     administer(fronts.nodes, member.administration.node_remove(extra.node))
     fronts.nodes.heal()
     answers: list[RaftCacheError | None] = []
-    fronts.fronts[extra].databases.catalog.update(lambda listed: listed, answers.append)
+    fronts.fronts[extra].services.databases.catalog.update(lambda listed: listed, answers.append)
     fronts.until(lambda: bool(answers))
     assert extra.engine.registry.removed
 

@@ -10,8 +10,7 @@ from typing import Final
 
 from raftcache.gateway.redis.commands.scan import SLOT_COMMANDS
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.multi_slot import CommandCall, slots_of
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand
+from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, slots_of
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, keyword, refusal, verbatim
 from raftcache.gateway.redis.state.topology import TopologyNode, redis_node_id
 from raftcache.shard.request import Consistency
@@ -33,14 +32,14 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
         return
     if len(call.keys) > 1 and len(slots_of([call])) > 1:
         raise CommandError(CROSSSLOT)
-    front, transaction, slot = client.front, client.transaction, slot_of(call.keys[0])
-    topology, shard = front.topology, front.gateway.routes.slot_owners()[slot]
+    env, transaction, slot = client.env, client.transaction, slot_of(call.keys[0])
+    topology, shard = client.services.topology, env.gateway.routes.slot_owners()[slot]
     if client.consistency is Consistency.STALE and not call.command.writes and shard in topology.replica_shards:
         return
-    if transaction.queued or transaction.watched or front.relay.leads(shard):
+    if transaction.queued or transaction.watched or env.relay.leads(shard):
         return
     leader = topology.leaders.get(shard)
-    if leader is not None and front.relay.is_connected(leader.node):
+    if leader is not None and env.relay.is_connected(leader.node):
         raise CommandError(f"MOVED {slot} {leader.host}:{leader.port}")
     if topology.is_cut_off():
         raise CommandError(_DOWN)
@@ -54,7 +53,7 @@ def _serve_with_topology(
 
     If the poll missed the majority, every subcommand but INFO gets CLUSTERDOWN, so that the client asks another node.
     """
-    topology = client.front.topology
+    topology = client.services.topology
 
     def on_refreshed(done: Callable[[object], None]) -> None:
         if topology.is_partial() and keyword(arguments[1]) != b"INFO":
@@ -104,7 +103,7 @@ def _node_attributes(member: TopologyNode) -> object:
 
 
 def _cluster_nodes(client: RedisClient, members: list[TopologyNode]) -> object:
-    table, lines = client.front.gateway.routes.table(), []
+    table, lines = client.env.gateway.routes.table(), []
     for each in members:
         myself = "myself," if each.node == table.this_node else ""
         role = "master -" if each.master is None else f"slave {each.master.id}"
@@ -114,9 +113,9 @@ def _cluster_nodes(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _cluster_info(client: RedisClient, members: list[TopologyNode]) -> object:
-    epoch = client.front.gateway.routes.table().epoch
+    epoch = client.env.gateway.routes.table().epoch
     assigned = sum([last - first + 1 for each in members for first, last in each.ranges()])
-    served = 0 if client.front.topology.is_cut_off() else assigned
+    served = 0 if client.services.topology.is_cut_off() else assigned
     fields = {
         "state": "ok" if served == SLOT_COUNT else "fail",
         "slots_assigned": assigned,
@@ -138,7 +137,7 @@ def _key_slot(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _my_id(client: RedisClient, arguments: list[bytes]) -> object:
-    return redis_node_id(client.front.gateway.routes.table().this_node).encode()
+    return redis_node_id(client.env.gateway.routes.table().this_node).encode()
 
 
 def _set_consistency(consistency: Consistency, client: RedisClient, arguments: list[bytes]) -> object:
@@ -152,7 +151,7 @@ def _disabled(client: RedisClient, arguments: list[bytes]) -> object:
     raise CommandError("ERR This instance has cluster support disabled")
 
 
-COMMANDS: Final[list[RedisCommand]] = [
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("cluster|slots", 2, "stale", serve=partial(_serve_with_topology, _cluster_slots)),
     RedisCommand("cluster|shards", 2, "stale", serve=partial(_serve_with_topology, _cluster_shards)),
     RedisCommand("cluster|nodes", 2, "stale", serve=partial(_serve_with_topology, _cluster_nodes)),
@@ -165,7 +164,7 @@ COMMANDS: Final[list[RedisCommand]] = [
     *SLOT_COMMANDS,
 ]
 
-DISABLED: Final[list[RedisCommand]] = [
+DISABLED: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(each.name, each.arity, " ".join(each.flags), serve=_disabled) for each in COMMANDS
 ]
 """The cluster commands as the standalone port has them. They all fail, which tells clients that this is not a cluster

@@ -5,18 +5,17 @@ has not heard of the flush is refused too. It then reads the catalog (`Databases
 waits for no node, and no node can serve a flushed key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
-from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.catalog.namespaces import NamespaceList
+from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.grpc.kv.convert import failure_of
 from raftcache.gateway.grpc.kv.scan import all_shards
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.dispatch.multi_shard import (
     FanoutRounds,
@@ -27,86 +26,12 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
 )
 from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.state.databases import DATABASES, namespace_of_database
+from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.ids import ShardId
-from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CountKeys, IncrementResult, KeyAccess, TransactionResult
-from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
-    from raftcache.gateway.redis.server import RedisServer
-
-DATABASES: Final = 16
-"""The number of Redis databases. It is Redis' default, and a quarter of the namespaces that a cluster may have."""
-_POLICIES: Final[dict[Eviction, str]] = {
-    Eviction.NONE: "noeviction",
-    Eviction.LRU: "allkeys-lru",
-    Eviction.LFU: "allkeys-lfu",
-    Eviction.TTL: "volatile-ttl",
-}
-
-
-def namespace_of_database(database: int) -> str:
-    """Returns the name of the namespace that stores the Redis database with this number."""
-    return f"redis-{database}"
-
-
-class Databases:
-    """Maps the numbered Redis databases to namespaces, and creates the namespace of a database at its first use."""
-
-    def __init__(self, catalog: NamespaceUpdater, bytes_max: int) -> None:
-        self.catalog = catalog
-        self._defaults = NamespaceChange(bytes_max, eviction=Eviction.LRU if bytes_max else Eviction.NONE)
-        self._refreshing: set[str] = set()
-        self._refresh_errors: dict[str, str] = {}
-        """The error message of the last refresh of each namespace, or "" if it succeeded."""
-
-    def existing(self) -> dict[int, Namespace]:
-        """Returns the namespace of each database that exists, by database number, according to this node's cluster
-        metadata.
-        """
-        try:
-            listed = self.catalog.cached().by_name
-        except Unavailable:
-            return {}
-        return {
-            number: listed[namespace_of_database(number)]
-            for number in range(DATABASES)
-            if namespace_of_database(number) in listed
-        }
-
-    def memory_limit(self, database: int) -> tuple[int, str]:
-        """Returns the database's size limit in bytes (0 for none) and its eviction policy, as Redis' `maxmemory` and
-        `maxmemory-policy`.
-        """
-        namespace = self.existing().get(database) or self._defaults.apply_to(Namespace())
-        return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
-
-    def refresh(self, name: str) -> RaftCacheError:
-        """Starts looking up the namespace `name` in the catalog, and creates it if it is missing. Call it after
-        `NamespaceNotFound`.
-
-        Returns the retryable error to report until that has finished.
-        """
-
-        def ensure(old: NamespaceList) -> NamespaceList:
-            return old if name in old.by_name else old.with_new(name, self._defaults)
-
-        if name not in self._refreshing:
-            self._refreshing.add(name)
-            try:
-                self.catalog.update(ensure, partial(self._on_refreshed, name))
-            except RaftCacheError as error:
-                self._on_refreshed(name, error)
-        return Unavailable(
-            f"namespace {name} is not ready: {self._refresh_errors.get(name) or 'it is new or was flushed'}"
-        )
-
-    def _on_refreshed(self, name: str, error: RaftCacheError | None) -> None:
-        self._refreshing.discard(name)
-        self._refresh_errors[name] = "" if error is None else error.message
 
 
 class _RunningFlush:
@@ -114,8 +39,9 @@ class _RunningFlush:
     shards until all refuse the old numbers.
     """
 
-    def __init__(self, front: RedisServer, names: list[str], done: Callable[[object], None]) -> None:
-        self._front = front
+    def __init__(self, services: RedisServices, names: list[str], done: Callable[[object], None]) -> None:
+        self._env = services.env
+        self._catalog = services.databases.catalog
         self._names = names
         self._done = done
         self._replied = False
@@ -127,12 +53,12 @@ class _RunningFlush:
         """The `(shard, old namespace number)` pairs for which the shard may still serve keys."""
         self._awaited = 0
         self._pause_seconds = 0.001
-        front.loop.call_later(front.settings.deadline_ms / 1000, self._on_timeout)
+        self._env.loop.call_later(self._env.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:
         """Asks the catalog to give the namespaces new numbers."""
         try:
-            self._front.databases.catalog.update(self._renumber, self._on_renumbered)
+            self._catalog.update(self._renumber, self._on_renumbered)
         except RaftCacheError as error:
             self._on_renumbered(error)
 
@@ -145,7 +71,7 @@ class _RunningFlush:
         if self._old_numbers is None:
             self._old_numbers = [listed.by_name[name].number for name in self._names if name in listed.by_name]
             self._unconfirmed = {
-                (shard, number) for shard in all_shards(self._front.gateway) for number in self._old_numbers
+                (shard, number) for shard in all_shards(self._env.gateway) for number in self._old_numbers
             }
         return listed.with_flushed(self._old_numbers)
 
@@ -155,14 +81,14 @@ class _RunningFlush:
         elif not is_transient(error):
             self._fail(error)
         elif not self._replied:
-            self._front.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
+            self._env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _poll_shards(self) -> None:
         """Probes each shard that may still serve an old namespace number, or replies OK if none is left."""
         if not self._unconfirmed:
             self._reply("OK")
         elif not self._replied:
-            gateway = self._front.gateway
+            gateway = self._env.gateway
             deadline_ns = gateway.clock.monotonic_ns() + SILENCE_TIMEOUT_NS
             self._awaited = len(self._unconfirmed)
             requests = [
@@ -181,7 +107,7 @@ class _RunningFlush:
             self._reply("OK")
         elif not self._awaited:
             self._pause_seconds = min(2 * self._pause_seconds, RETRY_DELAY_SECONDS)
-            self._front.loop.call_later(self._pause_seconds, self._poll_shards)
+            self._env.loop.call_later(self._pause_seconds, self._poll_shards)
 
     def _on_timeout(self) -> None:
         self._fail(DeadlineExpired("the catalog or a shard did not answer; see `raftcache status`"))
@@ -212,13 +138,13 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
     if [keyword(word) for word in arguments[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX_ERROR)
     command = client.table.find(arguments)
-    client.front.gateway.authorizer.authorize(client.connection, command.method, [KeyAccess(b"", None, False, True)])
+    client.env.gateway.authorizer.authorize(client.connection, command.method, [KeyAccess(b"", None, False, True)])
     names = (
         [client.namespace]
         if command.name == "flushdb"
         else [namespace_of_database(number) for number in range(DATABASES)]
     )
-    return DeferredReply(lambda done: _RunningFlush(client.front, names, done).attempt())
+    return DeferredReply(lambda done: _RunningFlush(client.services, names, done).attempt())
 
 
 def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
@@ -227,7 +153,7 @@ def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
 
 def _dbsize_rounds(client: RedisClient) -> FanoutRounds:
     """Counts the keys of the client's database in one round of requests to the shards, and returns the total."""
-    counts = KeyCounts(client.front.gateway.routes.namespace(client.namespace))
+    counts = KeyCounts(client.env.gateway.routes.namespace(client.namespace))
     replies = yield count_keys(client, counts.namespace)
     counts.add(replies)
     return counts.keys
@@ -264,7 +190,7 @@ class KeyCounts:
             self.evicted += evicted
 
 
-COMMANDS: Final[list[RedisCommand]] = [
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("select", 2, "loading stale fast", serve=_select, in_multi="between"),
     RedisCommand("flushdb", -1, "write", serve=_flush, in_multi="between"),
     RedisCommand("flushall", -1, "write", serve=_flush, in_multi="between"),

@@ -4,26 +4,22 @@ first field whose name contains the one that it looks for.
 The numbers of keys, bytes, expiries and evictions come from the shards. Every other field describes this node.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import secrets
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, RedisFanout
 from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand
 from raftcache.gateway.redis.protocol.replies import text, verbatim
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.version import VERSION
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 REDIS_VERSION: Final = "7.0.15"
 """The Redis version that raftcache reports. Clients choose their commands by it, so it is the version with which the
@@ -83,7 +79,7 @@ class InfoCommand:
         self._peak_bytes: dict[str, int] = {}
         """The highest `used_memory` that was reported, by `RedisClient.mode`."""
 
-    def command(self) -> RedisCommand:
+    def command(self) -> RedisCommand[RedisClient]:
         """Returns the definition of INFO for the table of Redis commands."""
         return RedisCommand("info", -1, "loading stale", serve=self._serve)
 
@@ -103,19 +99,19 @@ class InfoCommand:
             done(failure if failure and needs_counts else self._reply(client, wanted, None if failure else counts))
 
         count = partial(_count_databases, client, counts)
-        timeout_ms = client.front.settings.deadline_ms if needs_counts else COUNT_TIMEOUT_MS
+        timeout_ms = client.env.settings.deadline_ms if needs_counts else COUNT_TIMEOUT_MS
         return DeferredReply(lambda done: RedisFanout(client, count, partial(on_counted, done), timeout_ms).attempt())
 
     def _reply(self, client: RedisClient, wanted: set[str], counts: dict[int, KeyCounts] | None) -> object:
         """Builds the reply to INFO with the `wanted` sections. `counts` has the key counts by database, or is None if
         the shards were not asked or did not respond.
         """
-        front, times = client.front, os.times()
+        env, times = client.env, os.times()
         sections: dict[str, InfoFields] = {
             "Server": self._server_section(client),
             "Clients": {
-                "connected_clients": len(front.connected),
-                "maxclients": front.limiter.limits.connections_max,
+                "connected_clients": len(client.services.connected),
+                "maxclients": env.limiter.limits.connections_max,
                 "blocked_clients": 0,
                 "tracking_clients": 0,
             },
@@ -131,7 +127,7 @@ class InfoCommand:
             "Replication": {"role": "master", "connected_slaves": 0, "master_repl_offset": 0},
             "CPU": {"used_cpu_sys": f"{times.system:.6f}", "used_cpu_user": f"{times.user:.6f}"},
             "Commandstats": _commandstats_section(client) if "commandstats" in wanted else {},
-            "Errorstats": {f"errorstat_{text(name)}": f"count={count}" for name, count in front.stats.errors.items()},
+            "Errorstats": {f"errorstat_{text(name)}": f"count={count}" for name, count in env.stats.errors.items()},
             "Cluster": {"cluster_enabled": int(client.mode == "cluster")},
         }
         if counts is not None:
@@ -148,8 +144,8 @@ class InfoCommand:
         return verbatim("\r\n".join(shown), client.protocol)
 
     def _server_section(self, client: RedisClient) -> InfoFields:
-        clock, system = client.front.gateway.clock, os.uname()
-        uptime_s = (clock.monotonic_ns() - client.front.started_ns) // NS_PER_SECOND
+        clock, system = client.env.gateway.clock, os.uname()
+        uptime_s = (clock.monotonic_ns() - client.env.started_ns) // NS_PER_SECOND
         return {
             "redis_version": REDIS_VERSION,
             "raftcache_version": VERSION,
@@ -172,17 +168,17 @@ class InfoCommand:
             fields.update(_size_fields("used_memory", used_bytes))
             fields.update(_size_fields("used_memory_rss", _resident_bytes()))
             fields.update(_size_fields("used_memory_peak", peak_bytes))
-        bytes_max, policy = client.front.databases.memory_limit(client.database)
+        bytes_max, policy = client.services.databases.memory_limit(client.database)
         fields.update(_size_fields("maxmemory", bytes_max))
         fields["maxmemory_policy"] = policy
         return fields
 
     def _stats_section(self, client: RedisClient, counts: dict[int, KeyCounts] | None) -> InfoFields:
-        front, stats = client.front, client.front.stats
+        env, stats = client.env, client.env.stats
         fields: InfoFields = {
-            "total_connections_received": front.connections_total,
+            "total_connections_received": stats.connections_total,
             "total_commands_processed": sum([each.calls for each in stats.commands.values()]),
-            "instantaneous_ops_per_sec": stats.calls_per_second(front.gateway.clock.monotonic_ns()),
+            "instantaneous_ops_per_sec": stats.calls_per_second(env.gateway.clock.monotonic_ns()),
             "total_net_input_bytes": stats.input_bytes,
             "total_net_output_bytes": stats.output_bytes,
             "rejected_connections": stats.rejected_connections,
@@ -196,9 +192,9 @@ class InfoCommand:
             "evicted_clients": stats.evicted_clients,
             "keyspace_hits": stats.hits,
             "keyspace_misses": stats.misses,
-            "pubsub_channels": front.pubsub.subscribed_count(PLAIN),
-            "pubsub_patterns": front.pubsub.subscribed_count(PATTERN),
-            "pubsubshard_channels": front.pubsub.subscribed_count(SHARDED),
+            "pubsub_channels": client.services.pubsub.subscribed_count(PLAIN),
+            "pubsub_patterns": client.services.pubsub.subscribed_count(PATTERN),
+            "pubsubshard_channels": client.services.pubsub.subscribed_count(SHARDED),
             "total_error_replies": stats.error_replies,
         }
         return fields | rest
@@ -209,7 +205,7 @@ def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> Fanou
     database.
     """
     counts.clear()
-    for database, namespace in list(client.front.databases.existing().items()):
+    for database, namespace in list(client.services.databases.existing().items()):
         replies = yield count_keys(client, namespace.number)
         counts[database] = KeyCounts(namespace.number)
         counts[database].add(replies)
@@ -218,7 +214,7 @@ def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> Fanou
 
 def _commandstats_section(client: RedisClient) -> InfoFields:
     fields: InfoFields = {}
-    for method, each in client.front.stats.commands.items():
+    for method, each in client.env.stats.commands.items():
         name, took_us = method.removeprefix("redis."), each.took_ns // 1000
         if name != "unknown":
             fields[f"cmdstat_{name}"] = (

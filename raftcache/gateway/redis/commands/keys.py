@@ -7,6 +7,7 @@ from typing import Final
 
 from raftcache.gateway.redis.commands import native_ops
 from raftcache.gateway.redis.commands.arguments import checked_expiry, unit_ms
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (
     ALL_KEYS,
     ONE_KEY,
@@ -152,7 +153,7 @@ def _object_encoding(view: SlotView, arguments: list[bytes]) -> object:
     return None if view.look_up(arguments[2]) is None else b"raw"
 
 
-COMMANDS: Final[list[RedisCommand]] = [
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
         "del", -2, "write", ALL_KEYS, _delete, native_op=native_ops.DEL, split=SplitRule(b"DEL", _sum_replies)
     ),

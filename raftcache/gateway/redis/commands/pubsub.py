@@ -9,11 +9,17 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.multi_slot import CommandCall
-from raftcache.gateway.redis.execution.command_table import ALL_KEYS, NO_KEYS, ONE_KEY, DeferredReply, RedisCommand
-from raftcache.gateway.redis.execution.leader_call import pack, unpack
+from raftcache.gateway.redis.execution.command_table import (
+    ALL_KEYS,
+    NO_KEYS,
+    ONE_KEY,
+    CommandCall,
+    DeferredReply,
+    RedisCommand,
+)
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, keyword, refusal, text
 from raftcache.gateway.redis.state.subscriptions import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, TOO_MANY, encode_push
 from raftcache.statemachine.model.limits import KvLimits, check_value
@@ -38,16 +44,16 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
     """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. A subscription to keyspace events is confirmed
     only once the node watches all keys.
     """
-    front, names = client.front, arguments[1:]
+    env, names = client.env, arguments[1:]
     _refuse_in_multi(client)
     _check_names(names)
     if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
-        return front.pacer.deferred_reply(_add_subscriptions(client, kind, names))
+        return env.pacer.deferred_reply(_add_subscriptions(client, kind, names))
     # Keyspace events reveal all keys, so they need the permission of a scan.
-    front.gateway.authorizer.authorize(client.connection, "redis.subscribe", [KeyAccess(b"", None, True, False)])
+    env.gateway.authorizer.authorize(client.connection, "redis.subscribe", [KeyAccess(b"", None, True, False)])
 
     def entered(done: Callable[[object], None], reply: object) -> None:
-        front.pubsub.keyspace_subscriptions -= 1
+        client.services.pubsub.keyspace_subscriptions -= 1
         done(reply)
 
     def watching(done: Callable[[object], None], error: RaftCacheError | None) -> None:
@@ -55,10 +61,10 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
             done(error)
             return
         # Keep the watcher open while the names before the keyspace channel are subscribed.
-        front.pubsub.keyspace_subscriptions += 1
-        front.pacer.run(_add_subscriptions(client, kind, names), partial(entered, done))
+        client.services.pubsub.keyspace_subscriptions += 1
+        env.pacer.run(_add_subscriptions(client, kind, names), partial(entered, done))
 
-    return DeferredReply(lambda done: front.notifier.watch(partial(watching, done)))
+    return DeferredReply(lambda done: client.services.notifier.watch(partial(watching, done)))
 
 
 def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> Steps:
@@ -69,7 +75,7 @@ def _add_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) -> 
     for name in names:
         if not client.connection.is_open():
             break
-        client.front.pubsub.subscribe(client, kind, name)
+        client.services.pubsub.subscribe(client, kind, name)
         replies.write(_confirmation(client, kind, b"subscribe", name))
         yield
     return EncodedReply(replies.getvalue())
@@ -81,7 +87,7 @@ def _unsubscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> ob
     """
     _refuse_in_multi(client)
     _check_names(arguments[1:])
-    return client.front.pacer.deferred_reply(
+    return client.env.pacer.deferred_reply(
         _remove_subscriptions(client, kind, arguments[1:] or list(client.subscriptions.get(kind, {})))
     )
 
@@ -90,7 +96,7 @@ def _remove_subscriptions(client: RedisClient, kind: bytes, names: list[bytes]) 
     """Unsubscribes the client from each of `names`, yielding after each, and returns the encoded confirmations."""
     replies = BytesIO()
     for name in names:
-        client.front.pubsub.unsubscribe(client, kind, name)
+        client.services.pubsub.unsubscribe(client, kind, name)
         replies.write(_confirmation(client, kind, b"unsubscribe", name))
         yield
     return EncodedReply(replies.getvalue() or _confirmation(client, kind, b"unsubscribe", None))
@@ -139,7 +145,7 @@ def _pack_message(kind: bytes, arguments: list[bytes]) -> bytes:
 def _publish(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
     """Runs PUBLISH or SPUBLISH outside a script. The deferred reply is the number of receivers on all nodes."""
     message = _pack_message(kind, arguments)
-    return DeferredReply(partial(client.front.pubsub.publish, [message]))
+    return DeferredReply(partial(client.services.pubsub.publish, [message]))
 
 
 def _publish_after_commit(kind: bytes, view: SlotView, arguments: list[bytes]) -> object:
@@ -166,17 +172,21 @@ def _query_subscribers(
     On the standalone port it counts on all nodes. On the cluster port it counts only on this node, because cluster
     clients add the nodes up.
     """
-    front = client.front
+    env = client.env
 
     def add_up(done: Callable[[object], None], responses: list[bytes | RaftCacheError]) -> None:
-        front.pacer.run(_sum_subscribers(responses, reply), done)
+        env.pacer.run(_sum_subscribers(responses, reply), done)
 
     if client.mode == "cluster":
         return DeferredReply(
-            lambda done: front.pubsub.count_subscribers(pack(request), lambda response: add_up(done, [response]))
+            lambda done: client.services.pubsub.count_subscribers(
+                pack(request), lambda response: add_up(done, [response])
+            )
         )
     return DeferredReply(
-        lambda done: front.pubsub.count_requests.send(pack(request), lambda found: add_up(done, [*found.values()]))
+        lambda done: client.services.pubsub.count_requests.send(
+            pack(request), lambda found: add_up(done, [*found.values()])
+        )
     )
 
 
@@ -226,7 +236,7 @@ def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
-    return DeferredReply(lambda done: client.front.notifier.set_event_flags(text(arguments[3]), partial(done, "OK")))
+    return DeferredReply(lambda done: client.services.notifier.set_event_flags(text(arguments[3]), partial(done, "OK")))
 
 
 def _no_keys(arguments: list[bytes]) -> list[bytes]:
@@ -236,7 +246,7 @@ def _no_keys(arguments: list[bytes]) -> list[bytes]:
     return []
 
 
-def _subscription_commands(kind: bytes) -> list[RedisCommand]:
+def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
     """Returns the definitions of the subscribe and unsubscribe commands for one kind of subscription."""
     flags, positions = "pubsub noscript loading stale", ALL_KEYS if kind == SHARDED else NO_KEYS
     return [
@@ -254,7 +264,7 @@ def _subscription_commands(kind: bytes) -> list[RedisCommand]:
     ]
 
 
-def _publish_command(kind: bytes) -> RedisCommand:
+def _publish_command(kind: bytes) -> RedisCommand[RedisClient]:
     """Returns the definition of PUBLISH or SPUBLISH, depending on `kind`."""
     flags, positions = "pubsub loading stale fast may_replicate", ONE_KEY if kind == SHARDED else NO_KEYS
     run, serve = partial(_publish_after_commit, kind), partial(_publish, kind)
@@ -265,7 +275,7 @@ def _publish_command(kind: bytes) -> RedisCommand:
 
 _FLAGS: Final = "pubsub loading stale"
 
-COMMANDS: Final[list[RedisCommand]] = [
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     *_subscription_commands(PLAIN),
     *_subscription_commands(PATTERN),
     *_subscription_commands(SHARDED),

@@ -7,18 +7,17 @@ but the pages have no common snapshot.
 Caveat: as in the gRPC scan, the shards are those of this node's routing table, which may be stale.
 """
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.grpc.kv.ranges import draw_key, page_of
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, fan_out, shards_served
-from raftcache.gateway.redis.dispatch.slot_request import command_memory
 from raftcache.gateway.redis.execution.command_table import RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
 from raftcache.ids import ShardId
@@ -27,9 +26,6 @@ from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import ListKeys, PickKey, Scan
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 SCAN_PAGES_MAX: Final = 32
 """The maximum number of pages that one SCAN reads, whatever its COUNT. It then returns the keys that it has found, even
@@ -47,7 +43,7 @@ class _FoundKeys:
 
     def add(self, keys: list[bytes]) -> None:
         """Appends `keys`. Raises: `BatchTooLarge` if the reply would exceed `limits.batch_reply_bytes_max`."""
-        size, bytes_max = command_memory(keys), self._client.front.gateway.settings.batch_reply_bytes_max
+        size, bytes_max = command_memory(keys), self._client.env.gateway.settings.batch_reply_bytes_max
         if self._size + size > bytes_max:
             raise BatchTooLarge(
                 f"the keys take more than limits.batch_reply_bytes_max, {bytes_max} bytes: use SCAN with a small COUNT"
@@ -62,7 +58,7 @@ class _FoundKeys:
 
 def _namespace(client: RedisClient) -> int:
     """Returns the number of the namespace of the client's selected database. Raises: `NamespaceNotFound`."""
-    return client.front.gateway.routes.namespace(client.namespace)
+    return client.env.gateway.routes.namespace(client.namespace)
 
 
 def _keys_per_page(pattern: GlobPattern) -> int:
@@ -126,7 +122,7 @@ def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, 
     shards = set(shards_served(client))
     ranges = [
         (max(1, cursor, lo << HASH_BITS), hi << HASH_BITS, route.shard)
-        for route in client.front.gateway.routes.table().shards
+        for route in client.env.gateway.routes.table().shards
         for lo, hi in route.ranges
         if route.shard in shards and cursor < hi << HASH_BITS
     ]
@@ -135,7 +131,7 @@ def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, 
 
 def _keys(client: RedisClient, arguments: list[bytes]) -> object:
     pattern = GlobPattern(arguments[1])
-    prefix = pattern.prefix[: client.front.gateway.kv_limits.key_bytes_max]
+    prefix = pattern.prefix[: client.env.gateway.kv_limits.key_bytes_max]
     return fan_out(client, "redis.keys", partial(_keys_rounds, client, prefix, pattern))
 
 
@@ -168,7 +164,7 @@ def _random_key_rounds(client: RedisClient) -> FanoutRounds:
     """Draws a random key of the client's database in several rounds of requests, and returns it, or None if the
     database is empty.
     """
-    random = Random(client.front.gateway.clock.monotonic_ns())
+    random = Random(client.env.gateway.clock.monotonic_ns())
     rounds = draw_key(shards_served(client), PickKey(random.getrandbits(64), _namespace(client)), random)
     operations = next(rounds)
     while True:
@@ -197,7 +193,7 @@ def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> F
     """Reads one slot page by page. Returns up to `keys_max` of its keys or, if `keys_max` is None, the number of all
     its keys.
     """
-    namespace, shard, found = _namespace(client), client.front.gateway.routes.slot_owners()[slot], _FoundKeys(client)
+    namespace, shard, found = _namespace(client), client.env.gateway.routes.slot_owners()[slot], _FoundKeys(client)
     lo, hi, count = slot << HASH_BITS, (slot + 1) << HASH_BITS, 0
     try:
         while lo < hi and (keys_max is None or count < keys_max):
@@ -213,12 +209,12 @@ def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> F
 
 _FLAGS: Final = "readonly"
 
-COMMANDS: Final[list[RedisCommand]] = [
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("scan", -2, _FLAGS, check=_check_patterns, serve=_scan, in_multi="between"),
     RedisCommand("keys", 2, _FLAGS, check=_check_patterns, serve=_keys, in_multi="between"),
     RedisCommand("randomkey", 1, _FLAGS, serve=_random_key, in_multi="between"),
 ]
-SLOT_COMMANDS: Final[list[RedisCommand]] = [
+SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("cluster|countkeysinslot", 3, _FLAGS, serve=_count_in_slot, in_multi="between"),
     RedisCommand("cluster|getkeysinslot", 4, _FLAGS, serve=_keys_in_slot, in_multi="between"),
 ]

@@ -10,28 +10,24 @@ SCRIPT LOAD and SCRIPT FLUSH go to all nodes, because behind a load balancer the
 them.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import BatchTooLarge, RaftCacheError
 from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, parse_integer
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, RedisCommand, parse_integer
 from raftcache.gateway.redis.execution.slot_view import KeyNotLoaded, SlotView
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, is_error, keyword, refusal, text
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.node.relay import Relay
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 SCRIPT_CACHE_BYTES_MAX: Final = 32 << 20
 """The size of a node's script cache, enough for about 25,000 scripts of 1 KiB. The least recently used are evicted
@@ -46,10 +42,13 @@ _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b
 class _ScriptBridge:
     """Serves the requests of one running Lua script, above all its `redis.call`s, which it runs on a `SlotView`."""
 
-    def __init__(self, view: SlotView, source: bytes, allowed: set[bytes] | None, *, writes: bool) -> None:
+    def __init__(
+        self, table: CommandTable, view: SlotView, source: bytes, allowed: set[bytes] | None, *, writes: bool
+    ) -> None:
         """Creates the bridge for one run of the script `source`. `allowed` holds the keys that it may use, or is None
         for all keys of the slot. `writes` says whether it may write.
         """
+        self._table = table
         self._view = view
         self._source = source
         self._allowed = allowed
@@ -90,7 +89,7 @@ class _ScriptBridge:
             self._check(arguments)
         except CommandError as error:
             return error
-        return self._view.call(arguments)
+        return self._table.run(self._view, arguments)
 
     def _check(self, arguments: list[bytes]) -> None:
         """Checks that the script may call this command on these keys.
@@ -98,12 +97,12 @@ class _ScriptBridge:
         Raises: `CommandError` where Redis would reject the call too; `InvalidRequest` where only raftcache does.
         """
         try:
-            command = self._view.table.find(arguments)
+            command = self._table.find(arguments)
         except CommandError as error:
             name = text(arguments[0]).lower()
             if name in UNSUPPORTED:
                 raise refusal(f"ERR Unknown Redis command called from script: raftcache has no '{name}'") from None
-            if keyword(arguments[0]) in self._view.table.commands and not str(error).startswith("ERR wrong"):
+            if keyword(arguments[0]) in self._table.commands and not str(error).startswith("ERR wrong"):
                 raise refusal(f"ERR Unknown Redis command called from script: '{name} {text(arguments[1])}'") from None
             if str(error).startswith("ERR unknown"):
                 raise CommandError("ERR Unknown Redis command called from script") from None
@@ -120,16 +119,18 @@ class _ScriptBridge:
 class ScriptCommands:
     """Implements EVAL, EVALSHA and SCRIPT for one node, and keeps the node's cache of script sources."""
 
-    def __init__(self, gateway: Gateway, relay: Relay, interpreter: LuaInterpreter) -> None:
+    def __init__(self, gateway: Gateway, relay: Relay, interpreter: LuaInterpreter, table: CommandTable) -> None:
+        """Creates an empty cache. Scripts run in `interpreter`, and can call the commands in `table`."""
         self._gateway = gateway
         self._interpreter = interpreter
+        self._table = table
         self._cache: OrderedDict[bytes, bytes] = OrderedDict()
         """The cached script sources by their SHA-1, the least recently used first."""
         self._cache_bytes = 0
         self._loads = Broadcast(gateway, relay, b"redis.script_load", sync_handler(self._add_to_cache))
         self._flushes = Broadcast(gateway, relay, b"redis.script_flush", sync_handler(self._clear_cache))
 
-    def commands(self) -> list[RedisCommand]:
+    def commands(self) -> list[RedisCommand[RedisClient]]:
         """Returns the definitions of the scripting commands for the command table."""
         writing, reading = "noscript stale may_replicate movablekeys", "readonly noscript stale movablekeys"
         return [
@@ -153,7 +154,11 @@ class ScriptCommands:
         # The client's node has authorized only the declared keys.
         allowed = None if self._gateway.authorizer is ALLOW_ALL else set(keys)
         calls = _ScriptBridge(
-            view, arguments[1], allowed, writes=keyword(arguments[0]) == b"EVAL" and b"no-writes" not in flags
+            self._table,
+            view,
+            arguments[1],
+            allowed,
+            writes=keyword(arguments[0]) == b"EVAL" and b"no-writes" not in flags,
         )
         request = [code, b"%d" % view.protocol, *arguments[2:]]
 
@@ -226,7 +231,7 @@ class ScriptCommands:
         """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
         source = arguments[2]
         request = [_split_shebang(source)[0]]
-        deadline_ns = self._gateway.clock.monotonic_ns() + client.front.settings.deadline_ms * NS_PER_MS
+        deadline_ns = self._gateway.clock.monotonic_ns() + client.env.settings.deadline_ms * NS_PER_MS
 
         def compiled(done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
             if not isinstance(outcome, EncodedReply) or is_error(outcome.data):

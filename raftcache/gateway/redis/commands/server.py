@@ -5,13 +5,14 @@ PING, CLIENT, CONFIG GET, COMMAND and others. INFO is in `info`.
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.gateway.redis.commands.databases import DATABASES
 from raftcache.gateway.redis.commands.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import RedisCommand, parse_integer, wrong_arity
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal, text, verbatim
+from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.databases import DATABASES
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.statemachine.model.limits import KvLimits
 
@@ -123,9 +124,9 @@ def _no_evict(client: RedisClient, arguments: list[bytes]) -> object:
     return "OK"
 
 
-def _describe_client(client: RedisClient) -> str:
+def _describe_client(client: ClientState) -> str:
     """Returns the line that describes one client in CLIENT INFO and CLIENT LIST."""
-    connection, transaction, now_ns = client.connection, client.transaction, client.front.gateway.clock.monotonic_ns()
+    connection, transaction, now_ns = client.connection, client.transaction, client.env.gateway.clock.monotonic_ns()
     fields = {
         "id": client.id,
         "addr": connection.address,
@@ -162,7 +163,7 @@ def _describe_client(client: RedisClient) -> str:
 
 
 def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
-    clients, words = list(client.front.connected.values()), [keyword(word) for word in arguments[2:]]
+    clients, words = list(client.services.connected.values()), [keyword(word) for word in arguments[2:]]
     if len(words) > 1 and words[0] == b"ID":
         wanted = {parse_integer(word, "ERR Invalid client ID") for word in words[1:]}
         clients = [each for each in clients if each.id in wanted]
@@ -172,10 +173,10 @@ def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
         clients = [each for each in clients if words[1] == (b"PUBSUB" if each.subscriptions else b"NORMAL")]
     elif words:
         raise CommandError(SYNTAX_ERROR)
-    return client.front.pacer.deferred_reply(_describe_all(clients, client.protocol))
+    return client.env.pacer.deferred_reply(_describe_all(clients, client.protocol))
 
 
-def _describe_all(clients: list[RedisClient], protocol: int) -> Steps:
+def _describe_all(clients: list[ClientState], protocol: int) -> Steps:
     """Builds the reply of CLIENT LIST, and yields after each client."""
     lines = []
     for each in clients:
@@ -188,7 +189,7 @@ def _describe_all(clients: list[RedisClient], protocol: int) -> Steps:
 
 
 def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
-    bytes_max, policy = client.front.databases.memory_limit(client.database)
+    bytes_max, policy = client.services.databases.memory_limit(client.database)
     settings = {
         "appendfsync": "always",
         "appendonly": "yes",
@@ -196,13 +197,13 @@ def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
         "databases": "1" if client.mode == "cluster" else str(DATABASES),
         "maxmemory": str(bytes_max),
         "maxmemory-policy": policy,
-        "maxclients": str(client.front.limiter.limits.connections_max),
-        "notify-keyspace-events": client.front.notifier.event_flags,
-        "proto-max-bulk-len": str(client.front.gateway.kv_limits.value_bytes_max),
+        "maxclients": str(client.env.limiter.limits.connections_max),
+        "notify-keyspace-events": client.services.notifier.event_flags,
+        "proto-max-bulk-len": str(client.env.gateway.kv_limits.value_bytes_max),
         "save": "",
         "timeout": "0",
     }
-    return client.front.pacer.deferred_reply(_matching_settings(settings, arguments[2:]))
+    return client.env.pacer.deferred_reply(_matching_settings(settings, arguments[2:]))
 
 
 def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
@@ -229,10 +230,10 @@ def _wait(client: RedisClient, arguments: list[bytes]) -> object:
     parse_integer(arguments[1])
     if parse_integer(arguments[2], "ERR timeout is not an integer or out of range") < 0:
         raise CommandError("ERR timeout is negative")
-    return min([len(shard.replica_nodes) // 2 for shard in client.front.gateway.routes.table().shards], default=0)
+    return min([len(shard.replica_nodes) // 2 for shard in client.env.gateway.routes.table().shards], default=0)
 
 
-def _command_row(command: RedisCommand) -> object:
+def _command_row(command: RedisCommand[RedisClient]) -> object:
     """Returns the entry for one command in the reply of COMMAND INFO."""
     first, last, step = command.key_positions
     subcommands = [_command_row(each) for each in command.subcommands.values()]
@@ -270,7 +271,7 @@ def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
 _ANY_TIME: Final = "loading stale"
 _NO_SCRIPT: Final = "noscript loading stale"
 
-COMMANDS: Final[list[RedisCommand]] = [
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("hello", -1, _NO_SCRIPT, check=_check_names, serve=_hello, in_multi="between"),
     RedisCommand("auth", -2, _NO_SCRIPT, serve=_auth),
     RedisCommand("ping", -1, "fast", run=_ping, serve=_ping_client),
@@ -292,7 +293,7 @@ COMMANDS: Final[list[RedisCommand]] = [
         1,
         _ANY_TIME,
         run=lambda view, _: _time(view.now_ms),
-        serve=lambda client, _: _time(client.front.gateway.clock.wall_ms()),
+        serve=lambda client, _: _time(client.env.gateway.clock.wall_ms()),
     ),
     RedisCommand("role", 1, _NO_SCRIPT, serve=lambda client, _: [b"master", 0, []]),
     RedisCommand("wait", 3, "noscript", serve=_wait),

@@ -10,6 +10,7 @@ from typing import Final
 
 from raftcache.gateway.redis.commands import native_ops
 from raftcache.gateway.redis.commands.arguments import GETEX_FLAGS, SetOptions, increment_delta, parse_set
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (
     ALL_KEYS,
     ONE_KEY,
@@ -162,7 +163,7 @@ def _check_setrange(arguments: list[bytes], limits: KvLimits) -> None:
         raise refusal(f"ERR string exceeds maximum allowed size (limits.value_bytes_max, {limits.value_bytes_max})")
 
 
-COMMANDS: Final[list[RedisCommand]] = [
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("get", 2, "readonly fast", ONE_KEY, _get, native_op=native_ops.GET),
     RedisCommand("set", -3, "write denyoom", ONE_KEY, _set, check=_check_value, native_op=native_ops.SET),
     RedisCommand("setex", 4, "write denyoom", ONE_KEY, _set, check=_check_setex, native_op=native_ops.SET),

@@ -16,18 +16,16 @@ Caveat: WATCH misses a TTL that was changed and changed back, and a key whose cr
 with the EXEC.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
-from raftcache.gateway.redis.dispatch.multi_slot import CommandCall, MultiSlotRequest, SlotSizes
-from raftcache.gateway.redis.dispatch.slot_request import command_memory
-from raftcache.gateway.redis.execution.command_table import ALL_KEYS, DeferredReply, RedisCommand
-from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size
+from raftcache.errors import InvalidRequest, PermissionDenied
+from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
+from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
+from raftcache.gateway.redis.execution.command_table import ALL_KEYS, CommandCall, DeferredReply, RedisCommand
+from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import (
@@ -36,95 +34,13 @@ from raftcache.gateway.redis.protocol.replies import (
     EncodedReply,
     array,
     encode,
-    error_text,
-    keyword,
     refusal,
 )
+from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
-
-QUEUED_BYTES_MAX: Final = 64 << 20
-"""The maximum memory of the commands that one MULTI queues. It is as much as one command may have, and enough for
-200,000 SETs of 100 bytes.
-"""
-
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
-
-
-class MultiState:
-    """One client's transaction before EXEC: the keys that it has watched, and the commands that it has queued since
-    MULTI.
-    """
-
-    def __init__(self) -> None:
-        self.open = False
-        """Whether the client has sent MULTI, so that its commands are queued."""
-        self.queued: list[CommandCall] = []
-        self.refused = False
-        """Whether a command was rejected instead of queued. EXEC then discards the transaction."""
-        self.watched: dict[bytes, bytes] = {}
-        """The version tag that each watched key had at WATCH. All keys are in `namespace`, and in one slot."""
-        self.namespace = ""
-        self.watch_failure: RaftCacheError | None = None
-        """The error of a WATCH that has failed, or None. After one, EXEC runs nothing."""
-        self.sizes = SlotSizes()
-        """The estimated size of the queued commands in each slot."""
-        self.divider = ""
-        """The name of the first queued command that divides EXEC into phases, such as a SELECT with commands behind it."""
-        self.held_bytes = 0
-        """The memory of the queued commands and the watched keys."""
-
-    def is_pending(self) -> bool:
-        """Returns whether the client has begun a transaction with WATCH or MULTI."""
-        return self.open or bool(self.watched) or self.watch_failure is not None
-
-    def why_not_atomic(self, *, with_watched: bool) -> str:
-        """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can. With `with_watched`,
-        the slot of the watched keys counts too.
-        """
-        slots = self.sizes.slots()
-        if with_watched and self.watched:
-            slots.add(slot_of(next(iter(self.watched))))
-        if len(slots) > 1:
-            return CROSSSLOT
-        return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
-
-    def queue(self, call: CommandCall) -> Steps:
-        """Adds a command to the transaction, yielding while it counts the keys. Raises: `CommandError` if the queued
-        commands would be too large.
-        """
-        size = self.held_bytes + command_memory(call.arguments)
-        if size > QUEUED_BYTES_MAX:
-            raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
-        self.held_bytes = size
-        if self.queued and self.queued[-1].command.in_multi == "between":
-            self.divider = self.divider or self.queued[-1].command.name
-        self.queued.append(call)
-        if call.command.serve is None:
-            yield from self.sizes.add(call)
-        return None
-
-
-def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:
-    """Notes in the client's transaction that the command `name` was rejected before it was queued or run. Returns its reply."""
-    transaction, name = client.transaction, keyword(name)
-    if name == b"EXEC":
-        client.transaction = MultiState()
-        return _execabort_error(error)
-    if transaction.open:
-        transaction.refused = True
-    elif name == b"WATCH" and isinstance(error, RaftCacheError):
-        transaction.watch_failure = error
-    return error
-
-
-def _execabort_error(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:
-    """Returns the EXECABORT error which says that the transaction was discarded because of `error`."""
-    reason = error_text(error) if isinstance(error, RaftCacheError) else str(error)
-    return CommandError(f"EXECABORT Transaction discarded because of: {prefix}{reason.removeprefix('ERR ')}")
 
 
 def watch_calls(keys: list[bytes]) -> list[CommandCall]:
@@ -144,7 +60,7 @@ class _RunningExec:
         self._done = done
         self._calls = transaction.queued
         self._atomic = not transaction.why_not_atomic(with_watched=False)
-        self._reply_limit = RedisReplyLimit(client.front.gateway.settings.batch_reply_bytes_max)
+        self._reply_limit = RedisReplyLimit(client.env.gateway.settings.batch_reply_bytes_max)
         self._watched = transaction.watched
         self._held_bytes = transaction.held_bytes
         self._replies = [b""] * len(self._calls)
@@ -156,7 +72,7 @@ class _RunningExec:
 
     def proceed(self) -> None:
         """Continues the transaction until it must wait for a reply or has finished."""
-        self._client.front.pacer.start(self._proceed())
+        self._client.env.pacer.start(self._proceed())
 
     def _proceed(self) -> Steps:
         """Starts the transaction's next local command or next phase, or builds the reply of EXEC if nothing is left. It
@@ -171,13 +87,13 @@ class _RunningExec:
             yield from self._next_phase(positions)
             calls = watch_calls(list(self._watched)) + [self._calls[position] for position in positions]
             if calls:
-                multi_slot = MultiSlotRequest(self._client, calls, partial(self._on_keys_done, positions))
+                multi_slot = self._client.multi_slot(calls, partial(self._on_keys_done, positions))
                 yield from multi_slot.start(list(self._watched.values()))
                 return None
         if len(self._replies) <= AT_ONCE_MAX:
             self._finish(EncodedReply(array(self._replies)))
         else:
-            self._client.front.pacer.run(array_in_steps(self._replies), self._finish)
+            self._client.env.pacer.run(array_in_steps(self._replies), self._finish)
         return None
 
     def _next_phase(self, positions: list[int]) -> Steps:
@@ -209,7 +125,7 @@ class _RunningExec:
         elif replies[: len(versions)] != versions:
             self._finish(_watch_aborted_reply(self._client))
         else:
-            self._client.front.pacer.start(self._store_replies(positions, replies[len(versions) :]))
+            self._client.env.pacer.start(self._store_replies(positions, replies[len(versions) :]))
 
     def _store_replies(self, positions: list[int], replies: list[bytes]) -> Steps:
         """Stores the replies of the queued commands at `positions`, yielding after each, and then continues the
@@ -225,7 +141,7 @@ class _RunningExec:
         """Stores the reply of a command that ran on this node, and continues in the next event-loop iteration."""
         self._store_reply(position, encode(reply, self._client.protocol))
         # Continue later, because thousands of such commands in a row would overflow the stack.
-        self._client.front.loop.call_soon(self.proceed)
+        self._client.env.loop.call_soon(self.proceed)
 
     def _store_reply(self, position: int, reply: bytes) -> None:
         """Stores the encoded reply of the queued command at `position`, or an error if the reply of EXEC would become
@@ -245,7 +161,7 @@ class _RunningExec:
 def _free_commands(client: RedisClient, queued: list[CommandCall]) -> None:
     """Frees the commands of a transaction that is over. Those of a long one are freed over several turns of the event loop."""
     if len(queued) > AT_ONCE_MAX:
-        client.front.pacer.start(clear_in_steps(queued))
+        client.env.pacer.start(clear_in_steps(queued))
 
 
 def _watch_aborted_reply(client: RedisClient) -> object:
@@ -284,7 +200,7 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     failure = transaction.watch_failure
     if isinstance(failure, (InvalidRequest, PermissionDenied)):
-        raise _execabort_error(failure, "a refused WATCH: ")
+        raise execabort_error(failure, "a refused WATCH: ")
     if failure is not None:
         return _watch_aborted_reply(client)
     if transaction.watched and transaction.namespace != client.namespace:
@@ -294,9 +210,9 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
             raise CommandError(reason)
     elif transaction.why_not_atomic(with_watched=False):
         try:
-            transaction.sizes.check(client.front.gateway.kv_limits)
+            transaction.sizes.check(client.env.gateway.kv_limits)
         except InvalidRequest as error:
-            raise _execabort_error(error) from None
+            raise execabort_error(error) from None
     return DeferredReply(lambda done: _RunningExec(client, transaction, done).proceed())
 
 
@@ -339,7 +255,7 @@ def _watch(client: RedisClient, arguments: list[bytes]) -> object:
         done(multi_slot.failure or "OK")
 
     return DeferredReply(
-        lambda done: client.front.pacer.start(MultiSlotRequest(client, watch_calls(keys), partial(note, done)).start())
+        lambda done: client.env.pacer.start(client.multi_slot(watch_calls(keys), partial(note, done)).start())
     )
 
 
@@ -352,9 +268,11 @@ def _key_version(view: SlotView, arguments: list[bytes]) -> object:
 
 
 _FLAGS: Final = "noscript loading stale fast"
-_WATCH: Final = RedisCommand("watch", -2, _FLAGS, ALL_KEYS, _key_version, serve=_watch, in_multi="now")
+_WATCH: Final[RedisCommand[RedisClient]] = RedisCommand(
+    "watch", -2, _FLAGS, ALL_KEYS, _key_version, serve=_watch, in_multi="now"
+)
 
-COMMANDS: Final[list[RedisCommand]] = [
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("multi", 1, _FLAGS, serve=_multi, in_multi="now"),
     RedisCommand("exec", 1, "noscript loading stale", serve=_exec, in_multi="now"),
     RedisCommand("discard", 1, _FLAGS, serve=_discard, in_multi="now"),

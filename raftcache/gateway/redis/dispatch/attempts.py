@@ -8,18 +8,14 @@ leader's queue longer. An attempt is abandoned, and may then be sent again, in t
 - Its leader is silent: that node has responded to none of this node's attempts for `SILENCE_TIMEOUT_NS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import Unavailable
+from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import NodeId, ShardId
 from raftcache.shard.request import Request
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.server import RedisServer
 
 CHECK_INTERVAL_NS: Final = 100 * NS_PER_MS
 """The time between two checks of the attempts: one Raft tick."""
@@ -57,11 +53,11 @@ class AttemptTracker:
     changes or stops responding.
     """
 
-    def __init__(self, front: RedisServer, on_call_lost: Callable[[Attempt], None]) -> None:
+    def __init__(self, env: RedisEnv, on_call_lost: Callable[[Attempt], None]) -> None:
         """Creates an empty tracker. `on_call_lost` is called when an attempt without a `request` is abandoned; the node
         fails the other attempts itself.
         """
-        self._front = front
+        self._env = env
         self._on_call_lost = on_call_lost
         self._in_flight: dict[Attempt, None] = {}
         self._leaders: dict[ShardId, NodeId | None] = {}
@@ -84,7 +80,7 @@ class AttemptTracker:
         self._in_flight[attempt] = None
         if not self._checking:
             self._checking = True
-            self._front.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
+            self._env.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
         return attempt
 
     def end(self, attempt: Attempt, *, answered: bool) -> bool:
@@ -100,7 +96,7 @@ class AttemptTracker:
     def _leader_of(self, shard: ShardId) -> NodeId | None:
         if shard not in self._leaders:
             try:
-                self._leaders[shard] = self._front.relay.leader_of(shard)
+                self._leaders[shard] = self._env.relay.leader_of(shard)
             except Unavailable:
                 self._leaders[shard] = None
         return self._leaders[shard]
@@ -112,10 +108,10 @@ class AttemptTracker:
         self.begin_turn()
         responsive, self._responsive = self._responsive, set()
         # If this node leads, then nothing can be lost on the way.
-        responsive.add(self._front.relay.node)
+        responsive.add(self._env.relay.node)
         lost = [attempt for attempt in self._in_flight if self._is_lost(attempt, responsive)]
         for shard in {attempt.shard for attempt in lost if attempt.leader == self._leader_of(attempt.shard)}:
-            self._front.relay.invalidate_leader(shard)
+            self._env.relay.invalidate_leader(shard)
         for attempt in lost:
             if attempt.request is None:
                 self._on_call_lost(attempt)
@@ -123,9 +119,9 @@ class AttemptTracker:
                 attempt.request.deadline_ns = 0
         self._checking = bool(self._in_flight)
         if self._checking:
-            self._front.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
+            self._env.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
         # Writes that wait for a sequence number have deadlines too, which the dispatcher checks in its turn.
-        self._front.schedule()
+        self._env.schedule()
 
     def _is_lost(self, attempt: Attempt, responsive: set[NodeId | None]) -> bool:
         """Updates how long the attempt's leader has been silent, and returns whether to abandon the attempt.

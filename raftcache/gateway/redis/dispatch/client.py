@@ -7,23 +7,21 @@ sees the effect of every earlier command.
 A command with many arguments is started in steps, and later commands wait for its reply too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.grpc.server.handlers import BUG
-from raftcache.gateway.redis.commands.databases import namespace_of_database
-from raftcache.gateway.redis.commands.transactions import MultiState, on_rejected
-from raftcache.gateway.redis.dispatch.multi_slot import CommandCall, MultiSlotRequest, check_multi_slot_write, slots_of
+from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
-from raftcache.gateway.redis.dispatch.slot_request import SlotRequest, command_memory
-from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply
-from raftcache.gateway.redis.execution.limits import check_reply_bytes
+from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
+from raftcache.gateway.redis.execution.command_table import CommandCall, CommandTable, DeferredReply, slots_of
+from raftcache.gateway.redis.execution.limits import check_reply_bytes, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
+from raftcache.gateway.redis.execution.slot_sizes import check_multi_slot_write
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
     CommandError,
@@ -31,102 +29,81 @@ from raftcache.gateway.redis.protocol.replies import (
     array,
     encode,
     is_error,
+    keyword,
     refusal,
 )
+from raftcache.gateway.redis.state.client_socket import ClientSocket
+from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
+from raftcache.gateway.redis.state.databases import namespace_of_database
+from raftcache.gateway.redis.state.multi import MultiState, execabort_error
+from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import KeyAccess
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.connection import RedisConnection
-    from raftcache.gateway.redis.server import RedisServer
 
 PIPELINE_BYTES_MAX: Final = 4 << 20
 """A client that holds more bytes than this starts no further command until those in flight have finished. It is the
 size of a full gRPC batch.
 """
-WRITE_BYTES_MAX: Final = 1 << 20
-"""Replies are joined into one write to the socket only up to this size, because joining copies them."""
-
-
-class PendingReply:
-    """The reply to one Redis command, from the start of the command until the reply is written. A client keeps these in
-    the order of its commands.
-    """
-
-    def __init__(self, begun_ns: int, request_bytes: int) -> None:
-        self.method = "redis.unknown"
-        """The command's name for metrics, such as `redis.get`. It is empty for a pushed message, which no command asked
-        for.
-        """
-        self.begun_ns = begun_ns
-        self.request_bytes = request_bytes
-        self.reply: bytes | None = None
-        """The encoded reply, or None while the command runs."""
 
 
 class _SingleKeyRequest(SlotRequest):
     """A `SlotRequest` for one command on one key. Its reply goes straight to the client."""
 
-    def __init__(self, client: RedisClient, call: CommandCall, pending: PendingReply) -> None:
+    def __init__(self, client: "RedisClient", call: CommandCall, pending: PendingReply) -> None:
         command = call.command
-        super().__init__(client, slot_of(call.keys[0]), [call.arguments], command.native_op, writes=command.writes)
-        self.pending = pending
+        super().__init__(
+            client,
+            client.slot_queues,
+            slot_of(call.keys[0]),
+            [call.arguments],
+            command.native_op,
+            writes=command.writes,
+        )
+        self._client = client
+        self._pending = pending
 
     def succeed(self, replies: list[bytes]) -> None:
-        self.client.complete(self.pending, replies[0])
+        self._client.complete(self._pending, replies[0])
 
     def fail(self, error: RaftCacheError) -> None:
-        self.client.complete(self.pending, encode(error, self.client.protocol))
+        self._client.complete(self._pending, encode(error, self.client.protocol))
 
 
-class RedisClient:
+class RedisClient(ClientState):
     """The server's side of one Redis client. It validates each command, queues it in a transaction, runs it on this
     node or sends it to the leaders of its slots.
     """
 
-    def __init__(self, front: RedisServer, connection: RedisConnection, number: int) -> None:
-        self.front: RedisServer = front
-        self.connection = connection
-        self.id = number
-        self.slot_queues = SlotQueues(front.dispatcher)
+    def __init__(
+        self,
+        services: RedisServices,
+        dispatcher: Dispatcher,
+        table: CommandTable,
+        connection: ClientSocket,
+        number: int,
+    ) -> None:
+        super().__init__(services.env, connection, number)
+        settings, limits = services.env.settings, services.env.limiter.limits
+        self.services = services
+        self.slot_queues = SlotQueues(dispatcher)
 
         # These depend on the port to which the client is connected.
         self.mode = "standalone"
-        self.table: CommandTable = front.table
-        self.strict: bool = front.settings.strict_multi
+        """The kind of port to which the client is connected: `standalone` or `cluster`."""
+        self.table = table
+        self.strict: bool = settings.strict_multi
         """Whether EXEC refuses a transaction that cannot be atomic as a whole, such as one over several slots."""
         self.filters: list[Callable[[RedisClient, CommandCall], None]] = []
         """Functions that see each command before it is queued or run, and may reject it by raising `CommandError`."""
 
-        # The client's commands change these.
-        self.protocol: int = 2
-        self.name: bytes = b""
-        self.last_command = "NULL"
-        self.library: dict[bytes, bytes] = {}
-        """The `lib-name` and `lib-ver` that CLIENT SETINFO has set."""
-        self.database = 0
-        self.namespace: str = namespace_of_database(0)
-        """The name of the namespace that stores the selected database."""
-        self.consistency = Consistency.LINEARIZABLE
-        self.transaction = MultiState()
-        self.subscriptions: dict[bytes, dict[bytes, None]] = {}
-        """The subscribed channels and patterns, by kind of subscription. `PubSub` changes it. Invariant: no kind maps
-        to an empty dictionary.
-        """
-        self.subscriptions_bytes = 0
-        """The part of `held_bytes` that the subscriptions take."""
-
-        self.held_bytes = 0
-        """The bytes of the client's running commands, its unwritten replies and its subscriptions."""
-        self._pending: list[PendingReply] = []
         self._running_count = 0
         """The number of started commands that have no reply yet."""
-        self._throttle_calls: int = 0 if front.settings.strict_order else front.limiter.limits.in_flight_max // 2
+        self._throttle_calls: int = 0 if settings.strict_order else limits.in_flight_max // 2
         """While the node has this many calls in flight, the client runs one command at a time. So pipelines slow down
         instead of being refused.
         """
-        self._throttle_bytes: int = front.limiter.limits.held_bytes_max // 4
+        self._throttle_bytes: int = limits.held_bytes_max // 4
         """While all connections together hold this many bytes, the client runs one command at a time. So pipelines slow
         down instead of being disconnected.
         """
@@ -145,13 +122,7 @@ class RedisClient:
 
     def unsubscribe_all(self) -> None:
         """Ends all pub/sub subscriptions of this client."""
-        self.front.pubsub.unsubscribe_all(self)
-
-    def is_resp2_subscriber(self) -> bool:
-        """Returns whether the client has subscriptions and speaks RESP2. It then cannot tell replies from messages, and
-        may send only a few commands.
-        """
-        return self.protocol == 2 and bool(self.subscriptions)
+        self.services.pubsub.unsubscribe_all(self)
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
@@ -159,22 +130,14 @@ class RedisClient:
         """Returns whether the client may start another command now. It may not while a command runs exclusively, or
         while too many commands or bytes are in flight.
         """
-        clients = self.front.limiter
+        limiter = self.env.limiter
         if self._running_count and (
-            clients.in_flight >= self._throttle_calls
-            or clients.held_bytes >= self._throttle_bytes
+            limiter.in_flight >= self._throttle_calls
+            or limiter.held_bytes >= self._throttle_bytes
             or self.held_bytes > PIPELINE_BYTES_MAX
         ):
             return False
         return self._exclusive is None and len(self._pending) < IN_FLIGHT_MAX
-
-    def is_idle(self) -> bool:
-        """Returns whether no command is running and every reply has been taken by `take_replies`."""
-        return not self._pending
-
-    def has_reply(self) -> bool:
-        """Returns whether `take_replies` has something to return."""
-        return bool(self._pending) and self._pending[0].reply is not None
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> None:
         """Starts the client's next command, whose name is `arguments[0]`. Its reply or error comes from `take_replies`
@@ -183,9 +146,7 @@ class RedisClient:
         pending = self._add_pending(now_ns, command_memory(arguments))
         if len(arguments) > AT_ONCE_MAX:
             self._exclusive = pending
-            self.front.pacer.run(
-                self._begin_in_steps(arguments, pending), partial(self._on_begun, arguments[0], pending)
-            )
+            self.env.pacer.run(self._begin_in_steps(arguments, pending), partial(self._on_begun, arguments[0], pending))
             return
         try:
             steps = self._begin(self._validate(arguments, pending), pending)
@@ -246,9 +207,13 @@ class RedisClient:
         between keys.
         """
         if call.command.writes:
-            yield from check_multi_slot_write(call, self.front.gateway.kv_limits)
-        yield from MultiSlotRequest(self, [call], partial(self._on_multi_slot_done, pending)).start()
+            yield from check_multi_slot_write(call, self.env.gateway.kv_limits)
+        yield from self.multi_slot([call], partial(self._on_multi_slot_done, pending)).start()
         return None
+
+    def multi_slot(self, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None]) -> MultiSlotRequest:
+        """Returns a request, not started yet, that runs `calls` for this client in the slots of their keys."""
+        return MultiSlotRequest(self, self.slot_queues, self.table, calls, done)
 
     def _validate(self, arguments: list[bytes], pending: PendingReply) -> CommandCall:
         """Looks up the command, checks its arguments, the client's permission and the node's load, and returns it with
@@ -256,7 +221,7 @@ class RedisClient:
 
         Raises: `CommandError` or `RaftCacheError` if the command is rejected.
         """
-        gateway, clients = self.front.gateway, self.front.limiter
+        gateway, limiter = self.env.gateway, self.env.limiter
         command = self.table.find(arguments)
         pending.method, self.last_command = command.method, command.name
         if command.rewrite is not None:
@@ -272,8 +237,8 @@ class RedisClient:
             command_filter(self, call)
         # Only commands on keys are refused. If MULTI or EXEC were, the commands between them would run singly or stay
         # queued.
-        if command.serve is None and clients.in_flight > clients.limits.in_flight_max:
-            raise clients.overloaded_error()
+        if command.serve is None and limiter.in_flight > limiter.limits.in_flight_max:
+            raise limiter.overloaded_error()
         if command.serve is None and gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
             raise Overloaded("unfinished requests hold limits.in_flight_bytes_max")
         return call
@@ -303,19 +268,19 @@ class RedisClient:
         except (CommandError, RaftCacheError) as refused:
             reply = refused
         except Exception as error:  # noqa: BLE001 - the supervisor of commands: a bug leaves no client waiting
-            self.front.limiter.on_bug(error)
+            self.env.limiter.on_bug(error)
             reply = RaftCacheError(BUG)
         self._reply(done, reply)
 
     def _reply_soon(self, done: Callable[[object], None], reply: object) -> None:
-        self.front.loop.call_soon(partial(self._reply, done, reply))
+        self.env.loop.call_soon(partial(self._reply, done, reply))
 
     def _reply(self, done: Callable[[object], None], reply: object) -> None:
         """Calls `done` with `reply`. A long array is first encoded in steps, over several event-loop iterations if
         necessary.
         """
         if isinstance(reply, list) and len(reply) > AT_ONCE_MAX:
-            self.front.pacer.run(self._encode_in_steps(reply), done)
+            self.env.pacer.run(self._encode_in_steps(reply), done)
         else:
             done(reply)
 
@@ -327,7 +292,7 @@ class RedisClient:
         for each in reply:
             parts.append(encode(each, self.protocol))
             size += len(parts[-1])
-            check_reply_bytes(size, self.front.gateway.settings.batch_reply_bytes_max)
+            check_reply_bytes(size, self.env.gateway.settings.batch_reply_bytes_max)
             yield
         return EncodedReply(array(parts))
 
@@ -340,7 +305,7 @@ class RedisClient:
         pending = PendingReply(now_ns, request_bytes)
         self._pending.append(pending)
         self._running_count += 1
-        self.front.limiter.in_flight += 1
+        self.env.limiter.in_flight += 1
         self.held_bytes += request_bytes
         return pending
 
@@ -349,78 +314,27 @@ class RedisClient:
 
     def complete(self, pending: PendingReply, reply: bytes) -> None:
         """Stores the encoded `reply` of a finished command. It is written once all earlier commands have theirs."""
-        assert pending.reply is None, f"{pending.method} is answered twice"
+        assert pending.reply is None, f"{pending.method} has two replies"
         if self.connection.lost and not is_error(reply):
             reply = b""
         pending.reply = reply
         self._running_count -= 1
-        self.front.limiter.in_flight -= 1
+        self.env.limiter.in_flight -= 1
         self.charge(len(reply) - pending.request_bytes)
         if pending is self._exclusive:
             self._exclusive = None
         elif self._blocked_call is not None:
             self._maybe_run_blocked()
 
-    def push(self, data: bytes) -> None:
-        """Sends encoded data that no command asked for, such as a pub/sub message. It follows the replies of the
-        commands that have started.
-        """
-        pending = self._add_pending(0, 0)
-        pending.method = ""
-        self.complete(pending, data)
 
-    def charge(self, size: int) -> None:
-        """Adds `size` bytes, which may be negative, to the memory that is counted for this client."""
-        self.held_bytes += size
-        self.connection.request_turn()
-
-    def take_replies(self, now_ns: int) -> bytes:
-        """Removes the next replies that are ready, and returns them in order as one byte string. `has_reply` says
-        whether more are ready.
-        """
-        pending_replies = self._pending
-        replies: list[bytes] = []
-        size = 0
-        for pending in pending_replies:
-            if pending.reply is None or (replies and size + len(pending.reply) > WRITE_BYTES_MAX):
-                break
-            replies.append(pending.reply)
-            size += len(pending.reply)
-        if not replies:
-            return b""
-        self._pending = pending_replies[len(replies) :]
-        self._record_metrics(pending_replies, replies, now_ns)
-        data = b"".join(replies)
-        self.held_bytes -= len(data)
-        return data
-
-    def _record_metrics(self, pending_replies: list[PendingReply], replies: list[bytes], now_ns: int) -> None:
-        """Records answered commands in the metrics and in INFO's counters. Successful commands with the name and start
-        time of the first are recorded together.
-        """
-        on_ended, stats = self.front.limiter.on_ended, self.front.stats
-        first, alike = pending_replies[0], 0
-        for at, reply in enumerate(replies):
-            pending = pending_replies[at]
-            if not pending.method:
-                continue
-            if is_error(reply):
-                on_ended(pending.method, _grpc_code(reply), now_ns - pending.begun_ns)
-                stats.count_calls(pending.method, 1, begun_ns=pending.begun_ns, now_ns=now_ns)
-                stats.count_error(pending.method, reply)
-            elif pending.method == first.method and pending.begun_ns == first.begun_ns:
-                alike += 1
-            else:
-                on_ended(pending.method, "OK", now_ns - pending.begun_ns)
-                stats.count_calls(pending.method, 1, begun_ns=pending.begun_ns, now_ns=now_ns)
-        if alike:
-            on_ended(first.method, "OK", now_ns - first.begun_ns, alike)
-            stats.count_calls(first.method, alike, begun_ns=first.begun_ns, now_ns=now_ns)
-
-
-def _grpc_code(error: bytes) -> str:
-    """Returns the gRPC status name for an encoded Redis error, because the Redis and gRPC servers share their
-    metrics.
-    """
-    codes = {b"-UNCERTAIN": "UNKNOWN", b"-TRYAGAIN": "UNAVAILABLE", b"-OOM": "RESOURCE_EXHAUSTED"}
-    return codes.get(error.partition(b" ")[0], "INVALID_ARGUMENT")
+def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:
+    """Notes in the client's transaction that the command `name` was rejected before it was queued or run. Returns its reply."""
+    transaction, name = client.transaction, keyword(name)
+    if name == b"EXEC":
+        client.transaction = MultiState()
+        return execabort_error(error)
+    if transaction.open:
+        transaction.refused = True
+    elif name == b"WATCH" and isinstance(error, RaftCacheError):
+        transaction.watch_failure = error
+    return error

@@ -13,10 +13,8 @@ Rules of this file:
 - Overload is reported to the client at once, because retries would add to it.
 """
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import (
@@ -32,10 +30,9 @@ from raftcache.errors import (
     StorageFull,
     Unavailable,
 )
-from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import failure_of
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
-from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest, commands_memory
+from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue
 from raftcache.gateway.redis.execution.leader_call import (
     CONTENDED,
@@ -44,8 +41,9 @@ from raftcache.gateway.redis.execution.leader_call import (
     decode_leader_result,
     encode_leader_call,
 )
-from raftcache.gateway.redis.execution.limits import check_call_size
+from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
+from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.ids import ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
@@ -61,9 +59,6 @@ from raftcache.statemachine.operations import (
     result_bytes,
 )
 from raftcache.time_budget import TimeBudget
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.server import RedisServer
 
 RETRY_DELAY_SECONDS: Final = 0.02
 """The backoff before a failed request is sent again."""
@@ -85,11 +80,13 @@ class Dispatcher:
     deadline. Sessions ensure that each write applies at most once.
     """
 
-    def __init__(self, front: RedisServer, gateway: Gateway, deadline_ms: int) -> None:
-        self._front = front
-        self._gateway = gateway
-        self._timeout_ns = deadline_ms * NS_PER_MS
-        self._budget = TimeBudget(gateway.clock, front.settings.turn_ns)
+    def __init__(self, services: RedisServices) -> None:
+        env = services.env
+        self._env = env
+        self._services = services
+        self._gateway = env.gateway
+        self._timeout_ns = env.settings.deadline_ms * NS_PER_MS
+        self._budget = TimeBudget(env.gateway.clock, env.settings.turn_ns)
         self._now_ns = 0
         """The monotonic time at the start of the current event-loop iteration."""
         self._due: list[SlotRequest] = []
@@ -100,7 +97,7 @@ class Dispatcher:
         """The queues of writes, by shard and by whether their replies are always small (`SlotRequest.small_reply`)."""
         self._nonempty_queues: dict[WriteQueue, None] = {}
         """The write queues in which writes wait, in the order in which they are served."""
-        self._attempts = AttemptTracker(front, self._on_call_lost)
+        self._attempts = AttemptTracker(env, self._on_call_lost)
         self._requests: list[Request] = []
 
     def send(self, slot_request: SlotRequest) -> None:
@@ -108,7 +105,7 @@ class Dispatcher:
         deadline.
         """
         self._due.append(slot_request)
-        self._front.schedule()
+        self._env.schedule()
 
     # --- Out ----------------------------------------------------------------------------------------------------------
 
@@ -135,7 +132,7 @@ class Dispatcher:
             if queue.waiting:
                 self._nonempty_queues[queue] = None
             if len(queue.waiting) < waiting and self._nonempty_queues and self._budget.spent():
-                self._front.schedule()
+                self._env.schedule()
                 break
         if self._requests:
             requests, self._requests = self._requests, []
@@ -151,7 +148,7 @@ class Dispatcher:
             if place and slot_request.native_op is None and self._budget.spent():
                 # Only leader calls take long here, because they are encoded.
                 self._due = slot_requests[place:] + self._due
-                self._front.schedule()
+                self._env.schedule()
                 return
             slot_request.begun_ns = slot_request.begun_ns or self._now_ns
             if slot_request.session is not None:
@@ -163,7 +160,7 @@ class Dispatcher:
             shard, slot_request.operation = owners[slot_request.slot], None
             try:
                 if slot_request.client.namespace != name:
-                    self._front.relay.require_cluster()
+                    self._env.relay.require_cluster()
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
                 slot_request.namespace = namespace
@@ -219,7 +216,7 @@ class Dispatcher:
         """
         while queue.waiting and self._now_ns - queue.waiting[0].begun_ns > self._timeout_ns * 3 // 4:
             slot_request = queue.waiting.popleft()
-            slot_request.client.slot_queues.time_out_overflow()
+            slot_request.owner.time_out_overflow()
             self._fail(slot_request, DeadlineExpired(f"too many earlier writes wait for shard {queue.shard}"))
 
     def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
@@ -309,14 +306,12 @@ class Dispatcher:
             stamp,
             expected,
             slot_request.commands,
-            hash((self._front.relay.node, client.id)) & 0xFFFF_FFFF,
+            hash((self._env.relay.node, client.id)) & 0xFFFF_FFFF,
         )
         attempt = self._attempts.begin(slot_request, shard, self._waited_ns(deadline_ns))
         try:
             message = encode_leader_call(call, self._now_ns, self._gateway.kv_limits.transaction_bytes_max)
-            self._front.relay.send_to_leader(
-                shard, TOPIC, message, partial(self._on_call_response, attempt), deadline_ns
-            )
+            self._env.relay.send_to_leader(shard, TOPIC, message, partial(self._on_call_response, attempt), deadline_ns)
         except RaftCacheError as failure:
             self._on_call_response(attempt, failure)
 
@@ -337,7 +332,7 @@ class Dispatcher:
             else:
                 assert isinstance(token, SlotRequest), f"{type(token).__name__} was never sent"
                 self._on_native_reply(token, reply)
-        self._front.schedule()
+        self._env.schedule()
 
     def _on_native_reply(self, slot_request: SlotRequest, reply: Reply) -> None:
         """Turns the result of a native operation into the Redis reply of its command, or handles its error."""
@@ -349,7 +344,7 @@ class Dispatcher:
         assert slot_request.operation is not None, "only shortcuts go to the node"
         if slot_request.writes and not slot_request.small_reply:
             self._record_reply_size(slot_request, result_bytes(result))
-        self._front.stats.count_lookup(slot_request.operation, result)
+        self._env.stats.count_lookup(slot_request.operation, result)
         self._succeed(
             slot_request,
             [encode(slot_request.native_op.reply(slot_request.operation, result), slot_request.client.protocol)],
@@ -401,7 +396,7 @@ class Dispatcher:
         assert isinstance(slot_request, SlotRequest), f"{type(slot_request).__name__} is no job"
         if not self._attempts.end(attempt, answered=isinstance(response, bytes)):
             return
-        self._front.schedule()
+        self._env.schedule()
         if not isinstance(response, bytes):
             self._on_error(slot_request, response)
             return
@@ -411,10 +406,10 @@ class Dispatcher:
             slot_request.in_doubt = False
             self._fail(slot_request, refusal(result.refusal))
             return
-        self._front.stats.hits += result.hits
-        self._front.stats.misses += result.misses
+        self._env.stats.hits += result.hits
+        self._env.stats.misses += result.misses
         if result.messages:
-            self._front.pubsub.publish_in_background(result.messages)
+            self._services.pubsub.publish_in_background(result.messages)
         self._succeed(slot_request, result.replies)
 
     def _on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
@@ -443,39 +438,39 @@ class Dispatcher:
             if not slot_request.in_doubt:
                 _release_sequence(slot_request)
         if isinstance(error, NamespaceNotFound) and not slot_request.in_doubt:
-            error = self._front.databases.refresh(slot_request.client.namespace)
+            error = self._services.databases.refresh(slot_request.client.namespace)
         if native and isinstance(error, InvalidRequest):
             slot_request.native_op = None
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
             self._fail(slot_request, error)
         elif self._gateway.clock.monotonic_ns() >= slot_request.begun_ns + self._timeout_ns:
-            slot_request.client.slot_queues.time_out_overflow()
+            slot_request.owner.time_out_overflow()
             self._fail(slot_request, DeadlineExpired(error.message))
         elif isinstance(error, SessionWindow) and not (slot_request.in_doubt or slot_request.small_reply):
             # No delay is needed: the write queue holds the request back until the session has space.
             self.send(slot_request)
         else:
             if not self._backing_off:
-                self._front.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
+                self._env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
             self._backing_off.append(slot_request)
 
     def _end_backoff(self) -> None:
         """Makes the requests whose retry delay is over due for their next attempt."""
         self._due += self._backing_off
         self._backing_off = []
-        self._front.schedule()
+        self._env.schedule()
 
     def _succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
         _release_sequence(slot_request)
         slot_request.succeed(replies)
-        slot_request.client.slot_queues.on_finished(slot_request.slot)
+        slot_request.owner.on_finished(slot_request.slot)
 
     def _fail(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
         """Ends a request with `error`, or with `OutcomeUnknown` if one of its attempts may have taken effect."""
         _release_sequence(slot_request)
         slot_request.fail(OutcomeUnknown(error.message) if slot_request.in_doubt else error)
-        slot_request.client.slot_queues.on_finished(slot_request.slot)
+        slot_request.owner.on_finished(slot_request.slot)
 
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:

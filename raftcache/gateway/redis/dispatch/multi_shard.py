@@ -8,26 +8,21 @@ Rules of this file:
 - If the namespace turns out to have been flushed, the command starts again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, RaftCacheError, Unavailable
 from raftcache.gateway.grpc.kv.convert import failure_of
 from raftcache.gateway.grpc.kv.scan import all_shards
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import KeyAccess, Operation
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 ShardOperations = list[tuple[ShardId, Operation]]
 """One round of reads: each operation with the shard that is to run it."""
@@ -43,8 +38,8 @@ def fan_out(client: RedisClient, method: str, begin: Callable[[], FanoutRounds])
 
     Raises: `PermissionDenied`.
     """
-    client.front.gateway.authorizer.authorize(client.connection, method, [KeyAccess(b"", None, True, False)])
-    return DeferredReply(lambda done: RedisFanout(client, begin, done, client.front.settings.deadline_ms).attempt())
+    client.env.gateway.authorizer.authorize(client.connection, method, [KeyAccess(b"", None, True, False)])
+    return DeferredReply(lambda done: RedisFanout(client, begin, done, client.env.settings.deadline_ms).attempt())
 
 
 def shards_served(client: RedisClient) -> list[ShardId]:
@@ -53,7 +48,7 @@ def shards_served(client: RedisClient) -> list[ShardId]:
 
     Raises: `Unavailable` if this node does not know its shards yet.
     """
-    shards, topology = all_shards(client.front.gateway), client.front.topology
+    shards, topology = all_shards(client.env.gateway), client.services.topology
     if client.mode != "cluster":
         return shards
     if not topology.members:
@@ -79,7 +74,7 @@ class RedisFanout:
         self, client: RedisClient, begin: Callable[[], FanoutRounds], done: Callable[[object], None], timeout_ms: int
     ) -> None:
         self._client = client
-        self._gateway = client.front.gateway
+        self._gateway = client.env.gateway
         self._begin = begin
         self._done = done
         self._timeout_ns = timeout_ms * NS_PER_MS
@@ -117,7 +112,7 @@ class RedisFanout:
                 self._on_error(failure)
                 return
         self._deadline_ns = self._gateway.clock.monotonic_ns() + self._timeout_ns
-        self._client.front.pacer.call(partial(self._advance, [reply for _, reply in sorted(self._replies.items())]))
+        self._client.env.pacer.call(partial(self._advance, [reply for _, reply in sorted(self._replies.items())]))
 
     def _advance(self, replies: list[Reply]) -> None:
         """Sends the last round's replies to the command's generator, and then submits its next round or passes on its
@@ -125,7 +120,7 @@ class RedisFanout:
         """
         try:
             if self._rounds is None:
-                self._client.front.relay.require_cluster()
+                self._client.env.relay.require_cluster()
                 self._rounds = self._begin()
                 self._operations = next(self._rounds)
             else:
@@ -141,16 +136,15 @@ class RedisFanout:
             self.attempt()
 
     def _on_error(self, error: RaftCacheError) -> None:
-        front = self._client.front
         if isinstance(error, NamespaceNotFound):
             self._abandon()
-            error = front.databases.refresh(self._client.namespace)
+            error = self._client.services.databases.refresh(self._client.namespace)
         if not is_transient(error):
             self._finish(error)
         elif self._gateway.clock.monotonic_ns() >= self._deadline_ns:
             self._finish(DeadlineExpired(error.message))
         else:
-            front.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
+            self._client.env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _abandon(self) -> None:
         """Closes the command's generator, so that the next attempt starts the command again."""

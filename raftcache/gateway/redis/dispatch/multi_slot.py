@@ -3,27 +3,19 @@
 Each slot gets one request, which is atomic in that slot. The replies are then merged again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
-from raftcache.errors import BatchTooLarge, OutcomeUnknown, RaftCacheError
-from raftcache.gateway.redis.dispatch.slot_request import SlotRequest, command_memory
-from raftcache.gateway.redis.execution.command_table import RedisCommand
-from raftcache.gateway.redis.execution.leader_call import CALL_HEAD_BYTES, encoded_command_bytes
-from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size
+from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues
+from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
+from raftcache.gateway.redis.execution.command_table import CommandCall, CommandTable, RedisCommand
+from raftcache.gateway.redis.execution.limits import RedisReplyLimit
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import encode, is_error
+from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""
@@ -33,100 +25,11 @@ AT_ONCE_BYTES_MAX: Final = 1 << 20
 """Larger replies are put together within the time budget of the `Pacer`."""
 
 
-@dataclass(slots=True)
-class CommandCall:
-    """One invocation of a Redis command: its definition, its validated arguments with the name first, and the keys
-    among them.
-    """
-
-    command: RedisCommand
-    arguments: list[bytes]
-    keys: list[bytes]
-
-
-def slots_of(calls: list[CommandCall]) -> set[Slot]:
-    """Returns the slots of all keys of the commands."""
-    return {slot_of(key) for call in calls for key in call.keys}
-
-
-class SlotSizes:
-    """Estimates, for each slot, how many bytes of `limits.transaction_bytes_max` a list of commands will use.
-
-    The estimate covers the request to the leader and the resulting log entry, and errs on the high side. It is made
-    from the arguments, so it leaves out stored values that the commands return or extend.
-    """
-
-    def __init__(self) -> None:
-        self._bytes: dict[Slot, int] = {}
-        self._keyless_bytes = CALL_HEAD_BYTES
-        """The bytes that count for every slot: the fixed overhead, and scripts without keys, which may run in any
-        slot."""
-        self._key_bytes: dict[bytes, int] = {}
-        """The bytes that were counted for each key's place in the commit, where a key appears only once."""
-        self._keys: dict[Slot, int] = {}
-        """The number of distinct keys in each slot."""
-        self._arguments: dict[Slot, int] = {}
-        self._keyless_arguments = 0
-
-    def add(self, call: CommandCall) -> Steps:
-        """Adds the keys and arguments of one command to the estimates of their slots. It yields after each key."""
-        command, arguments = call.command, call.arguments
-        if not call.keys:
-            self._keyless_bytes += encoded_command_bytes(arguments)
-            self._keyless_arguments += len(arguments)
-        overhead, step = CONDITION_OVERHEAD_BYTES + command.writes * REQUEST_OVERHEAD_BYTES, command.key_positions[2]
-        for place, key in enumerate(call.keys):
-            slot = slot_of(key)
-            if key not in self._key_bytes:
-                self._keys[slot] = self._keys.get(slot, 0) + 1
-            size = max(0, overhead + len(key) - self._key_bytes.get(key, 0))
-            if size:
-                self._key_bytes[key] = overhead + len(key)
-            if command.split is not None or place == 0:
-                piece = arguments
-                if command.split is not None:
-                    piece = [command.split.per_key_command, *arguments[1 + place * step : 1 + (place + 1) * step]]
-                size += encoded_command_bytes(piece)
-                self._arguments[slot] = self._arguments.get(slot, 0) + len(piece)
-            self._bytes[slot] = self._bytes.get(slot, 0) + size
-            yield
-        return None
-
-    def slots(self) -> set[Slot]:
-        """Returns the slots in which the commands have keys."""
-        return set(self._bytes)
-
-    def check(self, limits: KvLimits) -> None:
-        """Raises `BatchTooLarge` if the commands of any slot may exceed the limit on bytes, keys or arguments."""
-        size, bytes_max = self._keyless_bytes + max(self._bytes.values(), default=0), limits.transaction_bytes_max
-        if size > bytes_max:
-            raise BatchTooLarge(
-                f"the commands on one slot take about {size} bytes; limits.transaction_bytes_max allows {bytes_max}"
-            )
-        arguments = self._keyless_arguments + max(self._arguments.values(), default=0)
-        check_call_size(keys=max(self._keys.values(), default=0), arguments=arguments)
-
-
-def check_multi_slot_write(call: CommandCall, limits: KvLimits) -> Steps:
-    """Checks a write to several slots, such as an MSET, before any slot is written. It yields after each key that it
-    counts.
-
-    Raises: `BatchTooLarge` if the part for one of the slots is too large.
-    """
-    overhead = REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2)
-    if len(call.keys) > AT_ONCE_MAX or 2 * command_memory(call.arguments) + overhead > limits.transaction_bytes_max:
-        sizes = SlotSizes()
-        yield from sizes.add(call)
-        if len(sizes.slots()) > 1:
-            sizes.check(limits)
-    return None
-
-
 class _SlotPart(SlotRequest):
     """The commands of a `MultiSlotRequest` that belong to one slot."""
 
-    def __init__(self, parent: MultiSlotRequest, client: RedisClient, slot: Slot) -> None:
-        super().__init__(client, slot, [], None, writes=False)
+    def __init__(self, parent: "MultiSlotRequest", client: ClientState, queues: SlotQueues, slot: Slot) -> None:
+        super().__init__(client, queues, slot, [], None, writes=False)
         self.parent = parent
         self.positions: list[int] = []
         """The position of each of this part's commands among the commands of all parts."""
@@ -146,13 +49,22 @@ class MultiSlotRequest:
     It calls `done` with itself when all slots have replied or failed.
     """
 
-    def __init__(self, client: RedisClient, calls: list[CommandCall], done: Callable[[MultiSlotRequest], None]) -> None:
+    def __init__(
+        self,
+        client: ClientState,
+        queues: SlotQueues,
+        table: CommandTable,
+        calls: list[CommandCall],
+        done: Callable[["MultiSlotRequest"], None],
+    ) -> None:
         self.failure: RaftCacheError | None = None
         """The error of the last slot that has failed as a whole, or None."""
         self.replies: list[bytes] = []
         """The encoded reply of each command. The list is complete when `done` is called."""
-        self._reply_limit = RedisReplyLimit(client.front.gateway.settings.batch_reply_bytes_max)
+        self._reply_limit = RedisReplyLimit(client.env.gateway.settings.batch_reply_bytes_max)
         self._client = client
+        self._queues = queues
+        self._table = table
         self._calls = calls
         self._done = done
         self._pieces: list[bytes] = []
@@ -176,14 +88,14 @@ class MultiSlotRequest:
                 self._add(parts, call.keys[0] if call.keys else anywhere, call.command, call.arguments)
                 yield
                 continue
-            each = self._client.table.commands[split.per_key_command]
+            each = self._table.commands[split.per_key_command]
             for at in range(1, len(call.arguments), step):
                 self._add(parts, call.arguments[at], each, [split.per_key_command, *call.arguments[at : at + step]])
                 yield
         self._awaited = len(parts)
         for part in parts.values():
             part.watch_versions, part.unmergeable = watch_versions, bool(watch_versions)
-            self._client.slot_queues.add(part)
+            self._queues.add(part)
             yield
         return None
 
@@ -191,12 +103,14 @@ class MultiSlotRequest:
         self._held_bytes += size
         self._client.charge(size)
 
-    def _add(self, parts: dict[Slot, _SlotPart], key: bytes, command: RedisCommand, arguments: list[bytes]) -> None:
+    def _add(
+        self, parts: dict[Slot, _SlotPart], key: bytes, command: RedisCommand[Any], arguments: list[bytes]
+    ) -> None:
         """Appends a command to the part for the slot of `key`, and creates that part if necessary."""
         slot = slot_of(key)
         part = parts.get(slot)
         if part is None:
-            part = parts[slot] = _SlotPart(self, self._client, slot)
+            part = parts[slot] = _SlotPart(self, self._client, self._queues, slot)
             self._charge(SLOT_OVERHEAD_BYTES)
         self._charge(PIECE_OVERHEAD_BYTES)
         part.native_op = None if part.commands else command.native_op
@@ -221,7 +135,7 @@ class MultiSlotRequest:
         if len(self._pieces) <= AT_ONCE_MAX and self._held_bytes <= AT_ONCE_BYTES_MAX:
             run_at_once(self._finish())
         else:
-            self._client.front.pacer.start(self._finish())
+            self._client.env.pacer.start(self._finish())
 
     def _finish(self) -> Steps:
         """Builds one reply per command from the slots' replies, yielding between steps, and then calls `done`."""
@@ -241,7 +155,7 @@ class MultiSlotRequest:
         return None
 
 
-def _merge_replies(command: RedisCommand, pieces: list[bytes], errors: list[bytes]) -> bytes:
+def _merge_replies(command: RedisCommand[Any], pieces: list[bytes], errors: list[bytes]) -> bytes:
     """Returns the reply of one command from the replies for its keys (`pieces`), of which `errors` have failed. A write
     that succeeded only for some keys gets an UNCERTAIN error.
     """

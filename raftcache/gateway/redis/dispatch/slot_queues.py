@@ -11,18 +11,14 @@ Caveat: different slots run concurrently, as in a Redis Cluster. Other clients m
 slots in another order. `redis.strict_order` prevents that, at the cost of a round trip per command.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.errors import DeadlineExpired, RaftCacheError
-from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
+from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
 from raftcache.ids import Slot
 from raftcache.shard.request import Consistency
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 
 IN_FLIGHT_MAX: Final = 128
 """The maximum number of commands, and of slot requests, that one connection has in flight. With replies of 1 MiB each,
@@ -35,11 +31,14 @@ class _MergedRequest(SlotRequest):
     log entry.
     """
 
-    def __init__(self, parts: list[SlotRequest]) -> None:
+    def __init__(self, queues: "SlotQueues", parts: list[SlotRequest]) -> None:
         commands = [command for part in parts for command in part.commands]
-        super().__init__(parts[0].client, parts[0].slot, commands, None, writes=any(part.writes for part in parts))
+        super().__init__(
+            parts[0].client, queues, parts[0].slot, commands, None, writes=any(part.writes for part in parts)
+        )
         self.merged = True
         self.parts = parts
+        self._queues = queues
 
     def succeed(self, replies: list[bytes]) -> None:
         at = 0
@@ -52,13 +51,13 @@ class _MergedRequest(SlotRequest):
         each part.
         """
         if error.definite and not isinstance(error, DeadlineExpired):
-            self.client.slot_queues.requeue_unmerged(self.parts)
+            self._queues.requeue_unmerged(self.parts)
             return
         for part in self.parts:
             part.fail(error if part.writes else DeadlineExpired(error.message))
 
 
-class SlotQueues:
+class SlotQueues(RequestOwner):
     """The per-slot queues of one Redis connection. They pass one request per slot at a time to the dispatcher, so that
     the commands on a slot take effect in order.
     """
@@ -114,7 +113,7 @@ class SlotQueues:
                 parts.append(waiting.popleft())
             if not waiting:
                 del self._waiting[slot]
-            self._start(parts[0] if len(parts) == 1 else _MergedRequest(parts))
+            self._start(parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
 
     def _start(self, request: SlotRequest) -> None:
         self._busy.add(request.slot)

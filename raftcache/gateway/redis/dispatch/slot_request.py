@@ -5,18 +5,11 @@ A slot request holds commands of one client on one slot that take effect togethe
 `SlotQueues`, and the `Dispatcher` then sends it.
 """
 
-from __future__ import annotations
-
-from itertools import chain
-from typing import TYPE_CHECKING
-
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.execution.command_table import NativeOp
+from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.operations import KeyOperation
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
 
 
 class GatewaySession:
@@ -35,13 +28,13 @@ class GatewaySession:
         self._released: set[int] = set()
         """The sequence numbers above `first_unacked` that have been released."""
 
-    def assign_sequence(self, request: SlotRequest) -> None:
+    def assign_sequence(self, request: "SlotRequest") -> None:
         """Gives the write `request` the session's next sequence number, and counts its bytes as in flight."""
         request.session, request.sequence = self, self.next_sequence
         self.next_sequence += 1
         self.in_flight_bytes += request.size
 
-    def release_sequence(self, request: SlotRequest) -> None:
+    def release_sequence(self, request: "SlotRequest") -> None:
         """Releases the sequence number of a write whose result is no longer needed, and advances `first_unacked` if
         possible.
         """
@@ -56,6 +49,21 @@ class GatewaySession:
             self.first_unacked += 1
 
 
+class RequestOwner:
+    """The queue from which a `SlotRequest` came, as the dispatcher sees it. `SlotQueues` implements it.
+
+    It is a base class and not a `Protocol`, because compiled code calls the methods of a class directly.
+    """
+
+    def on_finished(self, slot: Slot) -> None:
+        """Notes that the request in flight for `slot` has succeeded or failed."""
+        raise NotImplementedError
+
+    def time_out_overflow(self) -> None:
+        """Notes that a request has reached its deadline, so that the requests which are not sent yet fail too."""
+        raise NotImplementedError
+
+
 class SlotRequest:
     """One or more Redis commands of one client on one slot, which take effect atomically, with the state of their
     delivery.
@@ -65,9 +73,17 @@ class SlotRequest:
     """
 
     def __init__(
-        self, client: RedisClient, slot: Slot, commands: list[list[bytes]], native_op: NativeOp | None, *, writes: bool
+        self,
+        client: ClientState,
+        owner: RequestOwner,
+        slot: Slot,
+        commands: list[list[bytes]],
+        native_op: NativeOp | None,
+        *,
+        writes: bool,
     ) -> None:
         self.client = client
+        self.owner = owner
         self.slot = slot
         self.commands = commands
         """The arguments of each command, with its name first."""
@@ -112,16 +128,3 @@ class SlotRequest:
     def fail(self, error: RaftCacheError) -> None:
         """Receives the error with which the whole request has failed. There will be no replies."""
         raise NotImplementedError
-
-
-def command_memory(arguments: list[bytes]) -> int:
-    """Estimates the bytes of memory that one command with these arguments holds."""
-    size = 64
-    for argument in arguments:
-        size += 48 + len(argument)
-    return size
-
-
-def commands_memory(commands: list[list[bytes]]) -> int:
-    """Estimates the bytes of memory that the commands hold. It equals the sum of `command_memory`, but is faster."""
-    return 64 * len(commands) + 48 * sum(map(len, commands)) + sum(map(len, chain.from_iterable(commands)))

@@ -8,20 +8,20 @@ A call of `run` or `serve` blocks the event loop, and must take at most a few mi
 takes longer returns `Pacer.deferred_reply`. The module `limits` bounds all other costs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final, Generic, TypeVar
 
+from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import CommandError, keyword, refusal, text
+from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_key
+from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import KeyOperation, Result
 
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
-    from raftcache.gateway.redis.execution.slot_view import SlotView
+AnyClient = TypeVar("AnyClient")
+"""The client that a command's `serve` and `rewrite` get. It is `RedisClient`, which this layer must not import."""
 
 NO_KEYS: Final = (0, 0, 0)
 """The key positions of a command without keys. Like the constants below it is `(first, last, step)`, as in COMMAND
@@ -73,7 +73,7 @@ class DeferredReply:
     start: Callable[[Callable[[object], None]], None]
 
 
-class RedisCommand:
+class RedisCommand(Generic[AnyClient]):
     """The definition of one Redis command: how to validate it, find its keys and run it.
 
     Name, arity, flags and key positions are as COMMAND INFO shows them. A command on keys has `run`, which executes at
@@ -92,8 +92,8 @@ class RedisCommand:
         split: SplitRule | None = None,
         check: Callable[[list[bytes], KvLimits], None] | None = None,
         find_keys: Callable[[list[bytes]], list[bytes]] | None = None,
-        rewrite: Callable[[RedisClient, list[bytes]], list[bytes]] | None = None,
-        serve: Callable[[RedisClient, list[bytes]], object] | None = None,
+        rewrite: Callable[[AnyClient, list[bytes]], list[bytes]] | None = None,
+        serve: Callable[[AnyClient, list[bytes]], object] | None = None,
         in_multi: str = "after",
         paced: bool = False,
     ) -> None:
@@ -130,7 +130,7 @@ class RedisCommand:
         """Whether the command is checked and run a few arguments at a time, so that it may have more than
         `STEP_ARGUMENTS_MAX`.
         """
-        self.subcommands: dict[bytes, RedisCommand] = {}
+        self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
         """Returns the keys among the command's arguments. Raises: `CommandError` if the arguments that locate them are
@@ -162,11 +162,14 @@ class RedisCommand:
 
 
 class CommandTable:
-    """The Redis commands of one port, by name. If two given commands have the same name, the later one is used."""
+    """The Redis commands of one port, by name."""
 
-    def __init__(self, commands: list[RedisCommand]) -> None:
-        self.commands: dict[bytes, RedisCommand] = {}
+    def __init__(self) -> None:
+        self.commands: dict[bytes, RedisCommand[Any]] = {}
         """The commands by their names in upper case, which is how most clients send them."""
+
+    def add(self, commands: list[RedisCommand[Any]]) -> None:
+        """Adds commands to the table. A command replaces an earlier one of the same name."""
         for command in commands:
             name, _, subcommand = command.name.upper().encode().partition(b"|")
             if subcommand:
@@ -176,7 +179,7 @@ class CommandTable:
             else:
                 self.commands[name] = command
 
-    def find(self, arguments: list[bytes]) -> RedisCommand:
+    def find(self, arguments: list[bytes]) -> RedisCommand[Any]:
         """Returns the command or subcommand that `arguments` name.
 
         Raises: `CommandError` if it is unknown or the number of arguments is wrong.
@@ -197,6 +200,23 @@ class CommandTable:
         if count != command.arity and not 0 < -command.arity <= count:
             raise wrong_arity(command.name)
         return command
+
+    def run(self, view: SlotView, arguments: list[bytes]) -> object:
+        """Runs a command on `view` and returns its reply. An error that Redis would give too is returned as a `CommandError`.
+
+        Raises: `KeyNotLoaded` if a key must be fetched from the shard first; `InvalidRequest` for a refusal that Redis does
+        not have, after which the view must not be committed.
+        """
+        try:
+            command = self.find(arguments)
+            if command.run is None:
+                raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
+            for key in command.checked_keys(arguments, view.limits):
+                if slot_of(key) != view.slot:
+                    raise refusal(f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS")
+            return command.run(view, arguments)
+        except CommandError as error:
+            return error
 
 
 def _unknown_command(arguments: list[bytes]) -> CommandError:
@@ -222,3 +242,19 @@ def parse_integer(argument: bytes, error: str = "ERR value is not an integer or 
     if _INTEGER.fullmatch(argument) and INTEGER_MIN <= (number := int(argument)) <= INTEGER_MAX:
         return number
     raise CommandError(error)
+
+
+@dataclass(slots=True)
+class CommandCall:
+    """One invocation of a Redis command: its definition, its validated arguments with the name first, and the keys
+    among them.
+    """
+
+    command: RedisCommand[Any]
+    arguments: list[bytes]
+    keys: list[bytes]
+
+
+def slots_of(calls: list[CommandCall]) -> set[Slot]:
+    """Returns the slots of all keys of the commands."""
+    return {slot_of(key) for call in calls for key in call.keys}

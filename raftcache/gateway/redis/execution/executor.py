@@ -29,7 +29,6 @@ from raftcache.errors import DeadlineExpired, InvalidRequest, Overloaded, RaftCa
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import failure_of
 from raftcache.gateway.grpc.server.handlers import BUG
-from raftcache.gateway.redis.dispatch.slot_request import commands_memory
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply
 from raftcache.gateway.redis.execution.leader_call import (
     CONTENDED,
@@ -38,7 +37,7 @@ from raftcache.gateway.redis.execution.leader_call import (
     decode_leader_call,
     encode_leader_result,
 )
-from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
+from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size, commands_memory
 from raftcache.gateway.redis.execution.slot_view import KeyNotLoaded, SlotView
 from raftcache.gateway.redis.protocol.replies import error_text
 from raftcache.ids import Slot
@@ -290,9 +289,7 @@ class LeaderExecutor:
     def _new_view(self, run: _RunningCall) -> SlotView:
         call, gateway = run.call, self._gateway
         now_ms = self._relay.time_of_day_ms(call.shard)
-        view = SlotView(
-            self._table, gateway.kv_limits, run.meter, call.slot, run.loaded, now_ms=now_ms, protocol=call.protocol
-        )
+        view = SlotView(gateway.kv_limits, run.meter, call.slot, run.loaded, now_ms=now_ms, protocol=call.protocol)
         view.deadline_ns, view.revision, view.sender = call.deadline_ns, run.revision, call.sender
         return view
 
@@ -305,7 +302,7 @@ class LeaderExecutor:
         """
         while not view.missing_keys and run.has_next_command():
             try:
-                reply = view.call(run.call.commands[len(run.replies)])
+                reply = self._table.run(view, run.call.commands[len(run.replies)])
             except KeyNotLoaded:
                 return True
             if isinstance(reply, DeferredReply):

@@ -11,6 +11,7 @@ from typing import Final
 
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.limits import check_call_size
+from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
 
@@ -132,25 +133,3 @@ def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
     return LeaderCall(
         shard, slot, namespace, protocol, now_ns + left_ns, repeated, stamp, unpack(expected), commands, sender
     )
-
-
-def pack(parts: list[bytes]) -> bytes:
-    """Serializes a list of byte strings: their number, then the length of each, then their contents. Numbers have 32
-    bits, little-endian.
-    """
-    return b"".join([struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)), *parts])
-
-
-def unpack(data: bytes) -> list[bytes]:
-    """Returns the list of byte strings that `pack` has serialized. Raises: `ValueError` or `struct.error` if `data` is
-    malformed.
-    """
-    count = int.from_bytes(data[:4], "little")
-    at = 4 + 4 * count
-    parts = []
-    for size in struct.unpack_from(f"<{count}I", data, 4):
-        parts.append(data[at : at + size])
-        at += size
-    if at != len(data):
-        raise ValueError(f"a list of {at} bytes came in {len(data)}")
-    return parts

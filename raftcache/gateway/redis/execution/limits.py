@@ -9,6 +9,7 @@ is a list of commands on one slot that the slot's leader runs atomically.
 The limits of a call count keys and bytes, never time. So every leader refuses the same calls, and a refusal is final.
 """
 
+from itertools import chain
 from typing import Final
 
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, Overloaded
@@ -167,3 +168,16 @@ def check_call_size(*, keys: int = 0, arguments: int = 0) -> None:
         raise BatchTooLarge(f"a command, script or transaction may use {CALL_KEYS_MAX} keys of one slot: split it")
     if arguments > CALL_ARGUMENTS_MAX:
         raise BatchTooLarge(f"the commands on one slot may have {CALL_ARGUMENTS_MAX} arguments together: split them")
+
+
+def command_memory(arguments: list[bytes]) -> int:
+    """Estimates the bytes of memory that one command with these arguments holds."""
+    size = 64
+    for argument in arguments:
+        size += 48 + len(argument)
+    return size
+
+
+def commands_memory(commands: list[list[bytes]]) -> int:
+    """Estimates the bytes of memory that the commands hold. It equals the sum of `command_memory`, but is faster."""
+    return 64 * len(commands) + 48 * sum(map(len, commands)) + sum(map(len, chain.from_iterable(commands)))

@@ -12,12 +12,9 @@ Rules of this file:
 from dataclasses import dataclass
 from typing import Final
 
-from raftcache.gateway.redis.execution.command_table import CommandTable
 from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
-from raftcache.gateway.redis.protocol.replies import CommandError, refusal, text
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import KvLimits, check_value
-from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind
 from raftcache.statemachine.operations import (
     Delete,
@@ -87,7 +84,6 @@ class SlotView:
 
     def __init__(
         self,
-        table: CommandTable,
         limits: KvLimits,
         meter: CostMeter,
         slot: Slot,
@@ -96,7 +92,6 @@ class SlotView:
         now_ms: int,
         protocol: int,
     ) -> None:
-        self.table = table
         self.limits = limits
         self.meter = meter
         self.slot = slot
@@ -129,23 +124,6 @@ class SlotView:
         """The new state of each key that the commands have changed; None stands for a deleted key."""
         self._written: dict[bytes, int] = {}
         """The changed keys that got a new value and not just a new TTL, each with the size of that value."""
-
-    def call(self, arguments: list[bytes]) -> object:
-        """Runs a command and returns its reply. An error that Redis would give too is returned as a `CommandError`.
-
-        Raises: `KeyNotLoaded` if a key must be fetched from the shard first; `InvalidRequest` for a refusal that Redis does
-        not have, after which the view must not be committed.
-        """
-        try:
-            command = self.table.find(arguments)
-            if command.run is None:
-                raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
-            for key in command.checked_keys(arguments, self.limits):
-                if slot_of(key) != self.slot:
-                    raise refusal(f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS")
-            return command.run(self, arguments)
-        except CommandError as error:
-            return error
 
     def require_loaded(self, keys: list[bytes]) -> None:
         """Raises `KeyNotLoaded` unless all `keys` have been read from the shard, and no other key has been missing

@@ -12,8 +12,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from raftcache.errors import InvalidRequest
-from raftcache.gateway.redis.execution.leader_call import pack, unpack
 from raftcache.gateway.redis.execution.limits import check_reply_bytes
+from raftcache.gateway.redis.protocol.packing import pack, unpack
 
 
 class LuaProcess:

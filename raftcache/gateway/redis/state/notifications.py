@@ -8,25 +8,23 @@ Rules of this file:
 - The watcher pauses while `QUEUED_BYTES_MAX` of events wait for delivery.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
-from raftcache.gateway.redis.state.subscriptions import KEYSPACE_PREFIX, PLAIN
+from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.databases import Databases
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.gateway.redis.state.subscriptions import KEYSPACE_PREFIX, PLAIN, PubSub
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.tables.changes import ChangeKind
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.server import RedisServer
 
 CHECK_SECONDS: Final = 0.1
 """The interval at which the watcher is checked and reopened. It is one Raft tick, because an earlier retry would not
@@ -50,13 +48,14 @@ class KeyspaceNotifier:
     changes from one watcher over all keys of the cluster, whose `WatchSink` it is.
     """
 
-    def __init__(self, front: RedisServer) -> None:
-        self.event_flags: str = front.settings.keyspace_events
+    def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
+        self.event_flags: str = env.settings.keyspace_events
         """Which events are published, as the flags of Redis' `notify-keyspace-events`, such as `AKE`."""
-        self._front = front
-        self._flag_changes = Broadcast(
-            front.gateway, front.relay, b"redis.events", sync_handler(self._on_flags_changed)
-        )
+        self._env = env
+        self._pubsub = pubsub
+        self._databases = databases
+        self._connected = connected
+        self._flag_changes = Broadcast(env.gateway, env.relay, b"redis.events", sync_handler(self._on_flags_changed))
         self._queued_bytes = 0
         self._active = False
         """Whether the watcher is needed, and `_maintain_watcher` therefore runs periodically."""
@@ -96,12 +95,12 @@ class KeyspaceNotifier:
         If that is not so by the deadline, `done` gets an error. Raises: `Unavailable` if this node belongs to no
         cluster.
         """
-        front = self._front
-        front.relay.require_cluster()
+        env = self._env
+        env.relay.require_cluster()
         if self._position:
             done(None)
             return
-        self._waiting.append((front.gateway.clock.monotonic_ns() + front.settings.deadline_ms * NS_PER_MS, done))
+        self._waiting.append((env.gateway.clock.monotonic_ns() + env.settings.deadline_ms * NS_PER_MS, done))
         if not self._active:
             self._maintain_watcher()
 
@@ -109,20 +108,20 @@ class KeyspaceNotifier:
         """Opens or reopens the watcher while clients subscribe to keyspace events, and ends it when none does. It also
         fails subscriptions that have waited past their deadline.
         """
-        front = self._front
-        while self._waiting and self._waiting[0][0] <= front.gateway.clock.monotonic_ns():
+        env = self._env
+        while self._waiting and self._waiting[0][0] <= env.gateway.clock.monotonic_ns():
             self._waiting.popleft()[1](Unavailable("keyspace events begin only while every shard has a leader"))
-        self._active = bool(self._waiting or front.pubsub.keyspace_subscriptions)
+        self._active = bool(self._waiting or self._pubsub.keyspace_subscriptions)
         if self._watcher is not None and (self._ahead_of_metadata or not self._active):
             self._watcher[0].end(self._watcher[1])
         if not self._active:
             self._position = ""
             return
-        front.loop.call_later(CHECK_SECONDS, self._maintain_watcher)
+        env.loop.call_later(CHECK_SECONDS, self._maintain_watcher)
         if self._watcher is not None:
             return
         try:
-            watches = front.relay.require_engine().watches
+            watches = env.relay.require_engine().watches
         except Unavailable as removed:
             self._disconnect_subscribers(removed)
             return
@@ -150,9 +149,9 @@ class KeyspaceNotifier:
         """Queues a keyspace event for each change to a Redis database that the flags select, and advances to
         `position`.
         """
-        front, flags = self._front, self.event_flags
+        flags = self.event_flags
         try:
-            unheard_of = front.databases.catalog.cached().next_number
+            unheard_of = self._databases.catalog.cached().next_number
         except Unavailable:
             # This node was removed from the cluster. `_maintain_watcher` disconnects the subscribers.
             unheard_of = 0
@@ -160,7 +159,7 @@ class KeyspaceNotifier:
             self._ahead_of_metadata = True
             return
         self._position = position
-        databases = {namespace.number: number for number, namespace in front.databases.existing().items()}
+        databases = {namespace.number: number for number, namespace in self._databases.existing().items()}
         found: list[tuple[int, bytes, bytes]] = []
         size = 0
         for change in events.changes:
@@ -171,13 +170,13 @@ class KeyspaceNotifier:
                 size += EVENT_BYTES + len(change.key)
         if found:
             self._queued_bytes += size
-            front.pubsub.enqueue(self._deliver(found, flags), size, partial(self._on_delivered, size))
+            self._pubsub.enqueue(self._deliver(found, flags), size, partial(self._on_delivered, size))
 
     def _deliver(self, events: list[tuple[int, bytes, bytes]], flags: str) -> Steps:
         """Publishes each `(database, key, event)` to this node's subscribers, on the keyspace and keyevent channels
         that `flags` enable. It yields between steps.
         """
-        deliver = self._front.pubsub.deliver
+        deliver = self._pubsub.deliver
         for database, key, event in events:
             if "K" in flags:
                 yield from deliver(PLAIN, b"__keyspace@%d__:%b" % (database, key), event, KEYSPACE_PREFIX, [0])
@@ -207,8 +206,8 @@ class KeyspaceNotifier:
 
     def _disconnect_subscribers(self, error: RaftCacheError) -> None:
         self._position = ""
-        for client in list(self._front.connected.values()):
+        for client in list(self._connected.values()):
             if any(name.startswith(KEYSPACE_PREFIX) for names in client.subscriptions.values() for name in names):
-                self._front.limiter.on_refused(client.connection.address, "", f"it has missed events: {error.message}")
-                self._front.pubsub.unsubscribe_all(client)
+                self._env.limiter.on_refused(client.connection.address, "", f"it has missed events: {error.message}")
+                self._pubsub.unsubscribe_all(client)
                 client.connection.quit()

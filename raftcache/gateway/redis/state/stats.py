@@ -30,6 +30,8 @@ class RedisStats:
         self.misses = 0
         self.input_bytes = 0
         self.output_bytes = 0
+        self.connections_total = 0
+        """The number of connections since the process started. The newest has this number as its client id."""
         self.rejected_connections = 0
         self.evicted_clients = 0
         self.error_replies = 0

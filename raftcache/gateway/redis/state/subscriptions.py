@@ -8,25 +8,21 @@ Rules of this file:
   at a time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.errors import Overloaded, RaftCacheError
-from raftcache.gateway.redis.execution.leader_call import pack, unpack
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
+from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, literal_prefix
 from raftcache.gateway.redis.protocol.replies import encode
 from raftcache.gateway.redis.state.broadcast import Broadcast
+from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.node.relay import RelayCallback
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.dispatch.client import RedisClient
-    from raftcache.gateway.redis.server import RedisServer
 
 # The kinds of subscriptions, by the letter with which their commands and replies begin.
 PLAIN: Final = b""
@@ -60,12 +56,12 @@ class PubSub:
     all nodes, and delivers incoming messages to local subscribers.
     """
 
-    def __init__(self, front: RedisServer) -> None:
+    def __init__(self, env: RedisEnv) -> None:
         self.keyspace_subscriptions = 0
         """The number of subscriptions to keyspace events, which are those whose name begins with `KEYSPACE_PREFIX`."""
-        self._subscribers: dict[bytes, dict[bytes, dict[RedisClient, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
+        self._subscribers: dict[bytes, dict[bytes, dict[ClientState, None]]] = {PLAIN: {}, PATTERN: {}, SHARDED: {}}
         """The subscribed clients by kind of subscription, and then by channel or pattern."""
-        self._front = front
+        self._env = env
         self._patterns: dict[int, dict[bytes, dict[bytes, GlobPattern]]] = {}
         """The subscribed patterns by the length of their literal prefix, then by that prefix, then by their text. A
         channel is matched only against the patterns whose prefix it begins with."""
@@ -73,11 +69,11 @@ class PubSub:
         """The pending deliveries, each with its size in bytes and its callback. The first one is running."""
         self._queued_bytes = 0
         self._draining = False
-        self._messages = Broadcast(front.gateway, front.relay, b"redis.publish", self._on_messages)
-        self.count_requests = Broadcast(front.gateway, front.relay, b"redis.channels", self.count_subscribers)
+        self._messages = Broadcast(env.gateway, env.relay, b"redis.publish", self._on_messages)
+        self.count_requests = Broadcast(env.gateway, env.relay, b"redis.channels", self.count_subscribers)
         """Sends the requests of `count_subscribers` to all nodes."""
 
-    def subscribe(self, client: RedisClient, kind: bytes, name: bytes) -> None:
+    def subscribe(self, client: ClientState, kind: bytes, name: bytes) -> None:
         """Subscribes `client` to the channel or pattern `name`, unless it is subscribed already. `kind` is `PLAIN`,
         `PATTERN` or `SHARDED`.
         """
@@ -91,7 +87,7 @@ class PubSub:
         self.keyspace_subscriptions += int(name.startswith(KEYSPACE_PREFIX))
         _charge_subscription(client, _subscription_bytes(kind, name))
 
-    def unsubscribe(self, client: RedisClient, kind: bytes, name: bytes) -> None:
+    def unsubscribe(self, client: ClientState, kind: bytes, name: bytes) -> None:
         """Ends the subscription of `client` to the channel or pattern `name`. Does nothing if there is none."""
         names = client.subscriptions.get(kind, {})
         if name in names:
@@ -101,23 +97,23 @@ class PubSub:
             _charge_subscription(client, -_subscription_bytes(kind, name))
             self._remove(client, kind, name)
 
-    def unsubscribe_all(self, client: RedisClient) -> None:
+    def unsubscribe_all(self, client: ClientState) -> None:
         """Ends all subscriptions of `client`. It gets no further message, and its table entries are removed in the
         background.
         """
         if client.subscriptions:
             subscriptions, client.subscriptions = client.subscriptions, {}
             _charge_subscription(client, -client.subscriptions_bytes)
-            self._front.pacer.start(self._remove_all(client, subscriptions))
+            self._env.pacer.start(self._remove_all(client, subscriptions))
 
-    def _remove_all(self, client: RedisClient, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
+    def _remove_all(self, client: ClientState, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
         for kind, names in subscriptions.items():
             for name in names:
                 self._remove(client, kind, name)
                 yield
         return None
 
-    def _remove(self, client: RedisClient, kind: bytes, name: bytes) -> None:
+    def _remove(self, client: ClientState, kind: bytes, name: bytes) -> None:
         """Removes an ended subscription from the lookup tables, unless the client has subscribed again since."""
         self.keyspace_subscriptions -= int(name.startswith(KEYSPACE_PREFIX))
         subscribers = self._subscribers[kind].get(name, {})
@@ -147,7 +143,7 @@ class PubSub:
         pattern. The response is `TOO_MANY`, or a packed list of pages. Each page is a packed list in which names and
         their numbers of subscribers alternate.
         """
-        self._front.pacer.run(self._count_in_steps(request), partial(_respond, done))
+        self._env.pacer.run(self._count_in_steps(request), partial(_respond, done))
 
     def _count_in_steps(self, request: bytes) -> Steps:
         """Builds the response of `count_subscribers`, and yields after each name."""
@@ -160,7 +156,7 @@ class PubSub:
             if names or pattern.matches(name):
                 page += [name, b"%d" % len(subscribers.get(name, {}))]
                 size += len(name)
-            if size > self._front.gateway.settings.batch_reply_bytes_max:
+            if size > self._env.gateway.settings.batch_reply_bytes_max:
                 return TOO_MANY
             if len(page) >= AT_ONCE_MAX:
                 pages.append(pack(page))
@@ -176,7 +172,7 @@ class PubSub:
 
         Raises: `Overloaded` if too many messages wait at this node; `Unavailable` if it belongs to no cluster.
         """
-        if self._queued_bytes > self._front.gateway.settings.in_flight_bytes_max // 4:
+        if self._queued_bytes > self._env.gateway.settings.in_flight_bytes_max // 4:
             raise Overloaded(
                 "published messages wait for their delivery, and hold a quarter of limits.in_flight_bytes_max"
             )
@@ -196,9 +192,9 @@ class PubSub:
         """Queues the messages that a node has published for delivery to this node's subscribers. It drops them if the
         queue is too large.
         """
-        if self._queued_bytes > self._front.gateway.settings.in_flight_bytes_max // 2:
+        if self._queued_bytes > self._env.gateway.settings.in_flight_bytes_max // 2:
             reason = "a published message is dropped: those that wait hold half of limits.in_flight_bytes_max"
-            self._front.limiter.on_refused("", "", reason)
+            self._env.limiter.on_refused("", "", reason)
             done(Overloaded(reason))
         else:
             self.enqueue(self._deliver_all(messages), len(messages), partial(_respond, done))
@@ -226,7 +222,7 @@ class PubSub:
     def _maybe_drain(self) -> None:
         if self._queue and not self._draining:
             self._draining = True
-            self._front.pacer.run(self._drain(), self._on_drained)
+            self._env.pacer.run(self._drain(), self._on_drained)
 
     def _drain(self) -> Steps:
         """Runs the queued deliveries in order, in steps, until the queue is empty."""
@@ -249,7 +245,7 @@ class PubSub:
 
     def _count_queued(self, size: int) -> None:
         self._queued_bytes += size
-        self._front.gateway.in_flight.bytes += size
+        self._env.gateway.in_flight.bytes += size
 
     def deliver(self, kind: bytes, channel: bytes, text: bytes, pattern_prefix: bytes, receivers: list[int]) -> Steps:
         """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
@@ -280,7 +276,7 @@ class PubSub:
                 continue
             if connection.buffered_bytes() + client.held_bytes - client.subscriptions_bytes > BACKLOG_BYTES_MAX:
                 reason = f"a subscriber is more than {BACKLOG_BYTES_MAX} bytes behind"
-                client.front.limiter.on_refused(connection.address, "", reason)
+                client.env.limiter.on_refused(connection.address, "", reason)
                 self.unsubscribe_all(client)
                 connection.abort()
                 continue
@@ -299,7 +295,7 @@ def _subscription_bytes(kind: bytes, name: bytes) -> int:
     return SUBSCRIPTION_BYTES + len(name)
 
 
-def _charge_subscription(client: RedisClient, size: int) -> None:
+def _charge_subscription(client: ClientState, size: int) -> None:
     """Adds `size` bytes, which may be negative, to the memory that is counted for the client's subscriptions."""
     client.subscriptions_bytes += size
     client.charge(size)

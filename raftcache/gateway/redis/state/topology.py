@@ -9,21 +9,17 @@ Rules of this file:
 - A master is never listed as a replica, because clients keep one role for each address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
+from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.routes import ShardRoute
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import parse_address
-
-if TYPE_CHECKING:
-    from raftcache.gateway.redis.server import RedisServer
 
 POLL_INTERVAL_MS: Final = 500
 """The interval between two polls of all nodes, and the timeout of one poll. ioredis waits one second for CLUSTER
@@ -65,7 +61,7 @@ class RedisTopology:
     cluster ports and the shards that they lead.
     """
 
-    def __init__(self, front: RedisServer) -> None:
+    def __init__(self, env: RedisEnv) -> None:
         self.members: dict[NodeId, TopologyNode] = {}
         """The nodes with a cluster port that responded to the last poll."""
         self.leaders: dict[ShardId, TopologyNode] = {}
@@ -76,7 +72,7 @@ class RedisTopology:
         """The shards for which this node is listed as the master."""
         self.replica_shards: set[ShardId] = set()
         """The shards of which this node has a replica."""
-        self._front = front
+        self._env = env
         self._address = ""
         self._minority_since_ns: int | None = None
         """The time since which only a minority of the nodes responds and some shard has no leader among them, or
@@ -84,7 +80,7 @@ class RedisTopology:
         """
         self._waiting: list[Callable[[], None]] = []
         self._poll = Broadcast(
-            front.gateway, front.relay, b"redis.census", sync_handler(self._describe_self), POLL_INTERVAL_MS
+            env.gateway, env.relay, b"redis.census", sync_handler(self._describe_self), POLL_INTERVAL_MS
         )
 
     def advertise(self, address: str) -> None:
@@ -99,7 +95,7 @@ class RedisTopology:
         another node.
         """
         since_ns = self._minority_since_ns
-        return since_ns is not None and self._front.gateway.clock.monotonic_ns() - since_ns > CUT_OFF_MS * NS_PER_MS
+        return since_ns is not None and self._env.gateway.clock.monotonic_ns() - since_ns > CUT_OFF_MS * NS_PER_MS
 
     def is_partial(self) -> bool:
         """Returns whether the last poll missed the majority of the nodes. Such a topology must not be given to clients,
@@ -113,13 +109,13 @@ class RedisTopology:
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._front.relay.require_cluster()
+        self._env.relay.require_cluster()
         self._waiting.append(done)
         if len(self._waiting) == 1:
             self._poll.send(b"", self._on_responses)
 
     def _poll_periodically(self) -> None:
-        self._front.loop.call_later(POLL_INTERVAL_MS / 1000, self._poll_periodically)
+        self._env.loop.call_later(POLL_INTERVAL_MS / 1000, self._poll_periodically)
         with suppress(RaftCacheError):
             self.refresh(lambda: None)
 
@@ -127,13 +123,13 @@ class RedisTopology:
         """Returns this node's response to a poll: the address of its cluster port and the ids of the shards that it
         leads, separated by spaces.
         """
-        table = self._front.gateway.routes.table()
+        table = self._env.gateway.routes.table()
         led = [str(shard.shard) for shard in table.shards if shard.leader_node == table.this_node]
         return " ".join([self._address, *led]).encode()
 
     def _on_responses(self, responses: dict[NodeId, bytes]) -> None:
         """Rebuilds the topology from the nodes' responses to a poll, and calls the callbacks that waited for it."""
-        table = self._front.gateway.routes.table()
+        table = self._env.gateway.routes.table()
         self.members = {}
         leaders: dict[ShardId, TopologyNode] = {}
         for node, response in sorted(responses.items()):
@@ -144,7 +140,7 @@ class RedisTopology:
         if 2 * len(responses) > len(table.nodes) or len(leaders) == len(table.shards):
             self._minority_since_ns = None
         elif self._minority_since_ns is None:
-            self._minority_since_ns = self._front.gateway.clock.monotonic_ns()
+            self._minority_since_ns = self._env.gateway.clock.monotonic_ns()
         _assign_roles(self.members, leaders, table.shards)
         self.leaders = {shard: member for shard, member in leaders.items() if member.node != table.this_node}
         self.own_shards = {route.shard for route in self.members[table.this_node].shards}

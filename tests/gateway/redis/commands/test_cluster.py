@@ -11,8 +11,10 @@ def opened(fronts: RedisServers, *nodes: InProcessNode) -> list[Wire]:
     """Opens their ports, and connects to each."""
     chosen = [fronts.fronts[node] for node in nodes]
     for number, front in enumerate(chosen):
-        front.topology.advertise(f"host:{7000 + number}")
-    wires = [Wire(fronts, each.connect_cluster(ClientListener(each.limiter, each.connect_cluster))) for each in chosen]
+        front.services.topology.advertise(f"host:{7000 + number}")
+    wires = [
+        Wire(fronts, each.connect_cluster(ClientListener(each.env.limiter, each.connect_cluster))) for each in chosen
+    ]
     for wire in wires:
         assert b"cluster_state:ok" in wire.call("CLUSTER INFO")
     return wires
@@ -54,7 +56,7 @@ def test_nobody_is_sent_to_a_leader_that_is_cut_off() -> None:
     fronts.nodes.isolate(fronts.nodes[1])
     assert b"OK" == wire.call("SET a 1")
     assert [[7001, 7002]] == [sorted(row) for row in ports(wire)]
-    fronts.until(fronts.fronts[fronts.nodes[1]].topology.is_cut_off)
+    fronts.until(fronts.fronts[fronts.nodes[1]].services.topology.is_cut_off)
     assert ["CLUSTERDOWN The cluster is down"] * 2 == old.pipeline("CLUSTER SLOTS", "GET a")
 
 

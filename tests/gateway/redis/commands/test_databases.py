@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.gateway.redis.server import RedisSettings
+from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.statemachine.indexes import slot_index
@@ -57,7 +57,7 @@ def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply:
     fill(wire, 5)
     fronts.nodes.isolate(late)
     assert b"OK" == wire.call("FLUSHDB")
-    assert fronts.fronts[late].databases.existing() != wire.connection.client.front.databases.existing()
+    assert fronts.fronts[late].services.databases.existing() != wire.connection.client.services.databases.existing()
     fronts.nodes.heal()
     assert reply == fronts.connect(late).call(command)
     assert (2 if reply == b"OK" else 0) == wire.call("DBSIZE")

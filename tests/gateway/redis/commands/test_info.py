@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
-from raftcache.gateway.redis.server import RedisSettings
+from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.gateway.redis.state.stats import ERROR_PREFIXES_MAX, RedisStats
 from tests.framework.gateway.redis_servers import RedisServers, Wire, script
 from tests.framework.processes.cluster import running, wait_until

@@ -44,7 +44,7 @@ def test_a_silent_node_delays_one_message() -> None:
     fronts.nodes.lose_answers = lambda call: False
     publisher.call("PUBLISH c 3")
     assert 1 == publisher.call("PUBLISH c 4")
-    assert set() == fronts.fronts[here].pubsub._messages._silent
+    assert set() == fronts.fronts[here].services.pubsub._messages._silent
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
         assert node.scheduler.step()
     assert [b"a*"] == list(wire.connection.client.subscriptions[b"p"])
     assert [1, 2] == [reply[2] for reply in wire.replies(2)]
-    assert 2 == wire.connection.client.front.pubsub.keyspace_subscriptions
+    assert 2 == wire.connection.client.services.pubsub.keyspace_subscriptions
 
 
 def test_a_star_gets_no_keyspace_events() -> None:

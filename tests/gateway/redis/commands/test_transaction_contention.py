@@ -73,7 +73,7 @@ def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: 
     fronts = RedisServers(1)
     node = fronts.nodes.lead()
     wire, large = fronts.connect(node), [b"{t}%d" % number for number in range(25)]
-    namespace = fronts.fronts[node].gateway.routes.namespace(wire.connection.client.namespace)
+    namespace = fronts.fronts[node].env.gateway.routes.namespace(wire.connection.client.namespace)
     wire.pipeline(*[[b"SET", key, b"old"] for key in PAIR])
     for key in large:
         wire.call([b"SET", key, bytes(1_000_000)])

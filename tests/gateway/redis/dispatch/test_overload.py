@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.gateway.redis.server import RedisSettings
+from raftcache.gateway.redis.state.env import RedisSettings
 from tests.framework.gateway.redis_servers import RedisServers, Wire
 from tests.framework.nodes.cluster import RecordedRpc
 
@@ -88,7 +88,7 @@ def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
 def test_an_overloaded_leader_is_asked_once() -> None:
     """The client gets TRYAGAIN at once."""
     fronts = RedisServers()
-    wire, gateway = warm(fronts), fronts.fronts[fronts.nodes.lead()].gateway
+    wire, gateway = warm(fronts), fronts.fronts[fronts.nodes.lead()].env.gateway
     calls = record(fronts, b"queued", hold=False)
     gateway.in_flight.bytes += 2 * gateway.settings.in_flight_bytes_max
     assert ("TRYAGAIN", 1) == (wire.call("INCRBYFLOAT queued 1").split()[0], len(calls))
@@ -101,7 +101,7 @@ def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
     for number, wire in enumerate(wires):
         wire.call([b"SET", b"page%d" % number, MIB])
     wires[0].call([b"GETSET", b"page0", MIB])
-    clock = counter.connection.client.front.gateway.clock
+    clock = counter.connection.client.env.gateway.clock
     began_ns, calls = clock.monotonic_ns(), record(fronts, b"page", hold=False)
     for number, wire in enumerate(wires):
         wire.send([b"GETSET", b"page%d" % number, MIB])
@@ -115,7 +115,7 @@ def test_writes_that_a_full_session_refuses_are_all_done() -> None:
     fronts = RedisServers()
     wire = warm(fronts)
     wire.pipeline(*[[b"SET", b"page%d" % number, MIB] for number in range(5)])
-    clock = wire.connection.client.front.gateway.clock
+    clock = wire.connection.client.env.gateway.clock
     began_ns = clock.monotonic_ns()
     assert [MIB] * 5 == wire.pipeline(*[f"GETDEL page{number}" for number in range(5)])
     assert began_ns == clock.monotonic_ns()

@@ -103,7 +103,7 @@ def test_a_reply_over_several_slots_is_limited() -> None:
 def test_large_jobs_leave_memory_for_small_ones() -> None:
     """While others hold half of the leader's limit, only a large job is refused."""
     wire = small_limits()
-    unfinished = wire.fronts.fronts[wire.fronts.nodes.lead()].gateway.in_flight
+    unfinished = wire.fronts.fronts[wire.fronts.nodes.lead()].env.gateway.in_flight
     unfinished.bytes += 110_000
     assert wire.call("MGET" + " {t}page" * 6).startswith("TRYAGAIN")
     assert ([PAGE] * 2, 110_000) == (wire.call("MGET {t}page {t}page"), unfinished.bytes)
@@ -121,7 +121,7 @@ def test_the_cluster_port_sees_all_slots_of_a_long_command() -> None:
     """The command is checked in parts, each of which has one slot."""
     fronts = RedisServers(1)
     front = fronts.fronts[fronts.nodes[1]]
-    wire = Wire(fronts, front.connect_cluster(ClientListener(front.limiter, front.connect_cluster)))
+    wire = Wire(fronts, front.connect_cluster(ClientListener(front.env.limiter, front.connect_cluster)))
     assert wire.call("MGET" + " a" * 256 + " b").startswith("CROSSSLOT")
 
 
@@ -162,7 +162,7 @@ def test_pipelines_slow_down_before_connections_are_evicted() -> None:
     """While the connections hold a quarter of their limit, each runs one command at a time."""
     fronts = RedisServers()
     wire = fronts.connect()
-    clients = wire.connection.client.front.limiter
+    clients = wire.connection.client.env.limiter
     clients.held_bytes += clients.limits.held_bytes_max // 4
     wire.send("GET a", "GET b", "GET c")
     wire.connection.turn(0)

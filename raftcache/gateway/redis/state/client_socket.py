@@ -1,0 +1,67 @@
+"""Defines `ClientSocket`, the part of a Redis connection that commands and services can see.
+
+`RedisConnection` completes it. The class is split so that the code which the connection calls need not import the
+connection. It is a base class and not a `Protocol`, because compiled code calls the methods of a class directly.
+"""
+
+import asyncio
+from typing import Any
+
+
+class ClientSocket(asyncio.Protocol):
+    """A Redis client's network connection as commands see it: its addresses and buffers, and the ways to close it.
+
+    It implements `Peer` for the authorization hook.
+    """
+
+    def __init__(self, now_ns: int) -> None:
+        self.address = ""
+        self.local_address = ""
+        """The address that the client has connected to."""
+        self.descriptor = -1
+        self.cluster = ""
+        self.opened_ns: int = now_ns
+        self.active_ns = now_ns
+        """The monotonic time of the client's last command or, while the connection closes, of its last input."""
+        self.held_bytes = 0
+        self.identities: list[str] = []
+        """The names in the verified client certificate."""
+        self.lost = False
+        """Whether the socket is closed and no further command will start. Replies are then dropped, because no limit
+        counts them any more.
+        """
+        self._transport: Any = None
+        """The asyncio transport, or None while the socket is not open. Its type is `Any` because uvloop's transports
+        are not subclasses of asyncio's.
+        """
+
+    @property
+    def metadata(self) -> dict[str, str | bytes]:
+        """Returns the caller's metadata for the authorization hook, which is empty because Redis commands carry
+        none.
+        """
+        return {}
+
+    def is_open(self) -> bool:
+        """Returns whether the socket is open, so that replies can still reach the client."""
+        return self._transport is not None
+
+    def buffered_bytes(self) -> int:
+        """Returns the bytes of replies that wait in the transport's write buffer."""
+        return int(self._transport.get_write_buffer_size()) if self.is_open() else 0
+
+    def unparsed_bytes(self) -> int:
+        """Returns the bytes of memory that hold received input which has not been dispatched as commands yet."""
+        raise NotImplementedError
+
+    def request_turn(self) -> None:
+        """Makes the connection write its ready replies and start further commands in the next event-loop iteration."""
+        raise NotImplementedError
+
+    def quit(self) -> None:
+        """Accepts no further command, and closes the connection after the replies of the commands that have started."""
+        raise NotImplementedError
+
+    def abort(self) -> None:
+        """Closes the connection at once, and drops the replies that are not sent yet."""
+        raise NotImplementedError

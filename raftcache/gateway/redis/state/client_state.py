@@ -1,0 +1,141 @@
+"""The state of one Redis client, and the queue that returns its replies in the order of its commands."""
+
+from typing import Final
+
+from raftcache.gateway.redis.protocol.replies import is_error
+from raftcache.gateway.redis.state.client_socket import ClientSocket
+from raftcache.gateway.redis.state.databases import namespace_of_database
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.gateway.redis.state.multi import MultiState
+from raftcache.shard.request import Consistency
+
+WRITE_BYTES_MAX: Final = 1 << 20
+"""Replies are joined into one write to the socket only up to this size, because joining copies them."""
+
+
+class PendingReply:
+    """The reply to one Redis command, from the start of the command until the reply is written. A client keeps these in
+    the order of its commands.
+    """
+
+    def __init__(self, begun_ns: int, request_bytes: int) -> None:
+        self.method = "redis.unknown"
+        """The command's name for metrics, such as `redis.get`. It is empty for a pushed message, which no command asked
+        for.
+        """
+        self.begun_ns = begun_ns
+        self.request_bytes = request_bytes
+        self.reply: bytes | None = None
+        """The encoded reply, or None while the command runs."""
+
+
+class ClientState:
+    """The state of one Redis client: what its commands have selected, such as the database and the subscriptions, and
+    its replies until they are written. The subclass `RedisClient` runs the commands.
+    """
+
+    def __init__(self, env: RedisEnv, connection: ClientSocket, number: int) -> None:
+        self.env: RedisEnv = env
+        self.connection = connection
+        self.id = number
+        self.protocol: int = 2
+        self.name: bytes = b""
+        self.last_command = "NULL"
+        self.library: dict[bytes, bytes] = {}
+        """The `lib-name` and `lib-ver` that CLIENT SETINFO has set."""
+        self.database = 0
+        self.namespace: str = namespace_of_database(0)
+        """The name of the namespace that stores the selected database."""
+        self.consistency = Consistency.LINEARIZABLE
+        self.transaction = MultiState()
+        self.subscriptions: dict[bytes, dict[bytes, None]] = {}
+        """The subscribed channels and patterns, by kind of subscription. `PubSub` changes it. Invariant: no kind maps
+        to an empty dictionary.
+        """
+        self.subscriptions_bytes = 0
+        """The part of `held_bytes` that the subscriptions take."""
+
+        self.held_bytes = 0
+        """The bytes of the client's running commands, its unwritten replies and its subscriptions."""
+        self._pending: list[PendingReply] = []
+        """The replies that are not written yet, in the order of their commands."""
+
+    def is_resp2_subscriber(self) -> bool:
+        """Returns whether the client has subscriptions and speaks RESP2. It then cannot tell replies from messages, and
+        may send only a few commands.
+        """
+        return self.protocol == 2 and bool(self.subscriptions)
+
+    def is_idle(self) -> bool:
+        """Returns whether no command is running and every reply has been taken by `take_replies`."""
+        return not self._pending
+
+    def has_reply(self) -> bool:
+        """Returns whether `take_replies` has something to return."""
+        return bool(self._pending) and self._pending[0].reply is not None
+
+    def push(self, data: bytes) -> None:
+        """Sends encoded data that no command asked for, such as a pub/sub message. It follows the replies of the
+        commands that have started.
+        """
+        pending = PendingReply(0, 0)
+        pending.method = ""
+        pending.reply = reply = b"" if self.connection.lost else data
+        self._pending.append(pending)
+        self.charge(len(reply))
+
+    def charge(self, size: int) -> None:
+        """Adds `size` bytes, which may be negative, to the memory that is counted for this client."""
+        self.held_bytes += size
+        self.connection.request_turn()
+
+    def take_replies(self, now_ns: int) -> bytes:
+        """Removes the next replies that are ready, and returns them in order as one byte string. `has_reply` says
+        whether more are ready.
+        """
+        pending_replies = self._pending
+        replies: list[bytes] = []
+        size = 0
+        for pending in pending_replies:
+            if pending.reply is None or (replies and size + len(pending.reply) > WRITE_BYTES_MAX):
+                break
+            replies.append(pending.reply)
+            size += len(pending.reply)
+        if not replies:
+            return b""
+        self._pending = pending_replies[len(replies) :]
+        self._record_metrics(pending_replies, replies, now_ns)
+        data = b"".join(replies)
+        self.held_bytes -= len(data)
+        return data
+
+    def _record_metrics(self, pending_replies: list[PendingReply], replies: list[bytes], now_ns: int) -> None:
+        """Records finished commands in the metrics and in INFO's counters. Successful commands with the name and start
+        time of the first are recorded together.
+        """
+        on_ended, stats = self.env.limiter.on_ended, self.env.stats
+        first, alike = pending_replies[0], 0
+        for at, reply in enumerate(replies):
+            pending = pending_replies[at]
+            if not pending.method:
+                continue
+            if is_error(reply):
+                on_ended(pending.method, _grpc_code(reply), now_ns - pending.begun_ns)
+                stats.count_calls(pending.method, 1, begun_ns=pending.begun_ns, now_ns=now_ns)
+                stats.count_error(pending.method, reply)
+            elif pending.method == first.method and pending.begun_ns == first.begun_ns:
+                alike += 1
+            else:
+                on_ended(pending.method, "OK", now_ns - pending.begun_ns)
+                stats.count_calls(pending.method, 1, begun_ns=pending.begun_ns, now_ns=now_ns)
+        if alike:
+            on_ended(first.method, "OK", now_ns - first.begun_ns, alike)
+            stats.count_calls(first.method, alike, begun_ns=first.begun_ns, now_ns=now_ns)
+
+
+def _grpc_code(error: bytes) -> str:
+    """Returns the gRPC status name for an encoded Redis error, because the Redis and gRPC servers share their
+    metrics.
+    """
+    codes = {b"-UNCERTAIN": "UNKNOWN", b"-TRYAGAIN": "UNAVAILABLE", b"-OOM": "RESOURCE_EXHAUSTED"}
+    return codes.get(error.partition(b" ")[0], "INVALID_ARGUMENT")

@@ -1,0 +1,84 @@
+"""Maps the numbered Redis databases to namespaces.
+
+Database n is the namespace `redis-n`, which is created at its first use. So no Redis client evicts or flushes the keys
+of other clients. Database 0 is not the default namespace, because a flush gives a namespace a new number, and that of
+the default namespace is fixed.
+"""
+
+from functools import partial
+from typing import Final
+
+from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
+from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.node.namespaces import NamespaceUpdater
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
+
+DATABASES: Final = 16
+"""The number of Redis databases. It is Redis' default, and a quarter of the namespaces that a cluster may have."""
+_POLICIES: Final[dict[Eviction, str]] = {
+    Eviction.NONE: "noeviction",
+    Eviction.LRU: "allkeys-lru",
+    Eviction.LFU: "allkeys-lfu",
+    Eviction.TTL: "volatile-ttl",
+}
+
+
+def namespace_of_database(database: int) -> str:
+    """Returns the name of the namespace that stores the Redis database with this number."""
+    return f"redis-{database}"
+
+
+class Databases:
+    """Maps the numbered Redis databases to namespaces, and creates the namespace of a database at its first use."""
+
+    def __init__(self, catalog: NamespaceUpdater, bytes_max: int) -> None:
+        self.catalog = catalog
+        self._defaults = NamespaceChange(bytes_max, eviction=Eviction.LRU if bytes_max else Eviction.NONE)
+        self._refreshing: set[str] = set()
+        self._refresh_errors: dict[str, str] = {}
+        """The error message of the last refresh of each namespace, or "" if it succeeded."""
+
+    def existing(self) -> dict[int, Namespace]:
+        """Returns the namespace of each database that exists, by database number, according to this node's cluster
+        metadata.
+        """
+        try:
+            listed = self.catalog.cached().by_name
+        except Unavailable:
+            return {}
+        return {
+            number: listed[namespace_of_database(number)]
+            for number in range(DATABASES)
+            if namespace_of_database(number) in listed
+        }
+
+    def memory_limit(self, database: int) -> tuple[int, str]:
+        """Returns the database's size limit in bytes (0 for none) and its eviction policy, as Redis' `maxmemory` and
+        `maxmemory-policy`.
+        """
+        namespace = self.existing().get(database) or self._defaults.apply_to(Namespace())
+        return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
+
+    def refresh(self, name: str) -> RaftCacheError:
+        """Starts looking up the namespace `name` in the catalog, and creates it if it is missing. Call it after
+        `NamespaceNotFound`.
+
+        Returns the retryable error to report until that has finished.
+        """
+
+        def ensure(old: NamespaceList) -> NamespaceList:
+            return old if name in old.by_name else old.with_new(name, self._defaults)
+
+        if name not in self._refreshing:
+            self._refreshing.add(name)
+            try:
+                self.catalog.update(ensure, partial(self._on_refreshed, name))
+            except RaftCacheError as error:
+                self._on_refreshed(name, error)
+        return Unavailable(
+            f"namespace {name} is not ready: {self._refresh_errors.get(name) or 'it is new or was flushed'}"
+        )
+
+    def _on_refreshed(self, name: str, error: RaftCacheError | None) -> None:
+        self._refreshing.discard(name)
+        self._refresh_errors[name] = "" if error is None else error.message

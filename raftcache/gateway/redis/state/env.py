@@ -1,0 +1,72 @@
+"""The settings of the Redis server, and `RedisEnv`, which gives its parts access to the rest of the node."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.listener import ClientLimiter
+from raftcache.gateway.redis.execution.pacing import Pacer
+from raftcache.gateway.redis.state.stats import RedisStats
+from raftcache.node.relay import Relay
+from raftcache.time_budget import TURN_BUDGET_NS
+
+
+class CallbackLoop(Protocol):
+    """The two methods of an asyncio event loop that the Redis server uses. Tests provide them in simulated time."""
+
+    def call_soon(self, callback: Callable[[], None], /) -> object: ...
+    def call_later(self, seconds: float, callback: Callable[[], None], /) -> object: ...
+
+
+@dataclass(frozen=True, slots=True)
+class RedisSettings:
+    """The settings of the Redis server, from the section `[redis]` of the node's configuration."""
+
+    deadline_ms: int = 4_000
+    strict_multi: bool = False
+    database_bytes_max: int = 1 << 30
+    script_cpu_ms: int = 250
+    script_memory_bytes: int = 64 << 20
+    keyspace_events: str = "AKE"
+    strict_order: bool = False
+    turn_ns: int = TURN_BUDGET_NS // 2
+    """The time budget that each part of the Redis server has in one event-loop iteration. It is not in the
+    configuration file.
+    """
+
+
+class RedisEnv:
+    """What every part of a node's Redis server depends on: the gateway, the relay to other nodes, the limits, the
+    settings, the event loop and the counters.
+    """
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        relay: Relay,
+        limiter: ClientLimiter,
+        settings: RedisSettings,
+        loop: CallbackLoop,
+        on_turn: Callable[[], None],
+    ) -> None:
+        """Creates the environment. After `schedule`, the event loop calls `on_turn`, which must clear `scheduled`."""
+        self.gateway: Gateway = gateway
+        self.relay = relay
+        self.limiter = limiter
+        self.settings = settings
+        self.loop = loop
+        self.started_ns = gateway.clock.monotonic_ns()
+        self.stats: RedisStats = RedisStats()
+        self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, limiter.on_bug, settings.turn_ns)
+        self.scheduled = False
+        """Whether the Redis server's next turn is already scheduled, so that `schedule` has nothing to do."""
+        self._on_turn = on_turn
+
+    def schedule(self) -> None:
+        """Makes the Redis server process its pending work in the next event-loop iteration. Repeated calls have no
+        further effect.
+        """
+        if not self.scheduled:
+            self.scheduled = True
+            self.loop.call_soon(self._on_turn)

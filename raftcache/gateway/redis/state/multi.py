@@ -1,0 +1,76 @@
+"""The state of a Redis client's transaction before EXEC. The module `commands.transactions` has its rules."""
+
+from typing import Final
+
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.execution.command_table import CommandCall
+from raftcache.gateway.redis.execution.limits import command_memory
+from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.execution.slot_sizes import SlotSizes
+from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, error_text
+from raftcache.statemachine.model.slots import slot_of
+
+QUEUED_BYTES_MAX: Final = 64 << 20
+"""The maximum memory of the commands that one MULTI queues. It is as much as one command may have, and enough for
+200,000 SETs of 100 bytes.
+"""
+
+
+class MultiState:
+    """One client's transaction before EXEC: the keys that it has watched, and the commands that it has queued since
+    MULTI.
+    """
+
+    def __init__(self) -> None:
+        self.open = False
+        """Whether the client has sent MULTI, so that its commands are queued."""
+        self.queued: list[CommandCall] = []
+        self.refused = False
+        """Whether a command was rejected instead of queued. EXEC then discards the transaction."""
+        self.watched: dict[bytes, bytes] = {}
+        """The version tag that each watched key had at WATCH. All keys are in `namespace`, and in one slot."""
+        self.namespace = ""
+        self.watch_failure: RaftCacheError | None = None
+        """The error of a WATCH that has failed, or None. After one, EXEC runs nothing."""
+        self.sizes = SlotSizes()
+        """The estimated size of the queued commands in each slot."""
+        self.divider = ""
+        """The name of the first queued command that divides EXEC into phases, such as a SELECT with commands behind it."""
+        self.held_bytes = 0
+        """The memory of the queued commands and the watched keys."""
+
+    def is_pending(self) -> bool:
+        """Returns whether the client has begun a transaction with WATCH or MULTI."""
+        return self.open or bool(self.watched) or self.watch_failure is not None
+
+    def why_not_atomic(self, *, with_watched: bool) -> str:
+        """Returns the error text that says why EXEC cannot be atomic as a whole, or "" if it can. With `with_watched`,
+        the slot of the watched keys counts too.
+        """
+        slots = self.sizes.slots()
+        if with_watched and self.watched:
+            slots.add(slot_of(next(iter(self.watched))))
+        if len(slots) > 1:
+            return CROSSSLOT
+        return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"
+
+    def queue(self, call: CommandCall) -> Steps:
+        """Adds a command to the transaction, yielding while it counts the keys. Raises: `CommandError` if the queued
+        commands would be too large.
+        """
+        size = self.held_bytes + command_memory(call.arguments)
+        if size > QUEUED_BYTES_MAX:
+            raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
+        self.held_bytes = size
+        if self.queued and self.queued[-1].command.in_multi == "between":
+            self.divider = self.divider or self.queued[-1].command.name
+        self.queued.append(call)
+        if call.command.serve is None:
+            yield from self.sizes.add(call)
+        return None
+
+
+def execabort_error(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:
+    """Returns the EXECABORT error which says that the transaction was discarded because of `error`."""
+    reason = error_text(error) if isinstance(error, RaftCacheError) else str(error)
+    return CommandError(f"EXECABORT Transaction discarded because of: {prefix}{reason.removeprefix('ERR ')}")
