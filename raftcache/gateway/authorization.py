@@ -7,7 +7,7 @@ that other hosts can reach. The hook exists so that access control can be added 
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from raftcache.gateway.grpc.server.handlers import Peer
+from raftcache.gateway.caller import Peer
 from raftcache.statemachine.operations import KeyAccess
 
 

@@ -13,17 +13,23 @@ from raftcache.errors import (
     InvalidRequest,
     KeyTooLong,
     Overloaded,
+    RaftCacheError,
     ValueTooLarge,
+    error_from_reason,
 )
 from raftcache.gateway.authorization import ALLOW_ALL, Authorizer
-from raftcache.gateway.grpc.kv.convert import Decoded
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, Peer
+from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.routes import Routes
-from raftcache.shard.request import Request, Submitter
+from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.operations import Operation
+from raftcache.statemachine.operations import Failure, Operation, SessionStamp
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
+
+Decoded = tuple[Operation, SessionStamp | None, Consistency]
+"""A decoded request: the operation, its session stamp if it is a write with one, and the consistency if it is a
+read.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,3 +220,13 @@ def in_flight_limit_error(what: str, bytes_max: int) -> Overloaded:
         f"unfinished batches and scans hold limits.in_flight_bytes_max, {bytes_max} bytes: ask for this {what} again later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},
     )
+
+
+def failure_of(reply: Reply) -> RaftCacheError | None:
+    """Returns the error that a reply carries, or None if its operation succeeded."""
+    result = reply.result
+    if isinstance(result, RaftCacheError):
+        return result
+    if isinstance(result, Failure):
+        return error_from_reason(result.reason, result.message)
+    return None

@@ -22,7 +22,6 @@ from typing import Any, Final, Protocol
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
-from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.net.tls import ClientPortTls
 from raftcache.net.tls_server import OnRefused, TlsServer
 
@@ -164,15 +163,16 @@ class ClientLimiter:
             metadata={"setting": "limits.in_flight_requests_max", "limit": str(limit)},
         )
 
-    def admit_call(self, call: GrpcCall) -> Overloaded | None:
-        """Admits a unary call: counts it in `in_flight` and its message in `request_bytes`, and returns None. Returns
-        the error if a limit refuses the call.
+    def admit_call(self, size: int) -> Overloaded | None:
+        """Admits a unary call whose request has `size` bytes: counts it in `in_flight` and `request_bytes`, and returns
+        None. Returns the error if a limit refuses the call.
 
-        The last eighth of the bytes is kept for small calls, so that a client with large ones does not shut out all others.
+        The last eighth of the bytes is kept for small calls, so that a client with large ones does not shut out all
+        others.
         """
         if self.in_flight >= self.limits.in_flight_max:
             return self.overloaded_error()
-        size, limit = len(call.message), self.limits.held_bytes_max
+        limit = self.limits.held_bytes_max
         allowed = limit if size <= SMALL_CALL_BYTES else limit - limit // 8
         if self.request_bytes + size > allowed and self.request_bytes > limit // 8:
             return Overloaded(
@@ -181,15 +181,7 @@ class ClientLimiter:
             )
         self.in_flight += 1
         self.request_bytes += size
-        call.counted_bytes = size
         return None
-
-    def release_call(self, call: GrpcCall) -> None:
-        """Subtracts the call's message from `request_bytes`, because the handlers no longer hold it. A second call does
-        nothing.
-        """
-        self.request_bytes -= call.counted_bytes
-        call.counted_bytes = 0
 
     def charge(self, difference: int) -> None:
         """Adds `difference`, which may be negative, to the bytes that all connections hold. If the total exceeds the

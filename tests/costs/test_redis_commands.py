@@ -166,7 +166,11 @@ def cost_of(fronts: RedisServers, load: Load) -> Cost:
         tracemalloc.stop()
         del scheduler.step
     front = fronts.fronts[fronts.nodes[1]]
-    assert (0, 0, 0) == (front.env.limiter.in_flight, front.env.limiter.held_bytes, front.env.gateway.in_flight.bytes), load.name
+    assert (0, 0, 0) == (
+        front.env.limiter.in_flight,
+        front.env.limiter.held_bytes,
+        front.env.gateway.in_flight.bytes,
+    ), load.name
     return cost
 
 

@@ -7,8 +7,9 @@ import pytest
 from google.protobuf.message import Message
 
 from raftcache.errors import PermissionDenied
+from raftcache.gateway.caller import Peer
 from raftcache.gateway.grpc.kv.convert import CONVERTERS
-from raftcache.gateway.grpc.server.handlers import ErrorStatus, Peer
+from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.statemachine.operations import KeyAccess
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
 from tests.framework.gateway.caller import Caller, get_item, put_item

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.grpc.server.http2_connection import certificate_names
+from raftcache.gateway.caller import certificate_names
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.protocol.parser import RespParser

@@ -11,8 +11,9 @@ from raftcache.catalog.metadata import split_slots
 from raftcache.catalog.namespaces import initial_namespaces
 from raftcache.clock import Clock
 from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable, WrongShard, error_from_reason
+from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, CallResponse, ErrorStatus, GrpcCall
+from raftcache.gateway.grpc.server.handlers import CallResponse, ErrorStatus, GrpcCall
 from raftcache.gateway.routes import LeaderHint, NodeRoute, RoutingTable, ShardRoute
 from raftcache.ids import ClusterId, Index, NodeId, ReplicaId, ShardId, Slot, Term
 from raftcache.node.admin.model import ClusterInfo, JoinResult, NodeInfo, ReplicaInfo, ShardInfo, SubmitResult

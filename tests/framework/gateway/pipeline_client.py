@@ -1,9 +1,10 @@
 """The client end of a `Pipeline` stream to a gateway, without a server between them."""
 
+from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.pipeline import PipelineStream
 from raftcache.gateway.grpc.kv.service import KvService
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, ErrorStatus
+from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import MemoryNode, call_of
 

@@ -2,8 +2,9 @@
 
 from typing import Any
 
+from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.grpc.kv.watch import WATCH, WatchService
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, ErrorStatus, GrpcCall
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.v1.watch_pb2 import WatchCreate, WatchEvent, WatchRequest, WatchResponse
 from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
 from tests.framework.nodes.cluster import InProcessNode

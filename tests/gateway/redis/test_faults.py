@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftcache.errors import PermissionDenied
-from raftcache.gateway.grpc.server.handlers import Peer
+from raftcache.gateway.caller import Peer
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -31,7 +31,11 @@ def send_held(wire: Wire, *commands: Words) -> None:
 
 def assert_nothing_is_held(fronts: RedisServers) -> None:
     for front in fronts.fronts.values():
-        assert (0, 0, 0) == (front.env.limiter.in_flight, front.env.limiter.held_bytes, front.env.gateway.in_flight.bytes)
+        assert (0, 0, 0) == (
+            front.env.limiter.in_flight,
+            front.env.limiter.held_bytes,
+            front.env.gateway.in_flight.bytes,
+        )
 
 
 # --- Order, and exactly once ------------------------------------------------------------------------------------------

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import RaftCacheError
+from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway, in_flight_limit_error
 from raftcache.gateway.grpc.kv.convert import converter_of, decode, fill_result
 from raftcache.gateway.grpc.kv.response_limit import SERIALISED_AT_ONCE_BYTES, encode_within_limit, result_too_large
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer
-from raftcache.gateway.grpc.server.handlers import Peer
 from raftcache.gateway.grpc.server.parsing import LazyOperation, parse
 from raftcache.gateway.grpc.server.status import fill_detail
 from raftcache.gateway.routes import LeaderHints

@@ -11,7 +11,8 @@ Rules of this file:
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftcache.errors import InvalidRequest, RaftCacheError, error_from_reason
+from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.gateway.gateway import Decoded, failure_of
 from raftcache.gateway.grpc.kv.convert_leases import LEASE_CONVERSIONS
 from raftcache.gateway.grpc.kv.fast_encode import fast_encode_response
 from raftcache.gateway.grpc.server.status import fill_detail
@@ -379,12 +380,6 @@ def converter_of(message: kv_pb2.Operation) -> tuple[Converter, Any]:
     return _BY_FIELD[field], getattr(message, field)
 
 
-Decoded = tuple[Operation, SessionStamp | None, Consistency]
-"""A decoded request: the operation, its session stamp if it is a write with one, and the consistency if it is a
-read.
-"""
-
-
 def decode(converter: Converter, message: Any, routes: Routes, namespace: str = "") -> Decoded:
     """Converts a protobuf request to `(operation, session stamp or None, read consistency)`. `namespace` is the
     enclosing batch's, which applies if the request names none.
@@ -459,13 +454,3 @@ def _fill(converter: Converter, message: Any, operation: Operation, reply: Reply
     assert not isinstance(result, (RaftCacheError, Failure)), f"{result} is a failure: ask failure_of first"
     fill_header(message.header, reply, result.revision, hints)
     converter.fill(message, operation, result)
-
-
-def failure_of(reply: Reply) -> RaftCacheError | None:
-    """Returns the error that a reply carries, or None if its operation succeeded."""
-    result = reply.result
-    if isinstance(result, RaftCacheError):
-        return result
-    if isinstance(result, Failure):
-        return error_from_reason(result.reason, result.message)
-    return None

@@ -14,10 +14,11 @@ from collections import deque
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.batch import Batch, BatchRunner
 from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, GrpcCall, StreamSink
+from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink
 from raftcache.gateway.grpc.server.parsing import parse_batch
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
 from raftcache.v1 import kv_pb2

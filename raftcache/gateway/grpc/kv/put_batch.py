@@ -28,8 +28,8 @@ from raftcache.errors import (
     WrongShard,
     error_from_reason,
 )
-from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.grpc.kv.convert import PUT, failure_of
+from raftcache.gateway.gateway import Gateway, failure_of
+from raftcache.gateway.grpc.kv.convert import PUT
 from raftcache.gateway.grpc.kv.fast_decode import PutColumns, fast_decode_put_batch, split_namespace
 from raftcache.gateway.grpc.kv.fast_encode import encode_put_results
 from raftcache.gateway.grpc.kv.sequencer import SlotSequencer

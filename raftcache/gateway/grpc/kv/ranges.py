@@ -13,16 +13,16 @@ holds the position, a failover has nothing to recover.
 Caveat: as in `scan`, the shards are those in this node's shard map.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.grpc.kv.convert import failure_of
-from raftcache.gateway.grpc.kv.scan import all_shards, client_shard
+from raftcache.gateway.fanout import Rounds, all_shards, draw_key, page_of
+from raftcache.gateway.gateway import Gateway, failure_of
+from raftcache.gateway.grpc.kv.scan import client_shard
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
@@ -37,7 +37,6 @@ from raftcache.statemachine.operations import (
     Operation,
     PickKey,
     Scan,
-    ScanResult,
 )
 from raftcache.v1 import kv_pb2
 
@@ -54,11 +53,6 @@ the next key of the first.
 _TOKEN_SHARD = Struct(">IQ")
 """One unfinished shard in a `DeleteRange` token: its id, and its revision when the range delete began."""
 _TOKEN_VERSION: Final = 1
-
-Rounds = Generator[dict[ShardId, Operation], dict[ShardId, Reply], bytes]
-"""A generator that implements a call in several rounds. It yields an operation per shard, is sent the replies by shard,
-and returns bytes.
-"""
 
 
 def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
@@ -115,26 +109,6 @@ def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
     return (kv_pb2.RandomKeyResponse(key=key) if key else kv_pb2.RandomKeyResponse()).SerializeToString()
 
 
-def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
-    """Finds a random key among `shards`, as a generator that yields operations per shard. Each shard picks a key, and
-    one shard is drawn, weighted by its number of keys. It returns empty bytes if there is no key.
-    """
-    replies = yield dict.fromkeys(shards, pick)
-    picks = {shard: page_of(reply) for shard, reply in replies.items() if page_of(reply).count}
-    while picks:
-        shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
-        # If the picked key has expired, take the next live one, and wrap around after the last.
-        for start_key in (picks.pop(shard).next_key, b""):
-            more = True
-            while more:
-                replies = yield {shard: Scan(start_key, limit=1, keys_only=True, namespace=pick.namespace)}
-                page = page_of(replies[shard])
-                if page.entries:
-                    return page.entries[0].key
-                more, start_key = page.more, page.next_key
-    return b""
-
-
 class FanoutCall:
     """Drives a gRPC call that queries shards in several rounds. It submits the operations that the generator `rounds`
     yields and sends back the replies, until the generator returns the response or a shard fails.
@@ -187,13 +161,6 @@ class FanoutCall:
             for shard, each in operations.items()
         ]
         self._gateway.node.submit(requests, self)
-
-
-def page_of(reply: Reply) -> ScanResult:
-    """Returns the `ScanResult` of a reply to a range read. The reply must not be a failure."""
-    result = reply.result
-    assert isinstance(result, ScanResult), f"a read of a range was answered by {result}"
-    return result
 
 
 def _encode_step(deleted: int, shards: list[tuple[ShardId, Revision]], start_key: bytes) -> bytes:

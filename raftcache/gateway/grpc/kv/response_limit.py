@@ -9,8 +9,8 @@ from io import BytesIO
 from typing import Final
 
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
+from raftcache.gateway.caller import Peer
 from raftcache.gateway.grpc.kv.convert import add_result, encode_response, fill_header
-from raftcache.gateway.grpc.server.handlers import Peer
 from raftcache.gateway.grpc.server.status import fill_detail
 from raftcache.gateway.routes import LeaderHints
 from raftcache.net.http2.grpc_wire import REPLY_BYTES_FIELD

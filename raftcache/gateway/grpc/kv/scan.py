@@ -22,9 +22,10 @@ splits will have to make scans notice that.
 import struct
 from collections.abc import Callable
 
-from raftcache.errors import InvalidRequest, RaftCacheError, Unavailable, WrongShard
-from raftcache.gateway.gateway import Gateway, in_flight_limit_error
-from raftcache.gateway.grpc.kv.convert import consistency_of, failure_of, fill_entry, fill_header
+from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
+from raftcache.gateway.fanout import all_shards
+from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
+from raftcache.gateway.grpc.kv.convert import consistency_of, fill_entry, fill_header
 from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
@@ -200,16 +201,6 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
         if position and (position >= limit or size > bytes_max):
             return entries[:position], entry.key
     return entries, horizon or b""
-
-
-def all_shards(gateway: Gateway) -> list[ShardId]:
-    """Returns the ids of all shards that hold client keys, according to this node's shard map. Raises: `Unavailable` if
-    there are none.
-    """
-    shards = [route.shard for route in gateway.routes.table().shards]
-    if not shards:
-        raise Unavailable("this node knows no shards: the cluster is not initialised, or it has not joined yet")
-    return shards
 
 
 def client_shard(gateway: Gateway, number: int) -> ShardId:

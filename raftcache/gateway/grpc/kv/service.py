@@ -16,18 +16,9 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError
-from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.gateway import Decoded, Gateway, failure_of
 from raftcache.gateway.grpc.kv.batch import Batch, BatchRunner
-from raftcache.gateway.grpc.kv.convert import (
-    CONVERTERS,
-    SERVICE,
-    Converter,
-    Decoded,
-    decode,
-    encode_response,
-    failure_of,
-    set_namespace,
-)
+from raftcache.gateway.grpc.kv.convert import CONVERTERS, SERVICE, Converter, decode, encode_response, set_namespace
 from raftcache.gateway.grpc.kv.fast_decode import fast_decode_get, fast_decode_put, split_namespace
 from raftcache.gateway.grpc.kv.pipeline import PipelineStream
 from raftcache.gateway.grpc.kv.put_batch import PutBatchToken, try_put_batch

@@ -5,7 +5,8 @@ them.
 from typing import Final
 
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.grpc.server.handlers import BUG, CallSink, GrpcCall, Handlers, UnaryService
+from raftcache.gateway.caller import BUG
+from raftcache.gateway.grpc.server.handlers import CallSink, GrpcCall, Handlers, UnaryService
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.time_budget import TimeBudget
 

@@ -28,10 +28,9 @@ from typing import Any, TypeAlias
 import grpc
 
 from raftcache.clock import NS_PER_SECOND
+from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.call_queue import CallQueue
 from raftcache.gateway.grpc.server.handlers import (
-    BUG,
-    NO_DEADLINE,
     STREAMS_MAX,
     AwaitedMethod,
     CallResponse,
@@ -167,7 +166,7 @@ class GrpcioServer:
     def deliver(self, responses: list[CallResponse]) -> None:
         """Passes each response to the coroutine that waits for it, by completing the call's future."""
         for call, answer in responses:
-            self._clients.release_call(call)
+            call.release(self._clients)
             future = call.token
             assert isinstance(future, asyncio.Future), f"the token of a call came back as {future!r}"
             # A caller that hung up has cancelled its future.
@@ -232,7 +231,7 @@ class GrpcioServer:
         """Runs one unary call under the in-flight limits, and returns its response or error status. An exception in the
         service becomes INTERNAL.
         """
-        overloaded = self._clients.admit_call(call)
+        overloaded = call.admit(self._clients)
         if overloaded is not None:
             return self._handlers.error_status(overloaded)
         try:
@@ -249,7 +248,7 @@ class GrpcioServer:
         finally:
             self._clients.in_flight -= 1
             if call.token is None:  # An awaited method ends with its call. A service holds the message until `deliver`.
-                self._clients.release_call(call)
+                call.release(self._clients)
 
     def _make_call(self, method: str, message: bytes, context: _Context) -> GrpcCall:
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())

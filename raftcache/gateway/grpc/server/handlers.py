@@ -15,52 +15,24 @@ unary too, but rare and slow (an operator's call), and each runs in its own task
 with the flow control that `StreamHandler` describes.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
-from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.errors import Overloaded, RaftCacheError, Unavailable
+from raftcache.gateway.caller import Peer
+from raftcache.gateway.listener import ClientLimiter
 from raftcache.net.http2.grpc_wire import ErrorStatus as ErrorStatus  # part of the contract: handlers make them
-
-NO_DEADLINE = (1 << 63) - 1
-"""The `deadline_ns` of a call whose client set no deadline. It is later than any clock reading."""
 
 STREAMS_MAX: Final = 1_000
 """The maximum number of concurrent calls on one gRPC connection; further ones wait in the client. etcd sets no limit,
 and grpc-java uses 100 to 1,000.
 """
 
-BUG: Final = "a bug in this node, which its log tells of; the request may have been carried out or not"
-"""The error message that a client gets when the handler of its request raised an exception."""
-
 
 def stopping_error() -> Unavailable:
     """Returns the error for a stream that is refused or ended because the node is stopping."""
     return Unavailable("this node is stopping")
-
-
-class Peer(Protocol):
-    """The client that made a call. Each property is computed on demand, because most calls need none."""
-
-    @property
-    def address(self) -> str:
-        """The client's socket address, as text. Its format depends on the server."""
-        ...
-
-    @property
-    def identities(self) -> Sequence[str]:
-        """The names in the client's verified certificate, or none without mutual TLS."""
-        ...
-
-    @property
-    def cluster(self) -> str:
-        """The id of the cluster that the call is meant for, from the client's metadata, or empty if it names none."""
-        ...
-
-    @property
-    def metadata(self) -> Mapping[str, str | bytes]:
-        """The call's metadata, with keys in lower case. Of a repeated key, the last value counts."""
-        ...
 
 
 @dataclass(slots=True, eq=False)
@@ -78,6 +50,19 @@ class GrpcCall:
     """The server's own object for this call, by which it routes the response. Services do not use it."""
     counted_bytes: int = 0
     """The bytes that this call adds to `ClientLimiter.request_bytes` until its service has responded."""
+
+    def admit(self, limiter: ClientLimiter) -> Overloaded | None:
+        """Counts this unary call against the limits of `limiter`. Returns the error if they refuse it, or else None."""
+        size = len(self.message)
+        overloaded = limiter.admit_call(size)
+        if overloaded is None:
+            self.counted_bytes = size
+        return overloaded
+
+    def release(self, limiter: ClientLimiter) -> None:
+        """Stops counting the request's bytes in `limiter`, because no service holds it. A second call does nothing."""
+        limiter.request_bytes -= self.counted_bytes
+        self.counted_bytes = 0
 
 
 CallResponse = tuple[GrpcCall, bytes | ErrorStatus]

@@ -21,7 +21,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.gateway.grpc.server.handlers import BUG, NO_DEADLINE, ErrorStatus, GrpcCall, StreamHandler
+from raftcache.gateway.caller import BUG, NO_DEADLINE
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamHandler
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.grpc_wire import (
     INTERNAL,
@@ -227,7 +228,7 @@ class UnaryCall(Http2Call):
         """
         server, deadline_ns = self.connection.server, self.deadline_ns
         call = GrpcCall(self.head.method, message, deadline_ns, self, self)
-        overloaded = server.clients.admit_call(call)
+        overloaded = call.admit(server.clients)
         if overloaded is not None:
             self.fail(server.handlers.error_status(overloaded))
             return
@@ -290,7 +291,7 @@ class AwaitedCall(UnaryCall):
         # No TaskGroup, because no coroutine lives as long as the server. The task is named, held here, and ends with
         # the call.
         self._task = asyncio.get_running_loop().create_task(self._run(call), name=f"serve {call.method}")
-        self._task.add_done_callback(lambda _: self.connection.server.clients.release_call(call))
+        self._task.add_done_callback(lambda _: call.release(self.connection.server.clients))
 
     async def _run(self, call: GrpcCall) -> None:
         server = self.connection.server

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.gateway.caller import certificate_names
 from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, ErrorStatus, stopping_error
 from raftcache.gateway.grpc.server.http2_calls import AwaitedCall, Http2Call, RefusedCall, StreamCall, UnaryCall
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
@@ -480,15 +481,3 @@ class GrpcConnection(asyncio.Protocol):
     def calls(self) -> list[Http2Call]:
         """Returns the calls on this connection that have not ended."""
         return [stream.call for stream in self.http2.streams.values() if stream.call is not None]
-
-
-def certificate_names(certificate: dict[str, Any]) -> list[str]:
-    """Returns the subject alternative names of a certificate, as `getpeercert` describes it, or else its common
-    names.
-    """
-    names = [
-        value for kind, value in certificate.get("subjectAltName", ()) if kind in ("DNS", "IP Address", "URI", "email")
-    ]
-    if names:
-        return names
-    return [value for entry in certificate.get("subject", ()) for kind, value in entry if kind == "commonName"]

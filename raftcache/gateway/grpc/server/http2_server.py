@@ -150,7 +150,7 @@ class Http2GrpcServer:
         now_ns, on_ended = self.clock.monotonic_ns(), clients.on_ended
         connections: dict[GrpcConnection, None] = {}
         for each, response in responses:
-            clients.release_call(each)
+            each.release(clients)
             call = each.token
             assert isinstance(call, UnaryCall), f"the token of a call came back as {call!r}"
             if call.finished:

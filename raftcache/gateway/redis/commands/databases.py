@@ -12,8 +12,8 @@ from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceList
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError
-from raftcache.gateway.grpc.kv.convert import failure_of
-from raftcache.gateway.grpc.kv.scan import all_shards
+from raftcache.gateway.fanout import all_shards
+from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS

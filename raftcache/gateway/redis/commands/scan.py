@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.grpc.kv.ranges import draw_key, page_of
+from raftcache.gateway.fanout import draw_key, page_of
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, fan_out, shards_served
 from raftcache.gateway.redis.execution.command_table import RedisCommand, parse_integer

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.authorization import ALLOW_ALL
-from raftcache.gateway.grpc.server.handlers import BUG
+from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues

@@ -30,7 +30,7 @@ from raftcache.errors import (
     StorageFull,
     Unavailable,
 )
-from raftcache.gateway.grpc.kv.convert import failure_of
+from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue

@@ -13,8 +13,8 @@ from functools import partial
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, RaftCacheError, Unavailable
-from raftcache.gateway.grpc.kv.convert import failure_of
-from raftcache.gateway.grpc.kv.scan import all_shards
+from raftcache.gateway.fanout import all_shards
+from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS

@@ -26,9 +26,8 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, InvalidRequest, Overloaded, RaftCacheError
-from raftcache.gateway.gateway import Gateway
-from raftcache.gateway.grpc.kv.convert import failure_of
-from raftcache.gateway.grpc.server.handlers import BUG
+from raftcache.gateway.caller import BUG
+from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply
 from raftcache.gateway.redis.execution.leader_call import (
     CONTENDED,

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftcache.clock import Clock
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.grpc.server.handlers import BUG
+from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply
 from raftcache.time_budget import SharedBudget

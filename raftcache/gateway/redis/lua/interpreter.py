@@ -22,7 +22,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import DeadlineExpired, InvalidRequest, RaftCacheError, Unavailable
-from raftcache.gateway.grpc.server.handlers import BUG
+from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.lua.child_process import LuaProcess
 from raftcache.gateway.redis.protocol.replies import EncodedReply
 from raftcache.time_budget import TimeBudget

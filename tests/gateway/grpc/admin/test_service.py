@@ -6,8 +6,9 @@ from google.protobuf.message import Message
 from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.errors import PreconditionFailed
+from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.grpc.admin.service import admin_methods
-from raftcache.gateway.grpc.server.handlers import NO_DEADLINE, ErrorStatus, GrpcCall
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.ids import NodeId, ShardId
 from tests.framework.gateway.memory_node import (
     CLUSTER,

@@ -12,8 +12,8 @@ import pytest
 
 from raftcache.clock import SystemClock
 from raftcache.gateway import listener
+from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway, GatewaySettings
-from raftcache.gateway.grpc.server.handlers import Peer
 from raftcache.net import tls_server
 from raftcache.net.http2.frames import PREFACE, settings
 from raftcache.net.tls import ClientPortTls

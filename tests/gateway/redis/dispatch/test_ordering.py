@@ -47,7 +47,11 @@ def test_pipelines_keep_their_order_across_a_failover() -> None:
     assert [sorted(each) for each in counts] == counts
     assert list(range(1, 901)) == sorted(count for each in counts for count in each)
     for front in fronts.fronts.values():
-        assert (0, 0, 0) == (front.env.limiter.in_flight, front.env.limiter.held_bytes, front.env.gateway.in_flight.bytes)
+        assert (0, 0, 0) == (
+            front.env.limiter.in_flight,
+            front.env.limiter.held_bytes,
+            front.env.gateway.in_flight.bytes,
+        )
 
 
 def test_at_the_deadline_the_client_is_told_what_is_known() -> None:

@@ -1,0 +1,48 @@
+"""What the gRPC and Redis servers both know about the client of a call: who it is, and what it is told after a bug."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, Protocol
+
+NO_DEADLINE = (1 << 63) - 1
+"""The `deadline_ns` of a call whose client set no deadline. It is later than any clock reading."""
+
+BUG: Final = "this node hit a bug (see its log); the request may or may not have taken effect"
+"""The error message that a client gets when the handler of its request raised an exception."""
+
+
+class Peer(Protocol):
+    """The client that made a call. Each property is computed on demand, because most calls need none."""
+
+    @property
+    def address(self) -> str:
+        """The client's socket address, as text. Its format depends on the server."""
+        ...
+
+    @property
+    def identities(self) -> Sequence[str]:
+        """The names in the client's verified certificate, or none without mutual TLS."""
+        ...
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster that the call is meant for, from the client's metadata, or empty if it names none."""
+        ...
+
+    @property
+    def metadata(self) -> Mapping[str, str | bytes]:
+        """The call's metadata, with keys in lower case. Of a repeated key, the last value counts."""
+        ...
+
+
+def certificate_names(certificate: dict[str, Any]) -> list[str]:
+    """Returns the subject alternative names of a certificate, as `getpeercert` describes it, or else its common
+    names.
+    """
+    names = [
+        value for kind, value in certificate.get("subjectAltName", ()) if kind in ("DNS", "IP Address", "URI", "email")
+    ]
+    if names:
+        return names
+    return [value for entry in certificate.get("subject", ()) for kind, value in entry if kind == "commonName"]

@@ -1,0 +1,53 @@
+"""The building blocks of calls that read from all shards, such as scans, which the gRPC and Redis servers share."""
+
+from collections.abc import Generator
+from random import Random
+
+from raftcache.errors import Unavailable
+from raftcache.gateway.gateway import Gateway
+from raftcache.ids import ShardId
+from raftcache.shard.request import Reply
+from raftcache.statemachine.operations import Operation, PickKey, Scan, ScanResult
+
+
+def all_shards(gateway: Gateway) -> list[ShardId]:
+    """Returns the ids of all shards that hold client keys, according to this node's shard map. Raises: `Unavailable` if
+    there are none.
+    """
+    shards = [route.shard for route in gateway.routes.table().shards]
+    if not shards:
+        raise Unavailable("this node knows no shards: the cluster is not initialised, or it has not joined yet")
+    return shards
+
+
+Rounds = Generator[dict[ShardId, Operation], dict[ShardId, Reply], bytes]
+"""A generator that implements a call in several rounds. It yields an operation per shard, is sent the replies by shard,
+and returns bytes.
+"""
+
+
+def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
+    """Finds a random key among `shards`, as a generator that yields operations per shard. Each shard picks a key, and
+    one shard is drawn, weighted by its number of keys. It returns empty bytes if there is no key.
+    """
+    replies = yield dict.fromkeys(shards, pick)
+    picks = {shard: page_of(reply) for shard, reply in replies.items() if page_of(reply).count}
+    while picks:
+        shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
+        # If the picked key has expired, take the next live one, and wrap around after the last.
+        for start_key in (picks.pop(shard).next_key, b""):
+            more = True
+            while more:
+                replies = yield {shard: Scan(start_key, limit=1, keys_only=True, namespace=pick.namespace)}
+                page = page_of(replies[shard])
+                if page.entries:
+                    return page.entries[0].key
+                more, start_key = page.more, page.next_key
+    return b""
+
+
+def page_of(reply: Reply) -> ScanResult:
+    """Returns the `ScanResult` of a reply to a range read. The reply must not be a failure."""
+    result = reply.result
+    assert isinstance(result, ScanResult), f"a read of a range was answered by {result}"
+    return result
