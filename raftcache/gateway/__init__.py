@@ -1,1 +1,17 @@
-"""The gRPC services: from protobuf to lists of requests for the node, and from its replies back to protobuf."""
+"""The gateway: serves clients over gRPC and the Redis protocol, and turns their calls into requests for the node.
+
+Subpackages, one per protocol. Neither imports the other:
+- `grpc`: the gRPC server and its key-value and admin services.
+- `redis`: the server for the Redis protocol.
+
+Modules that both share:
+- `gateway`: `Gateway`, with the node, the limits and the checks that every operation passes.
+- `listener`: the client ports, and the limits on the connections, calls and memory of all clients.
+- `caller`: the client that made a call, and the names in its certificate.
+- `authorization`: the hook that decides whether a client may run an operation.
+- `routes`: which shard owns a slot, and which node leads it.
+- `fanout`: the building blocks of calls that read from all shards.
+
+To add a protocol, write its connection as a `listener.ServedConnection`, which gives it limits, TLS and a graceful
+stop. Then add its address to the settings in `[listen]`, and its listener to the `server` package.
+"""

@@ -1,8 +1,19 @@
-"""The front that speaks Redis' protocol.
+"""The server for the Redis protocol (RESP2 and RESP3), on the standalone port and the cluster port.
 
-    connection ─ parser ─► client ─► lanes ─► courier ─┬─ one native operation (shortcuts) ─────────► node
-     the socket          dispatch,   order    sessions,└─ a job ─► executor at the slot's leader:
-                         MULTI       by slot  retries              reads, commands on a view, one `OptimisticCommit`
+    connection ─► client ─► slot queues ─► dispatcher ─┬─ one native operation ─► node
+    socket,       checks,   order in       sessions,   └─ a leader call ─► executor at the slot's leader:
+    parser        MULTI     each slot      retries                         read, run the commands, commit
 
-`command_table` says what a command is; `strings`, `keys`, `transactions` and `server` define the commands; `server` joins the parts.
+The Raft log holds the effects of commands, never a Redis command or a script. `docs/how-it-works/redis.md` follows a
+command, a transaction and a script through this package.
+
+Imports point down this list:
+- `server`: builds the parts below, and drives them from the event loop.
+- `connection`: reads the commands of one connection, and writes its replies.
+- `commands`: the Redis commands, one module per group.
+- `dispatch`: takes a client's commands to the leaders of their slots, in order and at most once.
+- `state`: the state of one client, and what the clients of a node share, such as pub/sub.
+- `lua`: runs scripts in a child process.
+- `execution`: defines what a command is, and runs the commands of one slot atomically at its leader.
+- `protocol`: parses commands and encodes replies.
 """

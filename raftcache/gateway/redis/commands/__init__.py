@@ -1,1 +1,20 @@
-"""The Redis commands, one module for each group."""
+"""The Redis commands. Each module implements one group, and lists its definitions for the command table.
+
+A command on keys is a function of a `SlotView`, and runs at the leader of its slot. Any other command is a function of
+a `RedisClient`, and runs on the client's node. A new command also needs its costliest arguments in
+`tests/costs/redis_commands.py`.
+
+- `strings`: GET, SET, INCR and the other commands on values.
+- `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys.
+- `scan`: SCAN, KEYS and RANDOMKEY.
+- `databases`: SELECT, FLUSHDB, FLUSHALL and DBSIZE.
+- `transactions`: MULTI, EXEC and WATCH.
+- `scripts`: EVAL, EVALSHA and SCRIPT.
+- `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
+- `cluster`: CLUSTER, READONLY and the redirection MOVED.
+- `server`: HELLO, PING, CLIENT, CONFIG GET and COMMAND.
+- `info`: INFO.
+- `native_ops`: the fast paths that run common commands as one native operation.
+- `arguments`: parses the options that both paths of a command read.
+- `unsupported`: the names of the Redis commands that raftcache lacks.
+"""

@@ -1,1 +1,14 @@
-"""Takes a client's commands to the leaders of their slots, in order and at most once."""
+"""Takes the commands of Redis clients to the leaders of their slots: in order within each slot, and each write at most
+once.
+
+This package runs on the node to which the client is connected.
+
+- `client`: validates and starts the commands of one client.
+- `multi_shard`: runs commands that read whole shards, such as SCAN.
+- `multi_slot`: splits commands such as MGET by slot, and merges their replies.
+- `slot_queues`: keeps one request per slot in flight for each connection.
+- `dispatcher`: sends the requests of all connections to the leaders, and retries them.
+- `write_queue`: holds writes until a session has a sequence number for them.
+- `attempts`: detects requests whose leader has changed or is silent.
+- `slot_request`: the request that passes through all of these, and the session that numbers it.
+"""

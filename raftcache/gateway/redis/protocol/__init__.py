@@ -1,1 +1,7 @@
-"""The Redis wire protocol."""
+"""The byte formats of the Redis server. Nothing here does I/O or knows a command.
+
+- `parser`: parses the bytes of a connection into commands.
+- `replies`: encodes replies and errors as RESP2 or RESP3.
+- `patterns`: the glob patterns of KEYS, SCAN and PSUBSCRIBE.
+- `packing`: serializes lists of byte strings for other nodes and for the Lua process.
+"""

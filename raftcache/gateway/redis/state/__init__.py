@@ -1,1 +1,17 @@
-"""What the Redis connections of a node share, and the state of one client."""
+"""The state that Redis commands work with: that of one client, and that which the clients of a node share.
+
+Of one client:
+- `client_socket`: its network connection, as far as commands can see and close it.
+- `client_state`: its protocol, database and subscriptions, and the queue of its replies.
+- `multi`: the keys that it has watched and the commands that it has queued since MULTI.
+
+Of the node:
+- `env`: the settings, and the parts of the node on which all Redis code depends.
+- `services`: bundles the four services below for the commands.
+- `databases`: maps Redis databases to namespaces.
+- `subscriptions`: pub/sub subscriptions and the delivery of messages.
+- `notifications`: keyspace events.
+- `topology`: the cluster in the terms of a Redis Cluster.
+- `broadcast`: sends a message to all nodes, for pub/sub, the topology and the script cache.
+- `stats`: the counters that INFO reports.
+"""
