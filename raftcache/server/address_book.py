@@ -33,7 +33,7 @@ class AddressBook:
     def __init__(self, data: DataDirectory, clock: Clock, run_blocking: RunBlocking) -> None:
         self.incarnations = data.incarnations()
         """The highest incarnation number seen of each peer. The peer network updates it."""
-        self.met = data.peer_progress()
+        self.last_seen = data.peer_progress()
         """The last boot id and durable log position seen of each peer. The peer network updates it."""
         self.addresses = data.addresses()
         """The address that each peer last advertised. After a peer has moved it may be newer than the cluster metadata,
@@ -46,10 +46,10 @@ class AddressBook:
         self._saved_ns = 0
         self._saved = self._peer_boots()
         self._progress = data.open_peer_progress()
-        for node, met in self._progress.found.items():
+        for node, seen in self._progress.found.items():
             # The address book decides which boot id counts for a peer. So deleting it makes this node forget all peers.
-            if node in self.met and self.met[node][0] == met[0]:
-                self.met[node] = max(self.met[node], met)
+            if node in self.last_seen and self.last_seen[node][0] == seen[0]:
+                self.last_seen[node] = max(self.last_seen[node], seen)
         self._syncing = self._unsynced = False
         self._synced_ns = 0
         self._unwritten: set[NodeId] = set()
@@ -70,13 +70,13 @@ class AddressBook:
         self._save()
 
     def on_met(self, node: NodeId) -> None:
-        """Saves `met[node]`, the peer's latest durable log position, so that an older copy of its data directory is
+        """Saves `last_seen[node]`, the peer's latest durable log position, so that an older copy of its data directory is
         refused even after this node restarts.
         """
         if self._syncing:
             self._unwritten.add(node)
         else:
-            self._progress.write(node, self.met[node])
+            self._progress.write(node, self.last_seen[node])
             self._unsynced = True
 
     def tick(self) -> None:
@@ -94,16 +94,17 @@ class AddressBook:
         """Closes the progress file and saves the address book, unless a save is already running."""
         self._progress.close()
         if not self._saving:
-            self._data.save_addresses(self.addresses, self.incarnations, self.met)
+            self._data.save_addresses(self.addresses, self.incarnations, self.last_seen)
 
     def _on_synced(self) -> None:
+        """Writes the peers' log positions that were held back while the progress file was being synced."""
         self._syncing = False
         while self._unwritten:
             self.on_met(self._unwritten.pop())
 
     def _peer_boots(self) -> list[object]:
         """Returns the incarnation and boot id of each peer. A change in these causes an immediate save."""
-        return [dict(self.incarnations), {node: met[0] for node, met in self.met.items()}]
+        return [dict(self.incarnations), {node: seen[0] for node, seen in self.last_seen.items()}]
 
     def _save(self) -> None:
         """Writes the address book in a thread. If a save is already running, another one follows it."""
@@ -112,7 +113,11 @@ class AddressBook:
             return
         self._saving, self._unsaved = True, False
         self._saved_ns = self._clock.monotonic_ns()
-        lives, book, good = self._peer_boots(), (dict(self.addresses), dict(self.incarnations), dict(self.met)), False
+        boots, book, good = (
+            self._peer_boots(),
+            (dict(self.addresses), dict(self.incarnations), dict(self.last_seen)),
+            False,
+        )
 
         def work() -> None:
             nonlocal good
@@ -121,7 +126,7 @@ class AddressBook:
         def done() -> None:
             self._saving = False
             if good:
-                self._saved = lives
+                self._saved = boots
             if self._unsaved:
                 self._save()
 

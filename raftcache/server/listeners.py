@@ -112,12 +112,12 @@ class ListenerGroup:
 
 def build_listeners(
     config: Config,
-    host: Node,
+    node: Node,
     clock: Clock,
-    reporting: NodeTelemetry,
+    telemetry: NodeTelemetry,
     health: HealthService,
     *,
-    node: Submitter,
+    submit: Submitter,
     descriptors_max: int,
     shared: ListenSection | None,
 ) -> tuple[ListenerGroup, ListenerGroup]:
@@ -126,10 +126,10 @@ def build_listeners(
 
     Client connections may use file descriptors below `descriptors_max`.
     """
-    tracer = reporting.tracer
+    tracer = telemetry.tracer
     gateway = Gateway(
-        node=TracingSubmitter(node, tracer) if tracer.active else node,
-        routes=build_routes(host, config.node.realm),
+        node=TracingSubmitter(submit, tracer) if tracer.active else submit,
+        routes=build_routes(node, config.node.realm),
         clock=clock,
         kv_limits=kv_limits(config),
         settings=gateway_settings(config),
@@ -139,14 +139,14 @@ def build_listeners(
     clients = ClientLimiter(
         client_limits(config, descriptors_max=descriptors_max),
         clock,
-        on_ended=reporting.metrics.rpc,
-        on_refused=reporting.client_refused,
-        on_bug=reporting.request_failed,
+        on_ended=telemetry.metrics.rpc,
+        on_refused=telemetry.client_refused,
+        on_bug=telemetry.request_failed,
     )
     grpc = partial(
         build_grpc_server,
         config.grpc.server,
-        build_handlers(gateway, ClusterAdmin(host), health, lambda: host.require_engine().watches),
+        build_handlers(gateway, ClusterAdmin(node), health, lambda: node.require_engine().watches),
         clients,
         message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
     )
@@ -161,7 +161,7 @@ def build_listeners(
         script_memory_bytes=config.redis.script_memory_bytes,
         keyspace_events=config.redis.keyspace_events,
     )
-    redis = RedisServer(gateway, host.relay, NamespaceUpdater(host), clients, settings, asyncio.get_running_loop())
+    redis = RedisServer(gateway, node.relay, NamespaceUpdater(node), clients, settings, asyncio.get_running_loop())
     if config.listen.redis_cluster:
         redis.services.topology.advertise(config.listen.advertise_redis_cluster or config.listen.redis_cluster)
 
@@ -178,17 +178,17 @@ def build_listeners(
     )
 
 
-def build_routes(host: Node, realm: str) -> MetadataRoutes:
+def build_routes(node: Node, realm: str) -> MetadataRoutes:
     """Returns the gateway's live view of the cluster metadata, slot owners and shard leaders. The view is empty until
     the node belongs to a cluster.
     """
     nowhere = ClusterMetadata(NO_CLUSTER, 0)
     unowned = nowhere.slot_table()
     return MetadataRoutes(
-        lambda: host.engine.metadata if host.engine is not None else nowhere,
-        lambda: host.engine.registry.slot_owners() if host.engine is not None else unowned,
-        lambda shard: host.engine.registry.known_leader(shard) if host.engine is not None else None,
-        host.node,
+        lambda: node.engine.metadata if node.engine is not None else nowhere,
+        lambda: node.engine.registry.slot_owners() if node.engine is not None else unowned,
+        lambda shard: node.engine.registry.known_leader(shard) if node.engine is not None else None,
+        node.node,
         realm,
     )
 
@@ -201,5 +201,5 @@ def build_grpc_server(
     """
     if kind == "grpcio":
         return GrpcioServer(handlers, clients, message_bytes_max=message_bytes_max)
-    front = Http2GrpcServer(handlers, clients, message_bytes_max=message_bytes_max)
-    return ClientListener(clients, front.connect, protocols=("h2",))
+    server = Http2GrpcServer(handlers, clients, message_bytes_max=message_bytes_max)
+    return ClientListener(clients, server.connect, protocols=("h2",))

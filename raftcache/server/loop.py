@@ -77,6 +77,7 @@ class LoopScheduler:
             del job, work, done  # They may hold a whole batch.
 
     def _finish(self, done: Callable[[], None], ended: threading.Lock) -> None:
+        """Runs the completion callback of blocking work on the event loop, and forgets the work's lock."""
         self._running.discard(ended)
         self.run_guarded(done)
 
@@ -86,7 +87,7 @@ class LoopScheduler:
         """
         running, self._running = self._running, set()
         if not all(ended.acquire(timeout=HANG_SECONDS_MAX) for ended in running):
-            self._on_error(TimeoutError(f"the disk has not answered for {HANG_SECONDS_MAX} s, and the node is to stop"))
+            self._on_error(TimeoutError(f"the disk has hung for {HANG_SECONDS_MAX} s while the node is stopping"))
 
     def close(self) -> None:
         """Stops the worker threads, and waits for them to exit."""
@@ -121,6 +122,7 @@ class Ticker:
             self._handle = None
 
     def _arm(self) -> None:
+        """Schedules the next tick one interval after the last was due, or now if that time has passed."""
         now_ns = self._clock.monotonic_ns()
         self._due_ns = max(self._due_ns + self._interval_ns, now_ns)
         delay = (self._due_ns - now_ns) / NS_PER_SECOND

@@ -12,11 +12,11 @@ from raftcache.transport.network import PeerNetwork
 from raftcache.transport.outbound import LinkState
 
 
-def sample_node(host: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeSample:
+def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeSample:
     """Returns the current gauges and counters of a node, its replicas, namespaces and peers. Before the node belongs to
     a cluster, only the free disk space is set.
     """
-    engine = host.engine
+    engine = node.engine
     if engine is None:
         return NodeSample(disk_free_bytes=disk_free_bytes)
     return NodeSample(

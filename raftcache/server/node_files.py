@@ -116,6 +116,7 @@ class DiskNodeFiles:
         return self._save(PLAN_FILE, plan.epoch, plan.encode())
 
     def _load(self, name: str) -> ClusterMetadata | None:
+        """Returns the cluster metadata in the file `name`, or None if there is no such file. Raises: `Corruption`."""
         path = f"{self._data.path}/{name}"
         if not self._disk.exists(path):
             return None

@@ -38,7 +38,7 @@ class NodePeerHandler:
     def __init__(
         self, data: DataDirectory, *, clock: Clock, run_blocking: RunBlocking, fatal: Callable[[str], NoReturn]
     ) -> None:
-        self.host: Node | None = None
+        self.node: Node | None = None
         """The node, or None until it is built. The network may ask for addresses before that."""
         self.book = AddressBook(data, clock, run_blocking)
         self._data = data
@@ -52,7 +52,7 @@ class NodePeerHandler:
 
     @property
     def _engine(self) -> Engine | None:
-        return self.host.engine if self.host is not None else None
+        return self.node.engine if self.node is not None else None
 
     def address_of(self, node: NodeId) -> Address | None:
         """Returns the address at which to dial a peer, or None if none is known. Until the peer connects, it alternates
@@ -65,7 +65,7 @@ class NodePeerHandler:
             candidates.append(listed.peer_address)
         if not candidates:
             return None
-        connected = self.host is not None and self.host.network.connected(node)
+        connected = self.node is not None and self.node.network.connected(node)
         again = candidates[0] == self._last_dialed.get(node) and len(candidates) > 1 and not connected
         self._last_dialed[node] = candidates[1] if again else candidates[0]
         return parse_address(self._last_dialed[node])
@@ -76,11 +76,11 @@ class NodePeerHandler:
             engine.on_messages(from_node, messages)
 
     def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
-        if self.host is None:
+        if self.node is None:
             # The node is not built yet. Say so at once, so that the caller need not wait for its deadline.
             respond(Unavailable("this node is starting"))
             return
-        self.host.on_request(from_node, kind, payload, respond)
+        self.node.on_request(from_node, kind, payload, respond)
 
     def on_snapshot(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes
@@ -106,19 +106,19 @@ class NodePeerHandler:
     def on_housekeeping(self) -> None:
         self.book.tick()
 
-    def on_stale_copy(self, reason: str, by: NodeId, life: int) -> None:
+    def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
         """Handles the claim of the peer `by` that this node runs on a stale copy of its data directory. It marks the
         directory as a copy and ends the process, before the node can vote or acknowledge anything more.
 
         The claim is ignored if this node has been working with a majority: then the peer is the copy.
         """
-        lives = self._data.boot_ids
-        if life in lives.disowned:
+        boot_ids = self._data.boot_ids
+        if boot_id in boot_ids.disowned:
             return
-        if self._has_worked_with_majority(by, 0 if life == 0 else ESTABLISHED_NS):
-            if life:
+        if self._has_worked_with_majority(by, 0 if boot_id == 0 else ESTABLISHED_NS):
+            if boot_id:
                 with contextlib.suppress(OSError):
-                    lives.disown(life)
+                    boot_ids.disown(boot_id)
             return
         with contextlib.suppress(OSError):
             self._data.boot_ids.mark_stale(reason)
@@ -131,14 +131,14 @@ class NodePeerHandler:
         A copy that ran elsewhere and takes a dead node's place has seen the other copies. If its claim counted, all
         healthy nodes would exit.
         """
-        host = self.host
-        if host is None or host.engine is None:
+        local = self.node
+        if local is None or local.engine is None:
             return False
-        members, now_ns = host.engine.metadata.nodes, self._clock.monotonic_ns()
+        members, now_ns = local.engine.metadata.nodes, self._clock.monotonic_ns()
         with_us = sum(
-            node != but and host.network.connected(node) and now_ns - self._connected_ns.get(node, now_ns) >= least_ns
-            for node in members
-            if node != host.node
+            peer != but and local.network.connected(peer) and now_ns - self._connected_ns.get(peer, now_ns) >= least_ns
+            for peer in members
+            if peer != local.node
         )
         return 2 * (with_us + 1) > len(members)
 
@@ -150,15 +150,15 @@ class NodePeerHandler:
         originals. So peers at their known addresses get a head start. If this node has moved itself, all may have, and
         none is refused.
         """
-        host = self.host
+        local = self.node
         if (
-            host is None
-            or host.engine is None
-            or host.address_changed
+            local is None
+            or local.engine is None
+            or local.address_changed
             or self._clock.monotonic_ns() - self._started_ns >= STARTUP_GRACE_NS
         ):
             return False
-        listed = host.engine.metadata.nodes.get(node)
+        listed = local.engine.metadata.nodes.get(node)
         known = {self.book.addresses.get(node), listed.peer_address if listed is not None else None} - {None}
         return bool(known) and format_address(address) not in known
 
@@ -166,7 +166,7 @@ class NodePeerHandler:
         """Records the address at which a disconnected peer was found through an operator's command. If all nodes have
         moved at once, that is the only way to find them.
         """
-        if self.host is not None and node != self.host.node and not self.host.network.connected(node):
+        if self.node is not None and node != self.node.node and not self.node.network.connected(node):
             self._last_dialed.pop(node, None)
             self.book.addresses[node] = format_address(address)
 
@@ -178,6 +178,7 @@ class NodePeerHandler:
         self._on_messages_lost(node)
 
     def _on_messages_lost(self, node: NodeId) -> None:
+        """Tells the engine that Raft messages to `node` may have been lost."""
         engine = self._engine
         if engine is not None:
             engine.on_disconnected(node)

@@ -126,15 +126,15 @@ class NodeProcess:
         self,
         config: Config,
         *,
-        seat: HostedNode | None = None,
+        hosted: HostedNode | None = None,
         on_ready: Callable[[ListenAddresses], None] = lambda addresses: None,
     ) -> None:
-        """`seat` gives the node's position if it is one of several on its host. `on_ready` is called with its addresses
+        """`hosted` gives the node's position if it is one of several on its host. `on_ready` is called with its addresses
         once it listens.
         """
         require_assertions()
-        self._seat = seat
-        self._serves_init = seat is not None and seat.number == 1 and not joined_nodes(seat.host.node.data_dir)
+        self._hosted = hosted
+        self._serves_init = hosted is not None and hosted.number == 1 and not joined_nodes(hosted.host.node.data_dir)
         """Whether this node listens on the host's shared address before it has joined a cluster, to receive `init`.
         Only node 1 of a fresh host does.
         """
@@ -203,38 +203,38 @@ class NodeProcess:
         """
         config, clock = self._config, self._clock
         name = config.node.name or socket.gethostname()
-        reporting = open_telemetry(config, clock, data.identity.node, name)
-        home = DiskNodeFiles(self._disk, data, wal_config(config), reporting.fatal)
+        telemetry = open_telemetry(config, clock, data.identity.node, name)
+        node_files = DiskNodeFiles(self._disk, data, wal_config(config), telemetry.fatal)
         scheduler = LoopScheduler(
-            asyncio.get_running_loop(), lambda error: reporting.fatal(f"{type(error).__name__}: {error}")
+            asyncio.get_running_loop(), lambda error: telemetry.fatal(f"{type(error).__name__}: {error}")
         )
         loop = asyncio.get_running_loop()
 
         def run_blocking(work: Callable[[], None], done: Callable[[], None]) -> None:
             loop.run_in_executor(None, work).add_done_callback(lambda _: done())
 
-        handler = NodePeerHandler(data, clock=clock, run_blocking=run_blocking, fatal=reporting.fatal)
+        handler = NodePeerHandler(data, clock=clock, run_blocking=run_blocking, fatal=telemetry.fatal)
         network = PeerNetwork(
-            self._local_node(data, handler, reporting),
+            self._local_node(data, handler, telemetry),
             address_of=handler.address_of,
             begin_snapshot=handler.on_snapshot,
         )
         try:
-            with reporting.log.capture_stdlib_logging():
+            with telemetry.log.capture_stdlib_logging():
                 async with asyncio.TaskGroup() as tasks:
                     peer = await bind_listener("listen.peer", config.listen.peer, lambda *_: network.start(tasks))
                     try:
                         entry = self._metadata_entry(data.identity.node, name, peer)
-                        handler.host = self._build_node(entry, data, home, network, scheduler, reporting)
-                        _report_start(data, entry, reporting.observer)
-                        tasks.create_task(self._quarantine_gc.run(handler.host, self._stopping), name="quarantine gc")
-                        tasks.create_task(self._copy_events(), name="event copies")
-                        await self._serve_cluster(handler.host, network, peer, reporting)
+                        handler.node = self._build_node(entry, data, node_files, network, scheduler, telemetry)
+                        _report_start(data, entry, telemetry.observer)
+                        tasks.create_task(self._quarantine_gc.run(handler.node, self._stopping), name="quarantine gc")
+                        tasks.create_task(self._copy_events(), name="event replication")
+                        await self._serve_cluster(handler.node, network, peer, telemetry)
                     finally:
                         await network.aclose()
                         handler.book.close()
                         scheduler.close()
-                        reporting.tracer.close()
+                        telemetry.tracer.close()
         except BaseExceptionGroup as group:
             # The task group also wraps errors of its own body. Show the operator the one message inside.
             refusals, others = group.split(RaftCacheError)
@@ -242,11 +242,11 @@ class NodeProcess:
                 raise refusals.exceptions[0] from None
             raise
         else:
-            reporting.observer.event("node_stopped")
+            telemetry.observer.event("node_stopped")
         finally:
-            reporting.close()
+            telemetry.close()
 
-    def _local_node(self, data: DataDirectory, handler: NodePeerHandler, reporting: NodeTelemetry) -> LocalNode:
+    def _local_node(self, data: DataDirectory, handler: NodePeerHandler, telemetry: NodeTelemetry) -> LocalNode:
         """Returns this node's identity, settings and callbacks for the peer network."""
         config, identity = self._config, data.identity
         settings, realm = peer_settings(config), config.node.realm
@@ -257,10 +257,10 @@ class NodeProcess:
             clock=self._clock,
             random=random.Random(secrets.randbits(64)),
             incarnations=handler.book.incarnations,
-            last_seen=handler.book.met,
+            last_seen=handler.book.last_seen,
             realm=realm,
             tls=self._certificates.peer,
-            report=reporting.observer.event,
+            report=telemetry.observer.event,
             bootstrap_rpcs=BOOTSTRAP_KINDS,
         )
 
@@ -284,10 +284,10 @@ class NodeProcess:
         self,
         entry: NodeMetadata,
         data: DataDirectory,
-        home: DiskNodeFiles,
+        node_files: DiskNodeFiles,
         network: PeerNetwork,
         scheduler: LoopScheduler,
-        reporting: NodeTelemetry,
+        telemetry: NodeTelemetry,
     ) -> Node:
         config = self._config
         loop = asyncio.get_running_loop()
@@ -308,28 +308,28 @@ class NodeProcess:
             clock=self._clock,
             random=random.Random(secrets.randbits(64)),
             network=network,
-            rpc=RpcEndpoint(entry.node, network, self._clock, reporting.observer),
+            rpc=RpcEndpoint(entry.node, network, self._clock, telemetry.observer),
             scheduler=scheduler,
             open_state=open_state,
             disk_free=lambda: self._disk.free_bytes(data.path),
             cores=usable_cores(),
             cpu_ns=time.process_time_ns,
             memory_free=self._memory.free_bytes,
-            fatal=reporting.fatal,
-            observer=reporting.observer,
-            tracer=reporting.tracer,
+            fatal=telemetry.fatal,
+            observer=telemetry.observer,
+            tracer=telemetry.tracer,
             realm=config.node.realm,
         )
-        siblings = self._seat.sibling_peer_addresses() if self._seat else []
-        notices = partial(self._notices, reporting)
-        host = Node(env, home, entry=entry, version=VERSION, build=BUILD, notices=notices, siblings=siblings)
-        examination = FactsCollector(config, self._clock, self._memory, self._certificates)
-        examine = partial(examination.on_request, host, lambda: render(reporting.metrics.registry)[1])
+        siblings = self._hosted.sibling_peer_addresses() if self._hosted else []
+        notices = partial(self._notices, telemetry)
+        node = Node(env, node_files, entry=entry, version=VERSION, build=BUILD, notices=notices, siblings=siblings)
+        collector = FactsCollector(config, self._clock, self._memory, self._certificates)
+        examine = partial(collector.on_request, node, lambda: render(telemetry.metrics.registry)[1])
         env.rpc.serve(EXAMINE_NODE, examine)
-        self._event_copies = EventReplicator(host, reporting.journal)
-        return host
+        self._event_replicator = EventReplicator(node, telemetry.journal)
+        return node
 
-    def _notices(self, reporting: NodeTelemetry) -> dict[str, Any]:
+    def _notices(self, telemetry: NodeTelemetry) -> dict[str, Any]:
         """Returns the problems and notices that this process adds to the node's status (certificates and quarantined
         data), with their codes and start times.
         """
@@ -337,39 +337,39 @@ class NodeProcess:
         problems = dict.fromkeys(certificates["problems"], "certificate_expired")
         notices = dict.fromkeys(certificates["notices"], "certificate_expires")
         notices |= dict.fromkeys(self._quarantine_gc.notices(), "quarantined_data")
-        since = reporting.onsets.since_ms | {"certificate_expired": self._certificates.first_expiry_ms()}
+        since = telemetry.problem_times.since_ms | {"certificate_expired": self._certificates.first_expiry_ms()}
         return {"problems": list(problems), "notices": list(notices), "codes": problems | notices, "since": since}
 
     async def _copy_events(self) -> None:
         """Sends this node's new events to other nodes once a second, until the node stops."""
         while not self._stopping.is_set():
-            self._event_copies.tick()
+            self._event_replicator.tick()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(1):
                     await self._stopping.wait()
 
     async def _serve_cluster(
-        self, host: Node, network: PeerNetwork, peer: tuple[str, int], reporting: NodeTelemetry
+        self, node: Node, network: PeerNetwork, peer: tuple[str, int], telemetry: NodeTelemetry
     ) -> None:
         """Opens the admin port, recovers the node, starts its timers and client listeners, and serves until it has shut
         down.
         """
         config, clock = self._config, self._clock
-        metrics, observer = reporting.metrics, reporting.observer
+        metrics, observer = telemetry.metrics, telemetry.observer
         metrics.registry.register(
             NodeCollector(
-                lambda: self._sample(host, network, reporting.log),
+                lambda: self._sample(node, network, telemetry.log),
                 version=VERSION,
                 build=BUILD,
                 shard_metrics_max=config.telemetry.shard_metrics_max,
             )
         )
-        sampler = KeySampler(host, random.Random(secrets.randbits(64)))
-        windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, LoadRecorder(host, metrics, sampler).end_window)
-        console = WebConsole(host, ConsoleAccess(config))
-        admin = server.AdminHttpServer(self._pages(host, reporting, console))
+        sampler = KeySampler(node, random.Random(secrets.randbits(64)))
+        windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, LoadRecorder(node, metrics, sampler).end_window)
+        console = WebConsole(node, ConsoleAccess(config))
+        admin = server.AdminHttpServer(self._pages(node, telemetry, console))
         admin_address = await bind_listener("listen.admin", config.listen.admin, admin.start)
-        ticker = Ticker(clock, config.raft.tick_ms * NS_PER_MS, host.tick)
+        ticker = Ticker(clock, config.raft.tick_ms * NS_PER_MS, node.tick)
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
         lag = LoopLagMonitor(
             metrics.loop_lag,
@@ -378,7 +378,7 @@ class NodeProcess:
             on_stall=lambda lag_ns: observer.event("loop_stalled", seconds=lag_ns / NS_PER_SECOND),
         )
         try:
-            host.open()
+            node.open()
             self._opened = True
             # What recovery built lives as long as the process: the garbage collector may skip it.
             gc.collect()
@@ -389,12 +389,12 @@ class NodeProcess:
             if for_clients < config.limits.connections_max:
                 observer.event("file_limit_low", files=self._files_max, for_clients=for_clients)
             health = HealthService(SERVICES)
-            of_host = self._seat.host.listen if self._seat else None
+            of_host = self._hosted.host.listen if self._hosted else None
             listeners, shared = build_listeners(
-                config, host, clock, reporting, health, node=sampler, descriptors_max=for_clients, shared=of_host
+                config, node, clock, telemetry, health, submit=sampler, descriptors_max=for_clients, shared=of_host
             )
             addresses = await listeners.start(self._certificates.client)
-            await self._update_shared_listeners(host, shared)
+            await self._update_shared_listeners(node, shared)
             ticker.start()
             sweeper.start()
             lag.start()
@@ -404,9 +404,9 @@ class NodeProcess:
             observer.event("node_started", **{name: format_address(address) for name, address in addresses.items()})
             systemd.notify_ready()
             self._on_ready(addresses)
-            await self._serve_until_stopped(host, health, shared)
+            await self._serve_until_stopped(node, health, shared)
             systemd.notify(systemd.STOPPING)
-            await self._shut_down(host, health, listeners, observer, shared=shared)
+            await self._shut_down(node, health, listeners, observer, shared=shared)
         finally:
             self._certificates.stop()
             ticker.stop()
@@ -414,26 +414,30 @@ class NodeProcess:
             lag.stop()
             windows.stop()
             console.close()
-            if host.engine is not None:
-                host.engine.close()
+            if node.engine is not None:
+                node.engine.close()
             await admin.stop()
 
-    def _pages(self, host: Node, reporting: NodeTelemetry, console: WebConsole) -> server.NodePages:
+    def _pages(self, node: Node, telemetry: NodeTelemetry, console: WebConsole) -> server.NodePages:
+        """Returns the HTTP handler of this node's admin port."""
         return server.NodePages(
-            metrics=lambda accept: render(reporting.metrics.registry, accept),
-            ready=lambda: readiness_checks(host, draining=self._draining),
+            metrics=lambda accept: render(telemetry.metrics.registry, accept),
+            ready=lambda: readiness_checks(node, draining=self._draining),
             version={"version": VERSION, "build": BUILD, "python": sys.version.split()[0]},
             fallback=console if self._config.console.enabled else server.not_found,
         )
 
-    def _sample(self, host: Node, network: PeerNetwork, log: EventLogger) -> NodeSample:
-        node = sample_node(host, network, self._disk.free_bytes(self._config.node.data_dir))
-        node.memory_limit_bytes, node.memory_free_bytes = self._memory.limit_bytes, self._memory.free_bytes()
-        node.log_lines_lost = log.lost
-        node.certificate_expiries = {
+    def _sample(self, node: Node, network: PeerNetwork, log: EventLogger) -> NodeSample:
+        """Returns the node's current metrics for a Prometheus scrape, including memory, lost log lines and certificate
+        expiry.
+        """
+        sample = sample_node(node, network, self._disk.free_bytes(self._config.node.data_dir))
+        sample.memory_limit_bytes, sample.memory_free_bytes = self._memory.limit_bytes, self._memory.free_bytes()
+        sample.log_lines_lost = log.lost
+        sample.certificate_expiries = {
             port: expiry.not_after.timestamp() for port, expiry in self._certificates.expiries.items()
         }
-        return node
+        return sample
 
     def _install_certificates(self, network: PeerNetwork, *listeners: ListenerGroup) -> None:
         if self._certificates.peer is not None:
@@ -442,26 +446,26 @@ class NodeProcess:
             for each in listeners:
                 each.reload_tls(self._certificates.client)
 
-    async def _update_shared_listeners(self, host: Node, shared: ListenerGroup) -> None:
+    async def _update_shared_listeners(self, node: Node, shared: ListenerGroup) -> None:
         """Starts or stops listening on the host's shared addresses. A node listens there only while it is a cluster
         member, because otherwise it would refuse its share of the clients.
         """
-        wanted = self._serves_init if host.engine is None else not host.not_member_reason()
+        wanted = self._serves_init if node.engine is None else not node.not_member_reason()
         if wanted and not shared.open:
             await shared.start(self._certificates.client)
         elif shared.open and not wanted:
             await shared.stop(LISTENER_GRACE_SECONDS)
 
-    async def _serve_until_stopped(self, host: Node, health: HealthService, shared: ListenerGroup) -> None:
+    async def _serve_until_stopped(self, node: Node, health: HealthService, shared: ListenerGroup) -> None:
         """Keeps the gRPC health status and the shared listeners up to date, until the node is told to stop.
 
         The services count as serving in any cluster: with one shard down, requests for the others still work. Readiness
         is stricter, as in /readyz.
         """
         while not self._stopping.is_set():
-            ready = all(check.ok for check in readiness_checks(host, draining=self._draining))
-            health.set(serving=host.engine is not None, ready=ready)
-            await self._update_shared_listeners(host, shared)
+            ready = all(check.ok for check in readiness_checks(node, draining=self._draining))
+            health.set(serving=node.engine is not None, ready=ready)
+            await self._update_shared_listeners(node, shared)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(HEALTH_SECONDS):
                     await self._stopping.wait()
@@ -469,7 +473,7 @@ class NodeProcess:
 
     async def _shut_down(
         self,
-        host: Node,
+        node: Node,
         health: HealthService,
         listeners: ListenerGroup,
         observer: TelemetryObserver,
@@ -482,7 +486,7 @@ class NodeProcess:
         self._draining = True
         observer.event("node_draining")
         await shared.stop(LISTENER_GRACE_SECONDS)
-        engine = host.engine
+        engine = node.engine
         if engine is not None:
             give_up_ns = self._clock.monotonic_ns() + int(DRAIN_SECONDS * NS_PER_SECOND)
             led = left = engine.leader_transfers.drain()
@@ -491,7 +495,7 @@ class NodeProcess:
                 await asyncio.sleep(DRAIN_POLL_SECONDS)
                 left = engine.leader_transfers.drain()
             observer.event("node_drained", led=led, left=left)
-            self._event_copies.tick()
+            self._event_replicator.tick()
         health.shut_down()
         await listeners.stop(LISTENER_GRACE_SECONDS)
 

@@ -37,13 +37,13 @@ class QuarantineGc:
             for path in self._quarantined
         ]
 
-    async def run(self, host: Node, stopping: asyncio.Event) -> None:
+    async def run(self, node: Node, stopping: asyncio.Event) -> None:
         """Checks once a second whether quarantined data can be deleted, and deletes it. Returns when none is left, or
         the node stops.
         """
         while self._quarantined and not stopping.is_set():
-            if host.engine is not None:
-                await asyncio.to_thread(self.discard_replaced, host.engine.metadata, host.node)
+            if node.engine is not None:
+                await asyncio.to_thread(self.discard_replaced, node.engine.metadata, node.node)
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_SECONDS):
                     await stopping.wait()

@@ -107,7 +107,7 @@ class Supervisor:
         self._config = config
         self._command = command
         self._on_ready = on_ready
-        self._nodes = [_SupervisedNode(seat.number, seat.config().node.name) for seat in hosted_nodes(config)]
+        self._nodes = [_SupervisedNode(hosted.number, hosted.config().node.name) for hosted in hosted_nodes(config)]
         self._stopping = asyncio.Event()
         self._clock = SystemClock()
         inherited = {name: value for name, value in os.environ.items() if name not in SYSTEMD_VARIABLES}

@@ -46,18 +46,18 @@ class FactsCollector:
         self._memory = memory
         self._certificates = certificates
 
-    def on_request(self, host: Node, metrics: Callable[[], bytes], with_metrics: bool) -> NodeExamination:
+    def on_request(self, node: Node, metrics: Callable[[], bytes], with_metrics: bool) -> NodeExamination:
         """Serves the RPC that examines this node: returns its facts and, on request, its metrics. It writes nothing to
         disk; the fsync time comes from the log writer. Raises: `Unavailable`.
         """
-        engine = host.require_engine()
+        engine = node.require_engine()
         try:
             facts = self._collect(Path(self._config.node.data_dir).resolve())
         except OSError as error:
             raise Unavailable(f"it cannot inspect its machine: {error}") from error
         facts.sync_ms = engine.log.latency.current_ns() / NS_PER_MS
-        others = [node for node in engine.metadata.nodes if node != host.node]
-        facts.unreachable = [str(node) for node in others if not host.network.connected(node)]
+        others = [peer for peer in engine.metadata.nodes if peer != node.node]
+        facts.unreachable = [str(peer) for peer in others if not node.network.connected(peer)]
         return NodeExamination(facts, metrics().decode() if with_metrics else "")
 
     def collect_before_start(self) -> NodeFacts:

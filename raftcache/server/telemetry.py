@@ -26,7 +26,7 @@ class NodeTelemetry:
     metrics: Metrics
     observer: TelemetryObserver
     tracer: Tracer
-    onsets: ProblemTimes
+    problem_times: ProblemTimes
     journal: EventJournal
     journal_file: JournalFile
 
@@ -74,8 +74,11 @@ def open_telemetry(config: Config, clock: Clock, node: NodeId, name: str) -> Nod
         otlp_endpoint=telemetry.otlp_endpoint,
         attributes=fields,
     )
-    onsets, journal = ProblemTimes(clock.wall_ms), EventJournal(node, name, clock.wall_ms, run=secrets.token_hex(6))
+    problem_times, journal = (
+        ProblemTimes(clock.wall_ms),
+        EventJournal(node, name, clock.wall_ms, run=secrets.token_hex(6)),
+    )
     journal_file = JournalFile(OsDisk(), config.node.data_dir, journal)
     journal_file.open()
-    observer = TelemetryObserver(metrics, log, (onsets.record, journal.record))
-    return NodeTelemetry(log, metrics, observer, tracer, onsets, journal, journal_file)
+    observer = TelemetryObserver(metrics, log, (problem_times.record, journal.record))
+    return NodeTelemetry(log, metrics, observer, tracer, problem_times, journal, journal_file)

@@ -127,11 +127,13 @@ class EventJournal:
         key = event.name, event.fields.get("reason", "")
         if key not in self._aggregates and len(self._aggregates) >= AGGREGATES_MAX:
             key = event.name, ""
-        fold = self._aggregates.setdefault(key, event)
-        if fold is not event:
-            fold.count += 1
-            fold.shards += event.shards[: SHARDS_MAX - len(fold.shards)]
-            fold.fields = {name: value for name, value in fold.fields.items() if event.fields.get(name) == value}
+        aggregate = self._aggregates.setdefault(key, event)
+        if aggregate is not event:
+            aggregate.count += 1
+            aggregate.shards += event.shards[: SHARDS_MAX - len(aggregate.shards)]
+            aggregate.fields = {
+                name: value for name, value in aggregate.fields.items() if event.fields.get(name) == value
+            }
 
     def _add(self, line: str, event: JournalEvent) -> None:
         """Stores an event under its encoded line, and drops old events while the journal is too large. The caller holds

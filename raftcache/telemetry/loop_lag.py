@@ -57,10 +57,12 @@ class LoopLagMonitor:
             self._handle = None
 
     def _arm(self) -> None:
+        """Sets the timer for the next probe, and notes when it is due."""
         self._due_ns = self._monotonic_ns() + int(INTERVAL_SECONDS * NS_PER_SECOND)
         self._handle = asyncio.get_running_loop().call_later(INTERVAL_SECONDS, self._probe)
 
     def _probe(self) -> None:
+        """Records how late this timer callback runs, reports a stall, and sets the next timer."""
         # A loop may run a timer up to its clock's resolution early.
         lag_ns = max(0, self._monotonic_ns() - self._due_ns)
         self._lags.observe(lag_ns / NS_PER_SECOND)

@@ -117,8 +117,8 @@ class Metrics:
         """Records `count` finished client calls with their duration. `method` and `code` become labels, so they must
         come from fixed sets: the service's methods and gRPC's status codes.
         """
-        answered = (method, code)
-        self._rpc_handled[answered] = self._rpc_handled.get(answered, 0) + count
+        labels = (method, code)
+        self._rpc_handled[labels] = self._rpc_handled.get(labels, 0) + count
         seconds = self._rpc_seconds.get(method)
         if seconds is None:
             seconds = self._rpc_seconds[method] = FastHistogram(names.RPC_SECONDS.buckets)
@@ -140,23 +140,23 @@ class Metrics:
         """Yields the histograms and the call counters as metric families. The registry calls it once for each
         scrape.
         """
-        for metric, tally in self._histograms:
+        for metric, histogram in self._histograms:
             family = _histogram_family(metric)
-            tally.add_to(family, [])
+            histogram.add_to(family, [])
             yield family
         handled = CounterMetricFamily(names.RPC_HANDLED.name, names.RPC_HANDLED.help, labels=names.RPC_HANDLED.labels)
-        for answered, count in self._rpc_handled.items():
-            handled.add_metric(answered, count)
+        for labels, count in self._rpc_handled.items():
+            handled.add_metric(labels, count)
         yield handled
         seconds = _histogram_family(names.RPC_SECONDS)
-        for method, tally in self._rpc_seconds.items():
-            tally.add_to(seconds, [method])
+        for method, histogram in self._rpc_seconds.items():
+            histogram.add_to(seconds, [method])
         yield seconds
 
     def _add_histogram(self, metric: Metric) -> FastHistogram:
-        tally = FastHistogram(metric.buckets)
-        self._histograms.append((metric, tally))
-        return tally
+        histogram = FastHistogram(metric.buckets)
+        self._histograms.append((metric, histogram))
+        return histogram
 
 
 def _histogram_family(metric: Metric) -> HistogramMetricFamily:
@@ -308,6 +308,7 @@ _SCRAPED = (MetricKind.SCRAPED_GAUGE, MetricKind.SCRAPED_COUNTER)
 
 
 def _family(metric: Metric) -> GaugeMetricFamily | CounterMetricFamily:
+    """Returns an empty Prometheus gauge or counter family for a metric that is read at scrape time."""
     assert metric.kind in _SCRAPED, metric
     if metric.kind is MetricKind.SCRAPED_GAUGE:
         return GaugeMetricFamily(metric.name, metric.help, labels=metric.labels)

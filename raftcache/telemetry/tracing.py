@@ -175,6 +175,9 @@ def _require(module: str, *, kind: str, extra: str) -> ModuleType:
 
 
 def _provider(processor: "SpanProcessor", sample_ratio: float, attributes: Mapping[str, str]) -> "TracerProvider":
+    """Returns an OpenTelemetry tracer provider that samples `sample_ratio` of new traces and passes their spans to
+    `processor`.
+    """
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio

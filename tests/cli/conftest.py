@@ -15,7 +15,7 @@ from tests.framework.cli.shell import Run, Shell, alive
 
 @pytest.fixture
 def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """No development cluster of whoever runs the tests is seen, and none of theirs settings."""
+    """Hides the development clusters and the settings of the user who runs the tests."""
     for name in [name for name in os.environ if name.startswith("RAFTCACHE_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
@@ -35,7 +35,7 @@ def run(state_home: Path) -> Run:
 
 @pytest.fixture
 def admin() -> Iterator[FakeAdmin]:
-    """A node that answers the admin service as it is told."""
+    """A fake node that serves the admin service with scripted responses."""
     with FakeAdmin() as server:
         yield server
 

@@ -60,8 +60,8 @@ def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run)
 @pytest.mark.parametrize(
     "path", [path for path, command in ALL.items() if not isinstance(command, click.Group)], ids=" ".join
 )
-def test_every_command_that_answers_knows_json(path: tuple[str, ...]) -> None:
-    """All but those whose answer has a form of its own, or is an exit code."""
+def test_every_command_with_output_supports_json(path: tuple[str, ...]) -> None:
+    """The exceptions are commands whose output has its own format, or is only an exit code."""
     options = {option for parameter in ALL[path].params for option in parameter.opts}
     assert path in (("serve",), ("export",), ("config", "sample")) or "--output" in options
 
@@ -146,7 +146,7 @@ def test_ctrl_c_ends_with_the_shells_code(run: Run, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--version"], ["config", "sample"], ["config", "show", "-o", "json"]])
-def test_an_answer_that_cannot_be_written_is_a_failure_in_one_line(arguments: list[str]) -> None:
+def test_unwritable_output_is_a_failure_in_one_line(arguments: list[str]) -> None:
     """A full disk behind `>`: exit code 1 and the reason, no traceback."""
     with open("/dev/full", "w") as full:
         command = [sys.executable, "-m", "raftcache.cli", *arguments]
@@ -165,7 +165,7 @@ def test_what_nobody_reads_to_its_end_ends_without_a_word() -> None:
 
 @pytest.mark.parametrize("command", ["status", "get k", "put k v"])
 def test_no_cluster_anywhere_says_how_to_get_one(command: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Exit code 4, with the two ways to go on, and without trying again: nobody has said that there is one."""
+    """If no cluster was named and none runs, the command exits with code 4 at once and suggests two remedies."""
     monkeypatch.setattr("raftcache.cli.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
     monkeypatch.setattr("raftcache.client.sync_driver.SyncDriver.run", None)
     result = run(*command.split())

@@ -88,7 +88,7 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         browser.photograph("quorum-lost")
         documents.append(json.loads(first.http("/api/v1/cluster")[1]))
         first.kill()
-        browser.wait_for("#errors", "does not answer")
+        browser.wait_for("#errors", "does not respond")
         browser.wait_for("#summary.stale", "Quorum lost")
     documented = re.findall(
         r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", (TOP / "docs/operating/console.md").read_text()))

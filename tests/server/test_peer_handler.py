@@ -1,4 +1,4 @@
-"""The address book: who is dialed where, what is remembered, and what a node that is not ready answers."""
+"""The address book: which address is dialed, what is saved, and how a node that is still starting responds."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -49,7 +49,7 @@ def handler(
     network = FakeNetwork()
     entry = NodeMetadata(TWO, "n2", listed, listed, listed)
     engine = SimpleNamespace(metadata=ClusterMetadata(ClusterId(5), 1, {TWO: entry}))
-    made.host = SimpleNamespace(engine=engine, network=network, node=NodeId(1), address_changed=False)  # type: ignore[assignment]
+    made.node = SimpleNamespace(engine=engine, network=network, node=NodeId(1), address_changed=False)  # type: ignore[assignment]
     return made, network
 
 
@@ -89,7 +89,7 @@ def test_ipv6_addresses_come_back_as_they_were() -> None:
     assert ("fd00::2", 7401) == again.address_of(TWO)
 
 
-def test_newest_life_of_a_node_survives_a_restart() -> None:
+def test_newest_incarnation_of_a_node_survives_a_restart() -> None:
     """Pitfall 37: a peer that was restored from an older copy is known for what it is, even by a node that restarted since."""
     disk = SimulatedDisk(Random(1))
     made, _ = handler(disk)
@@ -101,7 +101,7 @@ def test_newest_life_of_a_node_survives_a_restart() -> None:
 
 
 def test_book_is_written_only_for_news() -> None:
-    """Connections come and go; the disk hears of addresses and of new lives."""
+    """Only a new address or boot id is saved, not every connection."""
     disk = SimulatedDisk(Random(1))
     made, _ = handler(disk)
     made.book.incarnations[TWO] = 1
@@ -115,7 +115,7 @@ def test_book_is_written_only_for_news() -> None:
     assert before < disk.operations
 
 
-def test_nodes_that_left_are_forgotten_and_their_lives_are_not() -> None:
+def test_nodes_that_left_are_forgotten_but_not_their_incarnations() -> None:
     """The book is bounded by the cluster; a restored copy of a node that left is refused all the same."""
     made, _ = handler()
     made.book.incarnations[NodeId(8)] = 3
@@ -134,10 +134,10 @@ def test_full_disk_costs_no_more_than_the_hint() -> None:
     assert MOVED == made.address_of(TWO)
 
 
-def test_node_that_is_not_built_yet_answers_and_takes_no_snapshot() -> None:
-    """Whoever asks while it starts is not left to his deadline."""
+def test_node_that_is_not_built_yet_responds_and_takes_no_snapshot() -> None:
+    """An RPC that arrives during the start is refused at once, not left to time out."""
     made, _ = handler()
-    made.host = None
+    made.node = None
     answers: list[bytes] = []
     made.on_request(TWO, 1, b"anything", answers.append)
     assert [Unavailable] == [type(answer) for answer in answers]
@@ -150,23 +150,23 @@ def test_node_that_is_not_built_yet_answers_and_takes_no_snapshot() -> None:
     assert issubclass(Unavailable, RaftCacheError)
 
 
-def test_life_in_which_a_node_was_met_survives_a_restart() -> None:
+def test_last_boot_id_of_a_peer_survives_a_restart() -> None:
     """Else a copy would pass for the node once all others have restarted."""
     disk = SimulatedDisk(Random(1))
     made, _ = handler(disk)
-    made.book.met[TWO] = (77, 5, 6)
+    made.book.last_seen[TWO] = (77, 5, 6)
     made.on_connected(TWO, MOVED)
     disk.crash(Random(1), power_cut=True)
     again, _ = handler(disk)
-    assert {TWO: (77, 5, 6)} == again.book.met
+    assert {TWO: (77, 5, 6)} == again.book.last_seen
 
 
 def advanced(disk: SimulatedDisk, clock: ManualClock) -> NodePeerHandler:
     """A node that has met another one at (77, 5, 6), and has heard since that it is at (77, 9, 9)."""
     made, _ = handler(disk, clock=clock)
-    made.book.met[TWO] = (77, 5, 6)
+    made.book.last_seen[TWO] = (77, 5, 6)
     made.on_connected(TWO, MOVED)
-    made.book.met[TWO] = (77, 9, 9)
+    made.book.last_seen[TWO] = (77, 9, 9)
     made.on_durable_position(TWO)
     return made
 
@@ -176,7 +176,7 @@ def test_progress_of_another_disk_survives_a_kill_at_once() -> None:
     disk = SimulatedDisk(Random(1))
     advanced(disk, ManualClock())
     disk.kill()
-    assert {TWO: (77, 9, 9)} == handler(disk)[0].book.met
+    assert {TWO: (77, 9, 9)} == handler(disk)[0].book.last_seen
 
 
 def test_progress_of_another_disk_survives_a_power_cut_soon() -> None:
@@ -190,17 +190,17 @@ def test_progress_of_another_disk_survives_a_power_cut_soon() -> None:
     made.on_housekeeping()
     assert operations == disk.operations
     disk.crash(Random(1), power_cut=True)
-    assert {TWO: (77, 9, 9)} == handler(disk)[0].book.met
+    assert {TWO: (77, 9, 9)} == handler(disk)[0].book.last_seen
 
 
-def test_progress_of_an_earlier_life_does_not_replace_the_newer_life() -> None:
-    """Lives are numbered at random, so the earlier one may have the higher number."""
+def test_progress_of_an_earlier_boot_does_not_replace_the_newer_boot() -> None:
+    """Boot ids are random, so the earlier one may have the higher number."""
     disk = SimulatedDisk(Random(1))
     made = advanced(disk, ManualClock())
-    made.book.met[TWO] = (33, 10, 9)
+    made.book.last_seen[TWO] = (33, 10, 9)
     made.on_connected(TWO, MOVED)
     disk.kill()
-    assert {TWO: (33, 10, 9)} == handler(disk)[0].book.met
+    assert {TWO: (33, 10, 9)} == handler(disk)[0].book.last_seen
 
 
 def test_each_node_keeps_its_own_record_of_progress_over_restarts() -> None:
@@ -224,12 +224,12 @@ def test_progress_waits_for_a_sync_that_hangs() -> None:
     clock.advance_ns(SYNC_EVERY_NS)
     made.on_housekeeping()
     operations = disk.operations
-    made.book.met[TWO] = (77, 12, 9)
+    made.book.last_seen[TWO] = (77, 12, 9)
     made.on_durable_position(TWO)
     assert operations == disk.operations
     hanging[0]()
     disk.kill()
-    assert {TWO: (77, 12, 9)} == handler(disk)[0].book.met
+    assert {TWO: (77, 12, 9)} == handler(disk)[0].book.last_seen
 
 
 @pytest.mark.parametrize(("lost", "known"), [(PEER_PROGRESS, {TWO: (77, 5, 6)}), (ADDRESSES, {})])
@@ -239,7 +239,7 @@ def test_damaged_progress_accuses_nobody(lost: str, known: dict[NodeId, tuple[in
     advanced(disk, ManualClock())
     disk.kill()
     disk.flip_bit(f"data/{lost}", 20, 0)
-    assert known == handler(disk)[0].book.met
+    assert known == handler(disk)[0].book.last_seen
 
 
 def test_node_on_a_copy_ends_and_does_not_start_again() -> None:
@@ -251,7 +251,7 @@ def test_node_on_a_copy_ends_and_does_not_start_again() -> None:
         raise SystemExit
 
     made, _ = handler(disk, fatal=fatal)
-    nodes = made.host.engine.metadata.nodes  # type: ignore[union-attr]
+    nodes = made.node.engine.metadata.nodes  # type: ignore[union-attr]
     nodes[NodeId(1)] = nodes[TWO]
     with pytest.raises(SystemExit):
         made.on_stale_copy("an old copy", TWO, 7)
@@ -273,7 +273,7 @@ def test_node_that_works_with_a_majority_is_not_ended_by_a_newcomer() -> None:
         made, network = handler(disk, clock=clock, fatal=fatal)
         made._data.boot_ids.begin(1, 1)
         network.up.add(TWO)
-        engine = made.host.engine  # type: ignore[union-attr]
+        engine = made.node.engine  # type: ignore[union-attr]
         engine.metadata.nodes.update({NodeId(node): engine.metadata.nodes[TWO] for node in (1, 3)})
         made.on_connected(TWO, MOVED)
         return made
@@ -305,12 +305,12 @@ def test_known_node_at_a_new_address_waits_where_all_are_starting() -> None:
     """It may be a copy of one that is about to start where it always was. Not for long, nor where this node has moved as well."""
     clock = ManualClock()
     made, _ = handler(clock=clock)
-    assert made.host is not None
+    assert made.node is not None
     assert made.must_wait_for_original(TWO, MOVED)
     assert not made.must_wait_for_original(TWO, ("10.0.0.9", 7401))
     assert not made.must_wait_for_original(NodeId(9), MOVED), "a node that nobody knows has just joined"
-    made.host.address_changed = True
+    made.node.address_changed = True
     assert not made.must_wait_for_original(TWO, MOVED)
-    made.host.address_changed = False
+    made.node.address_changed = False
     clock.advance_ns(STARTUP_GRACE_NS)
     assert not made.must_wait_for_original(TWO, MOVED)

@@ -78,7 +78,7 @@ def test_a_host_is_ready_when_its_members_are(first: str, second: str, ready: bo
 
 
 def test_metrics_are_merged_by_family() -> None:
-    """A node that does not answer is down, as if Prometheus had scraped it."""
+    """A node that does not respond is down, as if Prometheus had scraped it."""
     text = '# HELP x Some x.\n# TYPE x gauge\nx{why="a b"} 2.0\n'
     assert [
         "# TYPE up gauge",

@@ -31,7 +31,7 @@ def loaded(directory: Path) -> EventJournal:
     return journal
 
 
-def test_a_storm_is_folded_without_losing_count_shards_or_reasons() -> None:
+def test_a_burst_is_aggregated_without_losing_count_shards_or_reasons() -> None:
     """A thousand elections take a few lines, and each shard's is still found."""
     journal = new_journal()
     for shard in range(1000):
@@ -41,7 +41,7 @@ def test_a_storm_is_folded_without_losing_count_shards_or_reasons() -> None:
     assert [{"reason": "n1 fell silent"}] == [event.fields for event in events(journal, EventFilter(shard=777))]
 
 
-def test_a_storm_of_different_reasons_is_bounded_too() -> None:
+def test_a_burst_of_different_reasons_is_bounded_too() -> None:
     """Strangers choose why they are refused."""
     journal = new_journal()
     for number in range(200):
@@ -127,7 +127,7 @@ def test_damage_costs_only_its_own_lines(tmp_path: Path) -> None:
 
 
 def test_a_full_disk_gets_its_events_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They take none of its last room."""
+    """Events do not use the last free space on the disk."""
     journal = new_journal()
     file = JournalFile(OsDisk(), str(tmp_path), journal)
     journal.record("disk_low", {})

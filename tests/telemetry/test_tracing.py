@@ -120,7 +120,7 @@ def test_a_span_that_is_not_in_the_table_is_a_bug() -> None:
 
 
 def test_the_console_prints_to_standard_error(capsys: pytest.CaptureFixture[str]) -> None:
-    """Standard output belongs to answers."""
+    """Standard output is reserved for a command's results."""
     tracer = make_tracer("console", sample_ratio=1.0)
     tracer.start(names.SPAN_APPLY).end()
     tracer.close()

@@ -153,9 +153,9 @@ class _SaveAttempt:
         checksum is wrong.
         """
         while True:
-            answer = admin.call_with_retries("ReadCopy", request, admin_pb2.ReadCopyResponse)
-            data = answer.data
-            if crc32c(data) != answer.crc32c:
+            response = admin.call_with_retries("ReadCopy", request, admin_pb2.ReadCopyResponse)
+            data = response.data
+            if crc32c(data) != response.crc32c:
                 raise Corruption(f"the bytes at {request.offset} were damaged in transit")
             if not data:
                 self._progress.pause(DATA_POLL_SECONDS)

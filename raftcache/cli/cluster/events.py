@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftcache.cli.toolkit.exits import CliError
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
 from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, printable, write_json
 from raftcache.clock import SystemClock
@@ -110,7 +111,6 @@ def _follow(
 def _list_events(target: Target, request: "admin_pb2.ListEventsRequest") -> "admin_pb2.ListEventsResponse":
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=False), AdminClient(target) as admin:
         return admin.query("ListEvents", request, admin_pb2.ListEventsResponse)

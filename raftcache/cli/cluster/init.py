@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, write_json
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError
@@ -72,8 +74,6 @@ def init(
     """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.endpoints import check_address
-    from raftcache.cli.toolkit.failures import translate_errors
 
     wanted = [part.strip() for part in (*addresses, *(peers or "").split(",")) if part.strip()]
     if not wanted:
@@ -145,6 +145,7 @@ def _may_be_unfinished(cluster: "admin_pb2.GetClusterResponse") -> bool:
 
 
 def _size_text(cluster: "admin_pb2.GetClusterResponse | None") -> str:
+    """Returns a phrase such as " of 3 nodes and 8 shards", or an empty string if the cluster's status is unknown."""
     if cluster is None:
         return ""
     nodes, shards = len(cluster.nodes), sum(shard.shard != CATALOG_SHARD for shard in cluster.shards)
@@ -170,6 +171,9 @@ def _await_leaders(admin: "AdminClient") -> "admin_pb2.GetClusterResponse | None
 
 
 def _warn_of_few_hosts(cluster: "admin_pb2.GetClusterResponse") -> None:
+    """Prints a warning if several nodes run on fewer than three hosts, because the cluster then tolerates no
+    failure.
+    """
     hosts = len({node.host or node.node for node in cluster.nodes})
     if hosts < min(3, len(cluster.nodes)):
         note(

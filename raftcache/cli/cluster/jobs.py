@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, Document, output_option, write_json
 
@@ -121,9 +122,9 @@ def history(target: Target, output: str) -> None:
 
 
 def _list(target: Target, output: str, *, ended: bool) -> None:
+    """Prints the cluster's open jobs, or with `ended` those that have ended."""
     from raftcache.cli.cluster.job_view import job_document, jobs_text
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=False), AdminClient(target) as admin:
         listed = admin.jobs(ended=ended)
@@ -149,7 +150,6 @@ def show(name: str, wait: bool, target: Target, output: str) -> None:
     """
     from raftcache.cli.cluster.job_view import find_job, job_document, job_text, wait_for_job
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=False), AdminClient(target) as admin:
         found = find_job(admin, name, steps=not wait)
@@ -178,7 +178,6 @@ def cancel(name: str, dry_run: bool, wait: bool, target: Target, output: str) ->
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.cluster.job_view import find_job, job_document, wait_for_job
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=not dry_run), AdminClient(target) as admin:
         job = admin.cancel_job(admin_pb2.CancelJobRequest(id=find_job(admin, name).job.id, dry_run=dry_run))

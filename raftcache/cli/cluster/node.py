@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.cluster.jobs import JobOptions, job_options
+from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
 
@@ -50,7 +52,6 @@ def list_(target: Target, output: str) -> None:
     """
     from raftcache.cli.cluster.status_view import node_document, nodes_text
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = admin.cluster()
@@ -78,8 +79,6 @@ def join(ctx: click.Context, peer_address: str, target: Target, output: str) -> 
     """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.endpoints import check_address
-    from raftcache.cli.toolkit.failures import translate_errors
 
     check_address(peer_address, "PEER_ADDRESS")
     with translate_errors(writes=True), AdminClient(with_default_timeout(ctx, target, JOIN_SECONDS)) as admin:
@@ -160,7 +159,6 @@ def _submit_node_job(
     """Submits the job `action` (drain, undrain, decommission or label) for the named nodes or hosts, and reports it."""
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=not options.dry_run), AdminClient(options.target) as admin:
         request = admin_pb2.ChangeNodesRequest(
@@ -212,8 +210,6 @@ def replace(name: str, peer_address: str, force: bool, options: JobOptions) -> N
     """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.endpoints import check_address
-    from raftcache.cli.toolkit.failures import translate_errors
 
     check_address(peer_address, "PEER_ADDRESS")
     target = with_default_timeout(click.get_current_context(), options.target, JOIN_SECONDS)
@@ -247,7 +243,6 @@ def remove(name: str, dry_run: bool, target: Target, output: str) -> None:
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.cluster.status_view import find_nodes
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=not dry_run), AdminClient(target) as admin:
         # Fullest first: if a node refuses, none has been removed.

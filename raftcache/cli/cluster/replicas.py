@@ -9,6 +9,7 @@ from dataclasses import replace
 import click
 
 from raftcache.cli.cluster.jobs import JobOptions, job_options
+from raftcache.cli.toolkit.failures import translate_errors
 
 CALL_SECONDS = 10.0
 """Timeout for submitting the job. Waiting for it to end may take much longer."""
@@ -92,7 +93,6 @@ def _submit_replica_job(action: str, shard: int, node: str, to: str | None, opti
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.cluster.status_view import find_node, find_shard
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     call = replace(options.target, timeout=min(options.target.timeout, CALL_SECONDS))
     with translate_errors(writes=not options.dry_run), AdminClient(call) as admin:

@@ -2,6 +2,7 @@
 
 import click
 
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
 
@@ -43,7 +44,6 @@ def set_(name: str, value: str, target: Target, output: str) -> None:
     """
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.cluster()

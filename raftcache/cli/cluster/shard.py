@@ -3,6 +3,7 @@
 import click
 
 from raftcache.cli.cluster.replicas import replicas
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, key_option, reject_extra_arguments, take_key, target_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, write_json
 
@@ -30,7 +31,6 @@ def list_(target: Target, output: str) -> None:
     """
     from raftcache.cli.cluster.status_view import shard_document, shards_text
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=False), AdminClient(target) as admin:
         cluster = admin.cluster()
@@ -54,7 +54,6 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
     """
     from raftcache.cli.cluster.status_view import find_shard, node_name
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     left = list(words)
     key = take_key(left, key_b64)

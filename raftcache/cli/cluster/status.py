@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, duration, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 
@@ -58,7 +59,6 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
 
 def _fetch_cluster(target: Target) -> "admin_pb2.GetClusterResponse":
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     with translate_errors(writes=False), AdminClient(target) as admin:
         return admin.cluster()

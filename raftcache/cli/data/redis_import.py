@@ -170,6 +170,9 @@ class _RedisCopier:
             raise
 
     def _copy_page(self, keys: list[bytes]) -> None:
+        """Reads the values and TTLs of one SCAN page from Redis, writes the strings into the cluster, and counts the
+        other keys.
+        """
         batch: dict[bytes, Operation[PutResult]] = {}
         size, asked_ns = 0, self._clock.monotonic_ns()
         no_strings: list[bytes] = []
@@ -198,6 +201,7 @@ class _RedisCopier:
         self.skipped_types.update(self._source.types(no_strings))
 
     def _write_batch(self, batch: dict[bytes, Operation[PutResult]]) -> None:
+        """Writes a batch of puts, by key. An invalid key or value is counted as refused; any other error is raised."""
         for key, outcome in zip(batch, self._client.batch(list(batch.values())), strict=True):
             if isinstance(outcome, InvalidRequest):
                 self._refuse(key, str(outcome))

@@ -73,6 +73,9 @@ def scan(
 
 
 def _one_prefix(words: tuple[str, ...], prefix: bytes | None) -> bytes | None:
+    """Returns the prefix that was given as the argument or with `--prefix`, or None. Raises: `UsageError` if there are
+    several.
+    """
     if len(words) > 1 or (words and prefix is not None):
         raise click.UsageError("give one prefix, as PREFIX or with --prefix")
     return text_bytes(words[0]) if words else prefix

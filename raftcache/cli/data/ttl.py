@@ -91,6 +91,9 @@ def persist(words: tuple[str, ...], key_b64: bytes | None, target: Target, outpu
 
 
 def _touch(key: bytes, new: float | datetime, target: Target, output: str, *, sliding: bool) -> None:
+    """Gives `key` the TTL `new` (infinity removes it), and prints the result. Raises: `CliError` if the key does not
+    exist.
+    """
     with translate_errors(writes=True), open_client(target) as client:
         found = client.touch(key, new, sliding=sliding)
     if output == JSON:

@@ -106,6 +106,7 @@ def add_redis_ports(nodes: list[DevNode], *, random: bool) -> None:
 
 
 def _ports_of(node: DevNode) -> dict[str, int]:
+    """Returns all ports of a node by their purpose, such as `clients` or `peers`."""
     addresses = {"clients": node.client, "peers": node.peer, "metrics": node.admin, **node.redis}
     return {purpose: int(address.rpartition(":")[2]) for purpose, address in addresses.items()}
 

@@ -107,8 +107,10 @@ def dev(
         raise click.UsageError("--ephemeral deletes its data at the end and --data-dir keeps it: choose one")
     if random_ports and base_port is not None:
         raise click.UsageError("--random-ports and --base-port exclude each other")
-    wanted = DevOptions(nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG, redis)
-    _start_cluster(wanted, detach=detach, ready_file=ready_file, output=output)
+    options = DevOptions(
+        nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG, redis
+    )
+    _start_cluster(options, detach=detach, ready_file=ready_file, output=output)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,20 +130,20 @@ class DevOptions:
 # --- Starting -----------------------------------------------------------------------------------------------------
 
 
-def _start_cluster(wanted: DevOptions, *, detach: bool, ready_file: Path | None, output: str) -> None:
+def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None, output: str) -> None:
     """Starts a development cluster and announces it. Unless `detach` is set, it then waits for a signal and stops the
     cluster.
     """
     from raftcache.cli.dev import cluster as dev_cluster
 
-    _check_settings(wanted.settings)
+    _check_settings(options.settings)
     if ready_file is not None:
         ready_file.unlink(missing_ok=True)
     # Treat SIGTERM and SIGHUP during the start like Ctrl-C, so that the nodes are stopped again.
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
-    with locked(wanted.tag):
-        cluster = _new_cluster(wanted)
+    with locked(options.tag):
+        cluster = _new_cluster(options)
         if not detach:
             cluster.supervisor = identity_of(os.getpid())
         dev_state.save(cluster)
@@ -205,38 +207,38 @@ def _check_settings(settings: list[str]) -> None:
     load(flags=flags)
 
 
-def _new_cluster(wanted: DevOptions) -> DevCluster:
+def _new_cluster(options: DevOptions) -> DevCluster:
     """Returns the description of the cluster to start, and creates its data directory. Raises: `CliError` if it is
     already running, or a port is in use.
     """
     from raftcache.cli.dev import cluster as dev_cluster
 
-    _clear_stale(wanted.tag)
-    shape = dev_state.load_layout(wanted.data_dir) if wanted.data_dir is not None else None
-    if shape is not None:
-        cluster = _reuse_cluster(shape, wanted)
+    _clear_stale(options.tag)
+    saved = dev_state.load_layout(options.data_dir) if options.data_dir is not None else None
+    if saved is not None:
+        cluster = _reuse_cluster(saved, options)
     else:
-        count = wanted.nodes or 3
+        count = options.nodes or 3
         ports = (
             dev_cluster.random_ports(count)
-            if wanted.random_ports
-            else dev_cluster.ports_from(wanted.base_port or 7400, count)
+            if options.random_ports
+            else dev_cluster.ports_from(options.base_port or 7400, count)
         )
         cluster = DevCluster(
-            tag=wanted.tag,
+            tag=options.tag,
             directory=Path(),
-            ephemeral=wanted.data_dir is None,
-            shards=wanted.shards or 8,
+            ephemeral=options.data_dir is None,
+            shards=options.shards or 8,
             nodes=[dev_cluster.new_node(number, triple) for number, triple in enumerate(ports, 1)],
         )
-    cluster.settings = wanted.settings
-    if wanted.redis:
-        dev_cluster.add_redis_ports(cluster.nodes, random=wanted.random_ports)
+    cluster.settings = options.settings
+    if options.redis:
+        dev_cluster.add_redis_ports(cluster.nodes, random=options.random_ports)
     dev_cluster.require_free_ports(cluster.nodes)
-    if wanted.data_dir is None:
-        cluster.directory = Path(tempfile.mkdtemp(prefix=f"raftcache-dev-{wanted.tag}-"))
+    if options.data_dir is None:
+        cluster.directory = Path(tempfile.mkdtemp(prefix=f"raftcache-dev-{options.tag}-"))
     else:
-        cluster.directory = wanted.data_dir.absolute()
+        cluster.directory = options.data_dir.absolute()
         try:
             cluster.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
@@ -267,33 +269,33 @@ def _clear_stale(tag: str) -> None:
     dev_state.forget(found)
 
 
-def _reuse_cluster(shape: DevCluster, wanted: DevOptions) -> DevCluster:
+def _reuse_cluster(saved: DevCluster, options: DevOptions) -> DevCluster:
     """Returns the cluster that was saved in a data directory, ready to be started again. Raises: `CliError` if the
     options contradict it, or it is already running.
     """
-    first_port = int(shape.nodes[0].client.rpartition(":")[2])
+    first_port = int(saved.nodes[0].client.rpartition(":")[2])
     for option, asked, made in (
-        ("--nodes", wanted.nodes, len(shape.nodes)),
-        ("--shards", wanted.shards, shape.shards),
-        ("--base-port", wanted.base_port, first_port),
+        ("--nodes", options.nodes, len(saved.nodes)),
+        ("--shards", options.shards, saved.shards),
+        ("--base-port", options.base_port, first_port),
     ):
         if asked is not None and asked != made:
             raise CliError(
-                f"the cluster in {wanted.data_dir} was made with {option} {made}, not {asked}",
+                f"the cluster in {options.data_dir} was made with {option} {made}, not {asked}",
                 code=ExitCode.PRECONDITION,
                 hint=f"leave {option} out to start it as it is, or name another --data-dir",
             )
-    if wanted.random_ports:
-        note(f"the cluster in {wanted.data_dir} keeps its ports; --random-ports is for a new one")
-    owner = next((c for c in dev_state.running_clusters() if c.directory == shape.directory), None)
+    if options.random_ports:
+        note(f"the cluster in {options.data_dir} keeps its ports; --random-ports is for a new one")
+    owner = next((c for c in dev_state.running_clusters() if c.directory == saved.directory), None)
     if owner is not None:
         raise CliError(
-            f"the cluster in {wanted.data_dir} runs already, as {owner.tag!r}",
+            f"the cluster in {options.data_dir} runs already, as {owner.tag!r}",
             code=ExitCode.PRECONDITION,
             hint=f"`raftcache dev stop --tag {owner.tag}` ends it",
         )
-    shape.tag = wanted.tag
-    return shape
+    saved.tag = options.tag
+    return saved
 
 
 def _addresses(node: DevNode) -> dict[str, str]:

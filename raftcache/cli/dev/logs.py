@@ -34,6 +34,7 @@ def show(cluster: DevCluster, nodes: list[DevNode], *, lines: int, follow: bool,
 
 
 def _write(lines: list[tuple[str, str, str]], *, as_json: bool) -> None:
+    """Prints log lines, given as (timestamp, node name, text), in the order of time."""
     # The sort is stable, and a line without a timestamp has that of the line before it.
     for _, name, line in sorted(lines, key=lambda each: each[0]):
         click.echo(line if as_json else f"{name}  {format_line(line)}")

@@ -138,7 +138,7 @@ def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[Check
             require_all_members(config.node.data_dir, 1)
         else:
             host = plan_host(config, cores=usable_cores(), memory_bytes=memory.limit_bytes)
-            listens += [seat.config().listen for seat in hosted_nodes(host)]
+            listens += [hosted.config().listen for hosted in hosted_nodes(host)]
             config = replace(config, storage=hosted_nodes(host)[0].config().storage)
     except ConfigError as error:
         return [CheckResult("config", FAILURE, error.message, "`raftcache config sample` explains every setting")]

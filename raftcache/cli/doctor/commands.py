@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
 
@@ -36,7 +37,6 @@ def doctor(
     from raftcache.cli.doctor.checks import OK, WARNING, report_text
     from raftcache.cli.doctor.collect import check_cluster, check_machine
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     if local or path or assignments:
         results = check_machine(path, assignments)

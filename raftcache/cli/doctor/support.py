@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, note, output_option, write_json
 
@@ -34,7 +35,6 @@ def bundle(file: Path | None, target: Target, output: str) -> None:
     """
     from raftcache.cli.doctor.support_bundle import default_path, write_bundle
     from raftcache.cli.toolkit.admin_client import AdminClient
-    from raftcache.cli.toolkit.failures import translate_errors
 
     path = file or default_path()
     with translate_errors(writes=False), AdminClient(target) as admin:

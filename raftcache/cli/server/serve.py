@@ -51,7 +51,9 @@ FLAGS = {
 @click.option("--data-dir", metavar="DIR", help="Data directory.")
 @click.option("--name", help="Name in lists and logs.  [default: the host name]")
 @click.option("--processes", metavar="N|auto", help="Nodes to run on this host; auto: one per core.  [default: 1]")
-@click.option("--seat", type=int, hidden=True, help="Given by the supervisor: which of the host's nodes this is.")
+@click.option(
+    "--node-number", type=int, hidden=True, help="Given by the supervisor: which of the host's nodes this is."
+)
 @click.option("--listen-client", metavar="HOST:PORT", help="Address for clients.  [default: 127.0.0.1:7400]")
 @click.option("--listen-peer", metavar="HOST:PORT", help="Address for other nodes.  [default: 127.0.0.1:7401]")
 @click.option(
@@ -74,7 +76,7 @@ def serve(
     assignments: tuple[str, ...],
     ready_file: Path | None,
     insecure: bool,
-    seat: int | None,
+    node_number: int | None,
     **flags: str | None,
 ) -> None:
     """Run one node, or one for each core, until SIGTERM.
@@ -107,8 +109,8 @@ def serve(
     _speed_up_imports()
     from raftcache.server.system.process_count import require_all_members
 
-    if seat is not None:
-        run = partial(_run_supervised, config, seat)
+    if node_number is not None:
+        run = partial(_run_supervised, config, node_number)
     elif config.node.processes == "1":
         require_all_members(config.node.data_dir, 1)
         run = partial(_run_alone, config, ready_file)
@@ -143,8 +145,8 @@ def _run_supervised(host: "Config", number: int) -> None:
         _announce_ready(addresses, None)
 
     gc.enable()
-    seat = HostedNode(host, number)
-    process = NodeProcess(seat.config(), seat=seat, on_ready=on_ready)
+    hosted = HostedNode(host, number)
+    process = NodeProcess(hosted.config(), hosted=hosted, on_ready=on_ready)
     main_loop(process)
 
 
@@ -168,7 +170,7 @@ def _supervise(host: "Config", ready_file: Path | None) -> None:
 
     gc.enable()
     # -P: the working directory must not decide which code runs.
-    command = [sys.executable, "-P", "-m", "raftcache.cli", "serve", "--seat"]
+    command = [sys.executable, "-P", "-m", "raftcache.cli", "serve", "--node-number"]
     if not asyncio.run(Supervisor(host, command, lambda addresses: _announce_ready(addresses, ready_file)).run()):
         raise CliError("nodes of this host have failed; the log above says why")
 

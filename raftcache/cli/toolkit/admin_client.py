@@ -115,9 +115,9 @@ class AdminClient:
         for endpoint in untried[untried.index(self._endpoints[0]) + 1 :]:
             if widest.failure_tolerance >= 0:
                 break
-            answer = self._call(endpoint, "GetCluster", request, response, min(self.seconds_left, RESPONSE_SECONDS_MAX))
-            if not isinstance(answer, CallFailure) and _view_rank(answer) > _view_rank(widest):
-                widest = answer
+            result = self._call(endpoint, "GetCluster", request, response, min(self.seconds_left, RESPONSE_SECONDS_MAX))
+            if not isinstance(result, CallFailure) and _view_rank(result) > _view_rank(widest):
+                widest = result
                 self._prefer(endpoint)
         self._chosen_until_ns = self._clock.monotonic_ns() + int(ENDPOINT_CHOICE_SECONDS * NS_PER_SECOND)
         return widest
@@ -234,13 +234,13 @@ class AdminClient:
         for endpoint in list(self._endpoints):
             last = endpoint == self._endpoints[-1]
             seconds = self.seconds_left if last else min(self.seconds_left, RESPONSE_SECONDS_MAX)
-            answer = self._call(endpoint, name, request, response, seconds)
-            if not isinstance(answer, CallFailure):
+            result = self._call(endpoint, name, request, response, seconds)
+            if not isinstance(result, CallFailure):
                 self._prefer(endpoint)
-                return answer
-            if not answer.retryable:
-                raise answer.error
-            failed.append(answer)
+                return result
+            if not result.retryable:
+                raise result.error
+            failed.append(result)
         raise self._no_response_error(failed)
 
     def _read_metadata(self, name: str, request: Message, response: type[Response]) -> Response:
@@ -273,18 +273,18 @@ class AdminClient:
             failed: list[CallFailure] = []
             for endpoint in self._endpoints:
                 seconds = self.seconds_left
-                answer = self._call(endpoint, name, request, response, seconds)
-                if not isinstance(answer, CallFailure):
-                    return answer
-                if answer.timed_out and not answer.definite:
+                result = self._call(endpoint, name, request, response, seconds)
+                if not isinstance(result, CallFailure):
+                    return result
+                if result.timed_out and not result.definite:
                     raise OutcomeUnknown(
                         f"{endpoint} has not responded within {self._target.timeout:g} s: the change may be under way"
-                    ) from answer.error
+                    ) from result.error
                 took = seconds - self.seconds_left
-                elsewhere = answer.reason in _NODE_LOCAL_REASONS and self.seconds_left >= took + RESPONSE_SECONDS_MAX
-                if not (answer.definite and (answer.unreachable or elsewhere)):
-                    raise answer.error
-                failed.append(answer)
+                elsewhere = result.reason in _NODE_LOCAL_REASONS and self.seconds_left >= took + RESPONSE_SECONDS_MAX
+                if not (result.definite and (result.unreachable or elsewhere)):
+                    raise result.error
+                failed.append(result)
             if all(failure.reason != DeadlineExpired.reason for failure in failed):
                 raise next((each.error for each in failed if not each.unreachable), None) or self._no_response_error(
                     failed
@@ -298,10 +298,10 @@ class AdminClient:
         raise.
         """
         method = UnaryMethod(f"/raftcache.admin.v1.AdminService/{name}", response.FromString)
-        answer: Response | CallFailure = self._transport.call(
+        result: Response | CallFailure = self._transport.call(
             ClientCall(endpoint, method, request, seconds, self._cluster, can_fail_over=endpoint != self._endpoints[-1])
         )
-        return answer
+        return result
 
     def _no_response_error(self, failed: list[CallFailure]) -> CliError | Unauthenticated:
         """Returns the error to raise after a call has failed on every endpoint. Its message lists the distinct

@@ -183,6 +183,7 @@ def write_file(path: Path, text: str) -> None:
 
 
 def _delete_ephemeral(directory: Path) -> None:
+    """Deletes a data directory, but only if its own layout file marks it as temporary."""
     shape = load_layout(directory)
     if shape is not None and shape.ephemeral:
         import shutil

@@ -197,6 +197,9 @@ def build_target(
 
 
 def _client_tls(authority: str | None, certificate: str | None, key: str | None) -> "Tls | None":
+    """Returns the client's TLS files from `--tls-ca`, `--tls-cert` and `--tls-key`, or None without TLS. Raises:
+    `UsageError` if some are missing.
+    """
     if (certificate is None) != (key is None):
         raise click.UsageError("--tls-cert and --tls-key go together; only one of them is given")
     if authority is None:

@@ -73,6 +73,9 @@ def send_signal(process: ProcessIdentity, number: signal.Signals) -> bool:
 
 
 def _send_without_descriptor(process: ProcessIdentity, number: signal.Signals) -> bool:
+    """Signals a process by its pid after checking its start time, on systems without pidfds. Returns False if it has
+    exited.
+    """
     if not is_alive(process):
         return False
     try:

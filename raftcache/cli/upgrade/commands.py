@@ -67,12 +67,12 @@ def upgrade(
     from raftcache.cli.upgrade.runner import RollingRunner, choose_release, fetch_cluster, is_older
 
     cluster = fetch_cluster(target)
-    rotation = RollingPlan(cluster, choose_release(cluster, to), force=force)
-    goes_back = is_older(rotation.release, than=choose_release(cluster, None))
-    rolling = RollingRunner(
-        _with_host_timeout(target), rotation, command=command, raises_level=not (keep_level or goes_back)
+    plan = RollingPlan(cluster, choose_release(cluster, to), force=force)
+    goes_back = is_older(plan.release, than=choose_release(cluster, None))
+    runner = RollingRunner(
+        _with_host_timeout(target), plan, command=command, raises_level=not (keep_level or goes_back)
     )
-    _run_or_preview("upgrade", rolling, dry_run=dry_run, output=output)
+    _run_or_preview("upgrade", runner, dry_run=dry_run, output=output)
 
 
 @click.command()
@@ -92,23 +92,23 @@ def restart(*, command: str | None, force: bool, dry_run: bool, target: Target, 
     from raftcache.cli.upgrade.plan import RollingPlan
     from raftcache.cli.upgrade.runner import RollingRunner, fetch_cluster
 
-    rotation = RollingPlan(fetch_cluster(target), "", force=force)
-    rolling = RollingRunner(_with_host_timeout(target), rotation, command=command, raises_level=False)
-    _run_or_preview("restart", rolling, dry_run=dry_run, output=output)
+    plan = RollingPlan(fetch_cluster(target), "", force=force)
+    runner = RollingRunner(_with_host_timeout(target), plan, command=command, raises_level=False)
+    _run_or_preview("restart", runner, dry_run=dry_run, output=output)
 
 
 def _with_host_timeout(target: Target) -> Target:
     return with_default_timeout(click.get_current_context(), target, HOST_SECONDS)
 
 
-def _run_or_preview(schema: str, rolling: "RollingRunner", *, dry_run: bool, output: str) -> None:
+def _run_or_preview(schema: str, runner: "RollingRunner", *, dry_run: bool, output: str) -> None:
     """Runs a rolling restart, or previews it with `dry_run`, and prints the outcome. `schema` names the JSON output."""
     # A closed terminal ends the command as Ctrl-C does, so that it can mark its record as paused.
     fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is signal.SIG_DFL]
     for number in fatal:
         signal.signal(number, signal.default_int_handler)
     try:
-        description = rolling.preview() if dry_run else rolling.run()
+        description = runner.preview() if dry_run else runner.run()
     finally:
         for number in fatal:
             signal.signal(number, signal.SIG_DFL)

@@ -82,6 +82,9 @@ class RollingPlan:
         return RestartHost(host) if host else FinishRestart()
 
     def _update_done(self) -> None:
+        """Updates `done` from the latest status: a node is done once it runs the wanted release or, without one, has
+        restarted.
+        """
         for node in self.cluster.nodes:
             if not self.release:
                 if self._has_restarted(node):

@@ -90,15 +90,15 @@ def _version_numbers(release: str) -> list[int]:
 class RollingRunner:
     """Runs one rolling restart or upgrade from start to end, following a `RollingPlan`."""
 
-    def __init__(self, target: Target, rotation: RollingPlan, *, command: str | None, raises_level: bool) -> None:
+    def __init__(self, target: Target, plan: RollingPlan, *, command: str | None, raises_level: bool) -> None:
         """`target.timeout` applies to each host. `command` is the shell command that restarts a host, or None if the
         operator does it by hand. `raises_level` says whether to raise the feature level at the end.
         """
         # The given endpoints will restart too, so use the addresses of all nodes.
-        endpoints = dict.fromkeys((*target.endpoints, *(node.client_address for node in rotation.cluster.nodes)))
+        endpoints = dict.fromkeys((*target.endpoints, *(node.client_address for node in plan.cluster.nodes)))
         anywhere = replace(target, endpoints=tuple(endpoints), timeout=CALL_SECONDS)
-        self._admin = AdminClient(anywhere, rotation.cluster.cluster)
-        self._plan = rotation
+        self._admin = AdminClient(anywhere, plan.cluster.cluster)
+        self._plan = plan
         self._command = command
         self._raises_level = raises_level
         self._timeout_seconds = target.timeout
@@ -115,10 +115,10 @@ class RollingRunner:
             step = self._poll()
             if isinstance(step, FinishRestart):
                 return self._conclude(dry_run=True)
-        plan = [self._instruction(host) for host in self._plan.pending_hosts()]
-        plan += ["raise the feature level"] if self._raises_level else []
+        steps = [self._instruction(host) for host in self._plan.pending_hosts()]
+        steps += ["raise the feature level"] if self._raises_level else []
         waits = [self._describe_step(step)] if isinstance(step, WaitForCluster) else []
-        return "\n".join([*waits, *plan, "(dry run: nothing was changed)"])
+        return "\n".join([*waits, *steps, "(dry run: nothing was changed)"])
 
     def run(self) -> str:
         """Restarts all hosts one by one, and returns a sentence about the outcome. If it is interrupted, it marks the
@@ -139,8 +139,8 @@ class RollingRunner:
         """Polls the cluster and takes each step until all hosts have restarted. Raises: `CliError` if no node restarts
         within the timeout.
         """
-        rotation, clock = self._plan, SystemClock()
-        done, since_ns = len(rotation.done), clock.monotonic_ns()
+        plan, clock = self._plan, SystemClock()
+        done, since_ns = len(plan.done), clock.monotonic_ns()
         while True:
             try:
                 step = self._poll_and_record()
@@ -152,8 +152,8 @@ class RollingRunner:
             if isinstance(step, RestartHost) and self._command and step.host != self._last_commanded_host:
                 self._run_command(self._command, step.host)
                 since_ns = clock.monotonic_ns()
-            elif len(rotation.done) > done:
-                done, since_ns = len(rotation.done), clock.monotonic_ns()
+            elif len(plan.done) > done:
+                done, since_ns = len(plan.done), clock.monotonic_ns()
             elif clock.monotonic_ns() - since_ns > self._timeout_seconds * NS_PER_SECOND:
                 raise CliError(
                     f"no progress in {self._timeout_seconds:g} s at: {self._describe_step(step)}",
@@ -180,6 +180,9 @@ class RollingRunner:
         return step
 
     def _finish(self) -> str:
+        """Raises the feature level if that was requested, marks the job as finished, and returns the outcome as a
+        sentence.
+        """
         try:
             outcome = self._conclude(dry_run=False)
         except PreconditionFailed as refusal:
@@ -207,11 +210,11 @@ class RollingRunner:
         """Creates or updates the job that records this rolling restart, with `words` as its note. It also learns which
         nodes an earlier run has restarted.
         """
-        rotation = self._plan
+        plan = self._plan
         request = admin_pb2.RecordRollingRestartRequest(
             runner=self._runner_id,
-            release=rotation.release,
-            done_nodes=rotation.done,
+            release=plan.release,
+            done_nodes=plan.done,
             note=words,
             state=state,
         )
@@ -219,10 +222,11 @@ class RollingRunner:
             "RecordRollingRestart", request, admin_pb2.RecordRollingRestartResponse
         )
         self._job_id = recorded.job
-        if not rotation.release:
-            rotation.done.update(recorded.done_nodes)
+        if not plan.release:
+            plan.done.update(recorded.done_nodes)
 
     def _run_command(self, command: str, host: str) -> None:
+        """Runs the operator's shell command with `{host}` replaced. Raises: `CliError` if it exits with an error."""
         line = command.replace("{host}", shlex.quote(host))
         if status := subprocess.call(line, shell=True, stdout=STANDARD_ERROR):
             raise CliError(

@@ -51,22 +51,22 @@ class WebConsole:
     /api/v1/.
     """
 
-    def __init__(self, host: Node, access: ConsoleAccess) -> None:
+    def __init__(self, node: Node, access: ConsoleAccess) -> None:
         self._access = access
         # Read now: an upgrade replaces the files under a running node.
         self._files = {
-            path: HttpResponse(200, (files(__package__) / name).read_bytes(), f"{kind}; charset=utf-8", _HEADERS)
-            for path, (name, kind) in _FILES.items()
+            path: HttpResponse(200, (files(__package__) / name).read_bytes(), f"{media_type}; charset=utf-8", _HEADERS)
+            for path, (name, media_type) in _FILES.items()
         }
-        shared = partial(CachedResponse, host.clock)
+        shared = partial(CachedResponse, node.clock)
         self._public = {
-            b"/api/v1/cluster": shared(partial(console_api.fetch_cluster, host)),
-            b"/api/v1/jobs": shared(partial(console_api.fetch_jobs, host)),
-            b"/api/v1/events": shared(partial(console_api.fetch_events, host)),
-            b"/api/v1/load": shared(partial(console_load.fetch_cluster_load, host, key_names=False)),
+            b"/api/v1/cluster": shared(partial(console_api.fetch_cluster, node)),
+            b"/api/v1/jobs": shared(partial(console_api.fetch_jobs, node)),
+            b"/api/v1/events": shared(partial(console_api.fetch_events, node)),
+            b"/api/v1/load": shared(partial(console_load.fetch_cluster_load, node, key_names=False)),
         }
         self._private = self._public | {
-            b"/api/v1/load": shared(partial(console_load.fetch_cluster_load, host, key_names=True))
+            b"/api/v1/load": shared(partial(console_load.fetch_cluster_load, node, key_names=True))
         }
 
     def __call__(self, request: HttpRequest) -> HandlerResult:

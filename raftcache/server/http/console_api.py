@@ -24,9 +24,9 @@ more.
 """
 
 
-async def fetch_cluster(host: Node) -> Document:
+async def fetch_cluster(node: Node) -> Document:
     """Collects the cluster's status, as `raftcache status` does, and returns the document of /api/v1/cluster."""
-    return cluster_document(await ClusterAdmin(host).cluster(), host.env.realm)
+    return cluster_document(await ClusterAdmin(node).cluster(), node.env.realm)
 
 
 def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
@@ -42,18 +42,18 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
     }
 
 
-async def fetch_jobs(host: Node) -> Document:
+async def fetch_jobs(node: Node) -> Document:
     """Returns the console's document of the open jobs, followed by those that ended last. It reads this node's copy of
     the cluster metadata.
     """
-    metadata = host.require_engine().metadata
+    metadata = node.require_engine().metadata
     ended = sorted((job for job in metadata.jobs.values() if not job.is_open), key=lambda job: -job.ended_ms)
     return {"jobs": [_job_document(job) for job in metadata.open_jobs() + ended[:ENDED_JOBS_MAX]]}
 
 
-async def fetch_events(host: Node) -> Document:
+async def fetch_events(node: Node) -> Document:
     """Returns the console's document of the latest events of all nodes, newest first."""
-    found, _ = await ClusterAdmin(host).diagnostics.events(EventFilter(limit=EVENTS_MAX))
+    found, _ = await ClusterAdmin(node).diagnostics.events(EventFilter(limit=EVENTS_MAX))
     return {"events": [_event_document(event) for event in reversed(found)]}
 
 

@@ -45,24 +45,24 @@ class LoadRecorder:
     that serves the console.
     """
 
-    def __init__(self, host: Node, metrics: Metrics, sampler: KeySampler) -> None:
-        self._host = host
+    def __init__(self, node: Node, metrics: Metrics, sampler: KeySampler) -> None:
+        self._node = node
         self._metrics = metrics
         self._sampler = sampler
         # The counters when the present window began.
-        self._began_ns = host.clock.monotonic_ns()
-        self._cpu_ns = host.env.cpu_ns()
+        self._began_ns = node.clock.monotonic_ns()
+        self._cpu_ns = node.env.cpu_ns()
         self._offered: dict[ReplicaId, int] = {}
         self._buckets: dict[str, list[int]] = {}
         self._history: dict[str, deque[float | None]] = {}
         self._latest: Document = {"node": {}, "shards": [], "hot_keys": []}
-        host.relay.handlers[_TOPIC] = self._on_request
+        node.relay.handlers[_TOPIC] = self._on_request
 
     def end_window(self) -> None:
         """Ends the current window and adds it to the history. Call it every `WINDOW_SECONDS`. If the process was
         paused, the mean is recorded for every window that the pause covered.
         """
-        now_ns, cpu_ns = self._host.clock.monotonic_ns(), self._host.env.cpu_ns()
+        now_ns, cpu_ns = self._node.clock.monotonic_ns(), self._node.env.cpu_ns()
         seconds = (now_ns - self._began_ns) / NS_PER_SECOND
         windows = min(round(seconds / WINDOW_SECONDS), WINDOWS_MAX)
         if not windows:
@@ -81,23 +81,25 @@ class LoadRecorder:
     def _latencies(self) -> dict[str, float | None]:
         """Returns the p50 and p99 in milliseconds of gets, puts, fsyncs and event-loop lag since the previous call."""
         metrics = self._metrics
-        tallies = {
+        histograms = {
             "get": metrics.rpc_seconds("Get", "redis.get"),
             "put": metrics.rpc_seconds("Put", "redis.set"),
             "fsync": metrics.wal_fsync_seconds,
             "loop_lag": metrics.loop_lag,
         }
         latencies = {}
-        for name, tally in tallies.items():
-            window = [now - then for now, then in zip_longest(tally.counts, self._buckets.get(name, ()), fillvalue=0)]
-            self._buckets[name] = tally.counts.copy()
+        for name, histogram in histograms.items():
+            window = [
+                now - then for now, then in zip_longest(histogram.counts, self._buckets.get(name, ()), fillvalue=0)
+            ]
+            self._buckets[name] = histogram.counts.copy()
             for percent in (50, 99):
-                latencies[f"{name}_p{percent}_ms"] = percentile_ms(tally.bounds, window, percent)
+                latencies[f"{name}_p{percent}_ms"] = percentile_ms(histogram.bounds, window, percent)
         return latencies
 
     def _shard_rates(self, seconds: float) -> list[tuple[int, float]]:
         """Returns (shard, requests per second) for each local replica that got requests in the last `seconds`."""
-        replicas = self._host.engine.replicas if self._host.engine is not None else {}
+        replicas = self._node.engine.replicas if self._node.engine is not None else {}
         before, self._offered = self._offered, {number: each.requests_received for number, each in replicas.items()}
         counts = ((each.shard, each.requests_received - before.get(number, 0)) for number, each in replicas.items())
         return [(shard, count / seconds) for shard, count in counts if count > 0]
@@ -119,13 +121,13 @@ def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) 
     return round(1000 * (hi - (hi - lo) * (totals[at] - rank) / counts[at]), 3)
 
 
-async def fetch_cluster_load(host: Node, *, key_names: bool) -> Document:
+async def fetch_cluster_load(node: Node, *, key_names: bool) -> Document:
     """Returns the document of /api/v1/load: hot keys, rates and latencies of all nodes that respond. Keys are named
     only if `key_names` is set.
 
     Raises: `Unavailable` if the node belongs to no cluster; `UnsupportedVersion`.
     """
-    reports = await _collect_reports(host)
+    reports = await _collect_reports(node)
     shards: defaultdict[int, float] = defaultdict(float)
     keys: defaultdict[NamespacedKey, float] = defaultdict(float)
     for report in reports.values():
@@ -133,7 +135,7 @@ async def fetch_cluster_load(host: Node, *, key_names: bool) -> Document:
             shards[shard] += rate
         for namespace, key, rate in report["hot_keys"]:
             keys[namespace, bytes.fromhex(key)] += rate
-    engine = host.require_engine()
+    engine = node.require_engine()
     namespaces = {each.number: name for name, each in engine.metadata.namespaces.by_name.items()}
     return {
         "window_seconds": WINDOW_SECONDS,
@@ -147,26 +149,28 @@ async def fetch_cluster_load(host: Node, *, key_names: bool) -> Document:
             for (namespace, key), rate in _busiest_first(keys)[:HOT_KEYS_MAX]
         ],
         "shards": [{"shard": shard, "requests_per_second": rate} for shard, rate in _busiest_first(shards)],
-        "nodes": [{"node": str(node), **report["node"]} for node, report in sorted(reports.items()) if report["node"]],
+        "nodes": [
+            {"node": str(node_id), **report["node"]} for node_id, report in sorted(reports.items()) if report["node"]
+        ],
         "history": merge_histories([report["history"] for report in reports.values()]),
     }
 
 
-async def _collect_reports(host: Node) -> dict[NodeId, Document]:
+async def _collect_reports(node: Node) -> dict[NodeId, Document]:
     """Asks all nodes in parallel for their load reports, and returns those that arrive in time."""
-    nodes = host.require_engine().metadata.nodes
-    deadline_ns = host.clock.monotonic_ns() + RPC_TIMEOUT_NS
+    nodes = node.require_engine().metadata.nodes
+    deadline_ns = node.clock.monotonic_ns() + RPC_TIMEOUT_NS
     reports = {}
 
-    async def ask(node: NodeId) -> None:
+    async def ask(node_id: NodeId) -> None:
         with contextlib.suppress(RaftCacheError):
-            reports[node] = unwrap(
-                await wait_for_callback(partial(host.relay.send, node, _TOPIC, b"", deadline_ns=deadline_ns))
+            reports[node_id] = unwrap(
+                await wait_for_callback(partial(node.relay.send, node_id, _TOPIC, b"", deadline_ns=deadline_ns))
             )
 
     async with asyncio.TaskGroup() as tasks:
-        for node in nodes:
-            tasks.create_task(ask(node), name=f"load of {node}")
+        for node_id in nodes:
+            tasks.create_task(ask(node_id), name=f"load of {node_id}")
     return reports
 
 

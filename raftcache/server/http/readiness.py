@@ -6,11 +6,11 @@ from raftcache.server.http.server import ReadinessCheck
 from raftcache.telemetry.events import redact_keys
 
 
-def readiness_checks(host: Node, *, draining: bool) -> list[ReadinessCheck]:
+def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:
     """Returns the readiness checks of a node. It is ready when it belongs to a cluster and is not draining, and every
     local replica works, knows a leader and has caught up.
     """
-    engine, outside = host.engine, host.not_member_reason()
+    engine, outside = node.engine, node.not_member_reason()
     found = [
         ReadinessCheck("cluster", not outside, outside),
         ReadinessCheck("draining", not draining, "shutting down" if draining else ""),
@@ -24,7 +24,7 @@ def readiness_checks(host: Node, *, draining: bool) -> list[ReadinessCheck]:
     # Orchestrators stop the next node as soon as this one is ready.
     behind = ", ".join(map(str, engine.lifecycle.catching_up()))
     found.append(ReadinessCheck("caught_up", not behind, f"catching up: {behind}" if behind else ""))
-    if is_replacing_in_place(engine.metadata, host.node):
+    if is_replacing_in_place(engine.metadata, node.node):
         found.append(
             ReadinessCheck("refilled", False, "its lost replicas are being rebuilt: see `raftcache jobs list`")
         )

@@ -298,6 +298,9 @@ class _HttpConnection(asyncio.Protocol):
             self._set_timer("idle", IDLE_SECONDS_MAX)
 
     def _on_timeout(self) -> None:
+        """Ends the connection when its timer fires: with status 408 if a request has partly arrived, otherwise at
+        once.
+        """
         if self._waiting_for == "head" and self._buffer and not self._closing:
             self._refuse(408, "the request took too long to arrive")
         else:
@@ -309,7 +312,7 @@ class _HttpConnection(asyncio.Protocol):
         """
         assert self._transport is not None, "serving a closed connection"
         caller = (self._transport.get_extra_info("peername") or ("",))[0]
-        while self._buffer and not self._closing and not self._paused and self._waiting_for not in ("answer", "turn"):
+        while self._buffer and not self._closing and not self._paused and self._waiting_for not in ("response", "turn"):
             end = self._buffer.find(b"\r\n\r\n", 0, HEAD_BYTES_MAX)
             if end < 0:
                 if len(self._buffer) >= HEAD_BYTES_MAX:
@@ -335,33 +338,36 @@ class _HttpConnection(asyncio.Protocol):
             self._serve(request, self._transport)
 
     def _serve(self, request: HttpRequest, transport: asyncio.Transport) -> None:
+        """Passes a request to the handler and sends its response. If the handler returns a future, reading pauses until
+        that is done.
+        """
         if request.method not in (b"GET", b"HEAD"):
             refusal = HttpResponse(405, b"this port is read only\n", headers=(("Allow", "GET, HEAD"),))
             self._send_response(refusal, keep_alive=False, head_only=False)
-        elif isinstance(answer := self._server.handler(request), HttpResponse):
-            self._send_response(answer, keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
+        elif isinstance(result := self._server.handler(request), HttpResponse):
+            self._send_response(result, keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
         else:
             transport.pause_reading()
-            self._set_timer("answer", RESPONSE_SECONDS_MAX)
-            answer.add_done_callback(partial(self._on_response_ready, request))
+            self._set_timer("response", RESPONSE_SECONDS_MAX)
+            result.add_done_callback(partial(self._on_response_ready, request))
 
-    def _on_response_ready(self, request: HttpRequest, answer: asyncio.Future[HttpResponse]) -> None:
-        if self._transport is None or self._transport.is_closing() or answer.cancelled():
+    def _on_response_ready(self, request: HttpRequest, result: asyncio.Future[HttpResponse]) -> None:
+        if self._transport is None or self._transport.is_closing() or result.cancelled():
             self.abort()
             return
-        if (bug := answer.exception()) is not None:
+        if (bug := result.exception()) is not None:
             self.abort()
             raise bug
         self._transport.resume_reading()
         self._wait_for_request()
-        self._send_response(answer.result(), keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
+        self._send_response(result.result(), keep_alive=request.keep_alive, head_only=request.method == b"HEAD")
         self._serve_buffered()
 
     def _refuse(self, status: int, reason: str) -> None:
         self._send_response(HttpResponse(status, f"{reason}\n".encode()), keep_alive=False, head_only=False)
 
     def _send_response(self, response: HttpResponse, *, keep_alive: bool, head_only: bool) -> None:
-        assert self._transport is not None, "answering a closed connection"
+        assert self._transport is not None, "responding on a closed connection"
         lines = [
             f"HTTP/1.1 {response.status} {_PHRASES[response.status]}",
             f"Content-Type: {response.content_type}",

@@ -36,7 +36,7 @@ class SupervisorPages:
         """`host` holds the settings of the whole host. `listening` returns the names of the nodes that are listening
         now.
         """
-        self._nodes = {config.node.name: config.listen for config in (seat.config() for seat in hosted_nodes(host))}
+        self._nodes = {config.node.name: config.listen for config in (hosted.config() for hosted in hosted_nodes(host))}
         self._listening = listening
         self._pending: dict[bytes, asyncio.Task[HttpResponse]] = {}
 
@@ -65,6 +65,9 @@ class SupervisorPages:
         return HttpResponse(200, merged.encode(), PROMETHEUS_TEXT)
 
     def _redirect(self, request: HttpRequest) -> HttpResponse:
+        """Returns a redirect to the same path on the admin port of a listening node, or status 503 if no node
+        listens.
+        """
         if not (names := self._listening()):
             return HttpResponse(503, b"no node of this host listens\n")
         address = self._nodes[names[0]].advertised_admin
@@ -101,7 +104,7 @@ def host_checks(texts: PagesByNode) -> list[ReadinessCheck]:
     for name, text in texts.items():
         reasons = "; ".join(line.removeprefix("[-] ") for line in text.splitlines()[:-1])
         ok = text == "ready\n" or (any_ready and reasons.startswith("cluster:"))
-        checks.append(ReadinessCheck(name, ok, reasons if text else "does not answer"))
+        checks.append(ReadinessCheck(name, ok, reasons if text else "does not respond"))
     return checks
 
 

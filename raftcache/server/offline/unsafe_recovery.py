@@ -157,6 +157,7 @@ def _load_newest(live: LmdbEngine, replicas: list[ReplicaRemains]) -> Records | 
 
 
 def _apply(machine: StateMachine, entry: LogEntry) -> None:
+    """Applies one log entry to the state machine, and flushes it if too many writes are held in memory."""
     if entry.kind is EntryKind.COMMANDS:
         machine.apply(entry.index, entry.term, entry.data)
     elif entry.kind is EntryKind.CONFIGURATION:

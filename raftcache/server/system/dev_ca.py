@@ -185,6 +185,7 @@ def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurve
 def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, *, now: datetime, expires: datetime
 ) -> x509.CertificateBuilder:
+    """Returns a certificate builder with the subject, issuer, public key, serial number and validity filled in."""
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

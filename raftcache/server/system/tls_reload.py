@@ -94,14 +94,17 @@ class CertificateReloader:
         self._reload_requested.set()
 
     def _watch(self, loop: asyncio.AbstractEventLoop, on_renewed: Callable[[], None]) -> None:
-        looks = 0
+        """Polls the certificate files in a thread until `stop`, and reloads them when they have changed or `reload` was
+        called.
+        """
+        polls = 0
         while True:
             asked = self._reload_requested.wait(POLL_SECONDS)
             if self._stopped:
                 return
             self._reload_requested.clear()
-            looks += 1
-            if looks % POLLS_PER_REMINDER == 0:
+            polls += 1
+            if polls % POLLS_PER_REMINDER == 0:
                 loop.call_soon_threadsafe(self._warn_of_expiry)
             before, self._seen = self._seen, self._stamp_files()
             if asked or self._tried != self._seen == before:
@@ -147,6 +150,7 @@ class CertificateReloader:
 
 
 def _stamp(path: os.PathLike[str]) -> tuple[int, int, int]:
+    """Returns a file's modification time, size and inode, or zeros if it is missing."""
     try:
         facts = os.stat(path)
     except OSError:

@@ -1,4 +1,4 @@
-"""Commands for operators, against a node that answers as it is told."""
+"""Commands for operators, against a fake node with scripted responses."""
 
 import json
 import threading
@@ -58,7 +58,7 @@ def test_setting_of_the_cluster_is_changed_and_shown(run: Run, admin: FakeAdmin)
 
 
 def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, admin: FakeAdmin) -> None:
-    """Who does not answer, who is behind, who learns, what waits."""
+    """The status names nodes that are down, lagging replicas, learners and blocked changes."""
     (cluster,) = admin.clusters
     cluster.healthy, cluster.failure_tolerance = False, 0
     cluster.findings.add(severity="problem", text="node n3 does not answer")
@@ -134,12 +134,12 @@ def test_what_many_shards_have_in_common_is_said_once(run: Run, admin: FakeAdmin
     assert problems == json.loads(run("status", "-o", "json", "--endpoints", admin.address).stdout)["problems"]
 
 
-def test_the_next_endpoint_is_asked_where_one_does_not_answer(run: Run, admin: FakeAdmin) -> None:
-    """One of them lives: that is enough."""
+def test_the_next_endpoint_is_tried_if_one_does_not_respond(run: Run, admin: FakeAdmin) -> None:
+    """One working endpoint is enough."""
     assert ExitCode.OK == run("status", "--endpoints", f"{DEAD},{admin.address}").exit_code
 
 
-def test_where_no_node_answers_each_is_named_with_its_reason(run: Run) -> None:
+def test_if_no_node_responds_each_is_named_with_its_reason(run: Run) -> None:
     """Who is told one reason only begins to search at the wrong end."""
     addresses = (DEAD, "127.0.0.1:8")
     result = run("status", "--endpoints", ",".join(addresses))
@@ -147,7 +147,7 @@ def test_where_no_node_answers_each_is_named_with_its_reason(run: Run) -> None:
     assert all(f"cannot connect: {address}: " in result.stderr for address in addresses)
 
 
-def test_what_is_changed_is_the_cluster_that_was_looked_at(run: Run, admin: FakeAdmin) -> None:
+def test_a_change_goes_to_the_cluster_whose_status_was_read(run: Run, admin: FakeAdmin) -> None:
     """Its id goes along, so that a node of another one refuses."""
     run("node", "remove", "n3", "--endpoint", admin.address)
     assert ["", str(CLUSTER)] == admin.meant
@@ -195,7 +195,7 @@ def test_what_a_node_refuses_becomes_an_exit_code_and_its_own_words(
     assert error.message in result.stderr
 
 
-def test_a_change_that_is_not_answered_in_time_has_an_unknown_outcome(run: Run, admin: FakeAdmin) -> None:
+def test_a_change_that_times_out_has_an_unknown_outcome(run: Run, admin: FakeAdmin) -> None:
     """It may be under way."""
     admin.held = threading.Event()
     result = run("leader", "transfer", "1", "--endpoint", admin.address, "--timeout", "500ms")
@@ -279,7 +279,7 @@ def test_init_explains_its_shards_and_warns_of_one_host(run: Run, admin: FakeAdm
 
 @pytest.mark.slow
 def test_init_says_where_a_shard_stays_without_a_leader(run: Run, admin: FakeAdmin) -> None:
-    """The cluster is made all the same. It does not look for longer than half of what is left of the timeout."""
+    """The cluster is created all the same. The command polls for at most half of the remaining timeout."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     electing = small_cluster()
     electing.shards[0].leader = 0
@@ -303,7 +303,7 @@ def test_init_takes_as_many_shards_as_a_directory_does(run: Run, admin: FakeAdmi
     assert SHARDS_MAX + 1 == len(initial_metadata(ClusterId(CLUSTER), [member], SHARDS_MAX).shards), "and the catalog"
 
 
-def test_init_asks_again_after_a_lost_answer(run: Run, admin: FakeAdmin) -> None:
+def test_init_retries_after_a_lost_response(run: Run, admin: FakeAdmin) -> None:
     """Three times in all."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     admin.error = OutcomeUnknown("a node was silent")
@@ -312,7 +312,7 @@ def test_init_asks_again_after_a_lost_answer(run: Run, admin: FakeAdmin) -> None
 
 
 def test_init_goes_on_where_only_a_part_of_a_host_has_joined(run: Run, admin: FakeAdmin) -> None:
-    """A member answers at the host's address, and the cluster is not finished all the same."""
+    """A member responds at the host's address although the earlier init has not finished."""
     admin.clusters = [cluster := small_cluster()]
     cluster.nodes[0].host = cluster.nodes[1].host = "h1"
     cluster.nodes[0].alive = False

@@ -56,7 +56,7 @@ def test_a_command_with_a_job_id_succeeds_again_when_its_node_is_gone(run: Run, 
 
 
 def test_a_stuck_job_is_shown_and_cancelled(run: Run, nodes: InProcessCluster) -> None:
-    """Whoever waits for it then learns that it is not done."""
+    """A command that waits for the job then reports that it is not done."""
     nodes.hold_snapshots = True
     result = run("shard", "replicas", "move", "1", "n3", "n4", "--wait", "--timeout", "50ms")
     assert (ExitCode.UNAVAILABLE, True) == (result.exit_code, "raftcache jobs cancel 2" in result.stderr)

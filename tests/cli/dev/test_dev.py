@@ -162,7 +162,7 @@ def test_a_transaction_runs_one_branch_or_the_other(here: Run) -> None:
 
 
 def test_the_cluster_is_shown_from_any_node(here: Run, cluster: Shell) -> None:
-    """Status, shards, and where a key is: the same whoever is asked."""
+    """Every node reports the same status, shards and key locations."""
     nodes = cluster.nodes("default")
     seen = set()
     for node in nodes.values():
@@ -195,7 +195,7 @@ def test_a_short_benchmark_reports_and_leaves_nothing(here: Run) -> None:
 
 @pytest.mark.slow
 def test_a_node_is_killed_and_comes_back(cluster: Shell, here: Run) -> None:
-    """The others go on; the status says who is missing; what was written meanwhile is there."""
+    """The other nodes keep serving, the status names the dead one, and no write is lost."""
     before = cluster.nodes("default")["n2"]
     cluster("dev", "kill", "2")
     assert set() == alive({before["pid"]})
@@ -211,7 +211,7 @@ def test_a_node_is_killed_and_comes_back(cluster: Shell, here: Run) -> None:
 
 @pytest.mark.slow
 def test_a_node_is_paused_resumed_and_restarted(cluster: Shell, here: Run) -> None:
-    """Paused, it is there and does not answer; restarted, it is another process on the same data."""
+    """A paused node exists and does not respond; a restarted one is a new process on the same data."""
     before = cluster.nodes("default")["n3"]
     cluster("dev", "pause", "3")
     assert "paused" == cluster.nodes("default")["n3"]["state"]

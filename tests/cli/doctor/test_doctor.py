@@ -63,7 +63,7 @@ def test_doctor_finds_each_fault_and_nothing_else(fault: dict[str, Any], check: 
 
 
 @pytest.mark.parametrize(("offset_ms", "off"), [((900, 910), 1), ((-910, -900), 1), ((-10, 5000), 0), ((90, 99), 0)])
-def test_a_slow_answer_is_no_wrong_clock(offset_ms: tuple[int, int], off: int) -> None:
+def test_a_slow_response_is_not_taken_for_a_wrong_clock(offset_ms: tuple[int, int], off: int) -> None:
     """Only the node that is surely off is named."""
     assert off * [("clocks", WARNING)] == complaints(ExaminedNode("n3", SOUND, offset_ms=offset_ms))
 
@@ -88,7 +88,7 @@ def test_doctor_checks_a_machine_before_its_node_starts(run: Run, tmp_path: Path
 
 
 def test_doctor_knows_the_disk_reserve_of_a_host(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Room that is plenty for one node has four refuse every write."""
+    """Disk space that is plenty for one node makes four nodes refuse every write."""
     usage = shutil.disk_usage(tmp_path)._replace(total=1 << 30, free=900 << 20)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     assert (

@@ -153,7 +153,7 @@ def test_no_garbage_stops_the_tools(run: Run, original: Path, data: Path, seeds:
 
 
 def test_other_directories_are_refused(run: Run, data: Path) -> None:
-    """One that is no node's, and one whose node runs: files that change would look damaged."""
+    """It refuses a foreign directory, and one whose node is running: files that change would look damaged."""
     assert ExitCode.USAGE == run("verify", str(data / "log")).exit_code
     with closing(OsDisk().open(str(data / "lock"))) as lock:
         assert lock.lock()

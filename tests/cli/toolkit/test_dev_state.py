@@ -79,7 +79,7 @@ def test_a_record_of_dead_processes_is_cleared_by_the_next_start(run: Run, tmp_p
 
 
 def test_a_record_that_is_none_is_not_guessed_at(run: Run, state_home: Path) -> None:
-    """It may be all that leads to processes; so a person has to look."""
+    """The state file may be the only record of running processes, so a person must check it."""
     (state_home / "raftcache" / "dev").mkdir(parents=True)
     (state_home / "raftcache" / "dev" / "default.json").write_text('{"schema": "raftcache.dev-state/v9"}')
     for arguments in (("dev",), ("dev", "stop"), ("dev", "ps"), ("dev", "kill", "1")):
@@ -115,7 +115,7 @@ def test_a_stop_too_many_leaves_other_clusters_alone(run: Run, tmp_path: Path) -
 def test_a_cluster_is_changed_by_one_command_at_a_time(
     state_home: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The second waits, and says so; at the end of its patience it says what to look for."""
+    """The second command waits and says so; after its timeout it says what to look for."""
     monkeypatch.setattr(lock, "LOCK_SECONDS", 0.1)
     script = "from raftcache.cli.dev.lock import locked\nwith locked('t'):\n    print('held', flush=True)\n    input()"
     with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:

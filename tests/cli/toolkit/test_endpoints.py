@@ -1,4 +1,4 @@
-"""Commands that are given several endpoints, of which the first one answers but is cut off from the other nodes."""
+"""Commands that are given several endpoints, of which the first responds but is partitioned from the other nodes."""
 
 from collections.abc import Iterator
 
@@ -38,7 +38,7 @@ def test_status_shows_the_view_of_the_majority(run: Run, cut_off: FakeAdmin, adm
 
 
 def test_status_shows_the_widest_view_if_a_majority_is_lost(run: Run, cut_off: FakeAdmin, admin: FakeAdmin) -> None:
-    """An endpoint that does not answer at all does not hide the answers of the others."""
+    """An endpoint that is down does not hide the responses of the others."""
     admin.clusters = [view_of_a_minority("n2", "n3")]
     result = run("status", "--endpoints", f"{cut_off.address},{admin.address},127.0.0.1:9")
     assert ExitCode.UNHEALTHY == result.exit_code
@@ -58,14 +58,14 @@ def test_a_change_goes_to_the_majority(run: Run, cut_off: FakeAdmin, admin: Fake
 
 
 def test_a_node_that_is_cut_off_is_not_asked_for_its_old_copy(run: Run, cut_off: FakeAdmin, admin: FakeAdmin) -> None:
-    """It would answer at once, from its own copy of the cluster metadata."""
+    """It would respond at once, from its own copy of the cluster metadata."""
     cut_off.error = None
     result = run("shard", "locate", "k", "--endpoints", f"{cut_off.address},{admin.address}")
     assert (ExitCode.OK, []) == (result.exit_code, cut_off.changes)
 
 
 @pytest.mark.parametrize("refusal", [NO_MAJORITY, Unavailable("the node is shutting down")])
-def test_a_change_leaves_a_node_that_is_cut_off_after_the_first_look(
+def test_a_change_avoids_a_node_that_is_cut_off_after_the_status(
     run: Run, cut_off: FakeAdmin, admin: FakeAdmin, refusal: RaftCacheError
 ) -> None:
     """Its refusal is definite, so the next endpoint may be asked."""

@@ -33,13 +33,13 @@ def changes_of_level(admin: FakeAdmin) -> list[object]:
     return [change for change in admin.changes if not isinstance(change, admin_pb2.RecordRollingRestartRequest)]
 
 
-def test_next_host_waits_for_a_second_look_at_the_last() -> None:
-    """A node that answers once may be in a crash loop, or not connected to its leaders."""
-    rotation = RollingPlan(upgraded(0), VERSION)
+def test_next_host_waits_for_a_second_poll_of_the_last() -> None:
+    """A node that responds once may be in a crash loop, or not connected to its leaders."""
+    plan = RollingPlan(upgraded(0), VERSION)
     for count, host in enumerate(("n1", "n2", "n3")):
-        assert RestartHost(host) == rotation.next_step(upgraded(count))
-        assert WaitForCluster(f"{host} is catching up") == rotation.next_step(upgraded(count + 1))
-    assert FinishRestart() == rotation.next_step(upgraded(3))
+        assert RestartHost(host) == plan.next_step(upgraded(count))
+        assert WaitForCluster(f"{host} is catching up") == plan.next_step(upgraded(count + 1))
+    assert FinishRestart() == plan.next_step(upgraded(3))
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_no_host_stops_while_the_others_cannot_do_without_it(spoil: Callable[[Cl
 
 
 def test_restart_that_changes_the_election_timeout_goes_on() -> None:
-    """After the first host the nodes differ, and only the next restarts mend that."""
+    """After the first host the nodes differ, and only the next restarts fix that."""
     cluster = upgraded(1)
     cluster.findings.add(code="uneven_timeouts", text="nodes differ")
     cluster.problems.append("nodes differ")
@@ -85,8 +85,8 @@ def test_replica_that_keeps_up_with_a_load_has_caught_up() -> None:
 
 def test_host_keeps_its_turn() -> None:
     """Its operator may be stopping it just now."""
-    rotation = RollingPlan(upgraded(1), VERSION)
-    steps = [rotation.next_step(upgraded(count)) for count in (1, 0, 0)]
+    plan = RollingPlan(upgraded(1), VERSION)
+    steps = [plan.next_step(upgraded(count)) for count in (1, 0, 0)]
     assert RestartHost("n2") == steps[0] == steps[2]
 
 
@@ -101,10 +101,8 @@ def test_voter_that_is_leaving_still_counts() -> None:
 
 def test_node_that_runs_the_old_release_again_gets_another_turn() -> None:
     """The upgrade is not over."""
-    rotation = RollingPlan(upgraded(3), VERSION)
-    assert [WaitForCluster("n3 is catching up"), RestartHost("n3")] == [
-        rotation.next_step(upgraded(2)) for _ in range(2)
-    ]
+    plan = RollingPlan(upgraded(3), VERSION)
+    assert [WaitForCluster("n3 is catching up"), RestartHost("n3")] == [plan.next_step(upgraded(2)) for _ in range(2)]
 
 
 def test_host_has_restarted_when_all_its_nodes_have() -> None:
@@ -117,9 +115,9 @@ def test_host_has_restarted_when_all_its_nodes_have() -> None:
             node.host, node.started_ms, node.alive = host, started_ms, bool(started_ms)
         return cluster
 
-    rotation = RollingPlan(started(1, 1, 1, 1), "")
+    plan = RollingPlan(started(1, 1, 1, 1), "")
     looks = [(1, 1, 1, 1), (0, 1, 1, 0), (2, 1, 1, 1), (2, 1, 1, 1), (2, 1, 1, 2), (2, 1, 1, 2)]
-    steps = [rotation.next_step(started(*times)) for times in looks]
+    steps = [plan.next_step(started(*times)) for times in looks]
     assert ["a", "a", "b"] == [step.host for step in steps if isinstance(step, RestartHost)]
 
 

@@ -1,4 +1,4 @@
-"""A node that answers the admin service as a test tells it, on a real port."""
+"""A fake node that serves the admin service on a real port, with responses that a test sets."""
 
 import threading
 from collections.abc import Callable
@@ -61,12 +61,12 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         self.meant: list[str] = []
         """The cluster that each call named; empty where it named none."""
         self.clusters: list[admin_pb2.GetClusterResponse] = [small_cluster()]
-        """The answers to GetCluster, one after the other; the last one stays."""
+        """The responses to GetCluster, in order; the last one is repeated."""
         self.error: RaftCacheError | None = None
         """Of every call but GetCluster."""
         self.cluster_error: RaftCacheError | None = None
         self.job = admin_pb2.Job()
-        """The answer to GetJob."""
+        """The response to GetJob."""
         self.held: threading.Event | None = None
         """If set: what every call but GetCluster waits for."""
         self._server = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])

@@ -109,7 +109,7 @@ def test_a_node_that_cannot_start_holds_no_other_back(tmp_path: Path) -> None:
             wait_until(lambda: len(host.events("process_ended")) >= 2, "a second attempt")
             assert [0.25, 0.5] == [each["restart_in_seconds"] for each in host.events("process_ended")[:2]]
             assert 200 == host.http("/livez")[0]
-            assert "[-] n1.2: does not answer" in host.http("/readyz")[1]
+            assert "[-] n1.2: does not respond" in host.http("/readyz")[1]
         wait_until(lambda: 2 == len(host.events("node_started")), "the second node")
         assert 0 == host.stop()
 

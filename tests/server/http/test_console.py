@@ -1,4 +1,4 @@
-"""The console's JSON: what it counts, whom it answers, and what it keeps to itself."""
+"""The console's JSON: what it counts, whom it serves, and what it hides."""
 
 import asyncio
 import json
@@ -41,7 +41,7 @@ def console_of(nodes: InProcessCluster) -> WebConsole:
     return WebConsole(nodes[1].host, ConsoleAccess(Config()))
 
 
-def test_only_addresses_and_known_names_are_answered() -> None:
+def test_only_addresses_and_known_names_are_served() -> None:
     """A page that rebinds its own name to the node gets nothing."""
     listen = settings.ListenSection(advertise_peer="n1.example:7401")
     console = WebConsole(
@@ -84,7 +84,7 @@ def test_keys_in_error_messages_stay_private() -> None:
         assert "secret" not in str(said)
 
 
-def test_load_adds_up_over_the_nodes_that_answer() -> None:
+def test_load_adds_up_over_the_nodes_that_respond() -> None:
     """A forwarded request counts once, latency is the slowest node's, and the next window starts from nothing."""
     nodes = InProcessCluster()
     nodes.make_leader(nodes[1])

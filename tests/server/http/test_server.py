@@ -1,4 +1,4 @@
-"""The admin port: its answers, and what strangers can do to it."""
+"""The admin port: its responses, and its defences against hostile clients."""
 
 import asyncio
 import json
@@ -33,7 +33,7 @@ class Port:
     accepts: list[str] = field(default_factory=list)
 
     async def open(self) -> "Client":
-        """A new connection, for which the kernel keeps 64 KiB: a buffer that grows takes 20 MB of answers from some machines."""
+        """A new connection, for which the kernel keeps 64 KiB: a buffer that grows takes 20 MB of responses from some machines."""
         reader, writer = await asyncio.open_connection(*self.address)
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
         return Client(reader, writer)
@@ -50,7 +50,7 @@ class Client:
         self.writer.write(data)
 
     async def response(self, *, head_only: bool = False) -> tuple[int, dict[str, str], bytes]:
-        """Status, headers and body of one answer."""
+        """Reads one response, and returns its status, headers and body."""
         head = await self.reader.readuntil(b"\r\n\r\n")
         status_line, *lines = head.decode().rstrip().split("\r\n")
         headers = dict(line.lower().split(": ", 1) for line in lines)
@@ -99,8 +99,8 @@ async def running(*, connections_max: int = 64, metrics: bytes = b"up 1\n") -> A
         await server.stop()
 
 
-async def test_pipelined_scrapes_get_one_answer_in_each_turn() -> None:
-    """However many requests several connections send at once, a turn of the event loop renders the metrics once, and all are answered."""
+async def test_pipelined_scrapes_get_one_response_in_each_turn() -> None:
+    """However many requests several connections send at once, one event-loop iteration renders the metrics once, and all get a response."""
     clock, loop = ManualClock(), asyncio.get_running_loop()
     turn, turns_of_scrapes = 0, []
 
@@ -130,7 +130,7 @@ async def test_pipelined_scrapes_get_one_answer_in_each_turn() -> None:
 
 
 async def exchange(data: bytes) -> tuple[int, dict[str, str], bytes]:
-    """Send raw bytes on a connection of their own; return the first answer, after which the port must have closed."""
+    """Send raw bytes on a connection of their own; return the first response, after which the port must have closed."""
     async with running() as port:
         client = await port.open()
         client.send(data)
@@ -141,7 +141,7 @@ async def exchange(data: bytes) -> tuple[int, dict[str, str], bytes]:
         return answer
 
 
-async def test_all_four_pages_are_answered_on_one_connection() -> None:
+async def test_all_four_pages_are_served_on_one_connection() -> None:
     """Keep-alive is HTTP/1.1's default."""
     async with running() as port:
         client = await port.open()
@@ -168,8 +168,8 @@ async def test_readiness_fails_with_its_reasons_and_liveness_does_not() -> None:
         await client.close()
 
 
-async def test_head_is_answered_without_a_body() -> None:
-    """With the length that GET would have; the next answer is not disturbed."""
+async def test_head_is_served_without_a_body() -> None:
+    """HEAD gives the length that GET would have, and does not disturb the next response."""
     async with running() as port:
         client = await port.open()
         client.send(b"HEAD /livez HTTP/1.1\r\nHost: x\r\n\r\n")
@@ -235,7 +235,7 @@ async def test_what_is_no_proper_request_is_refused_and_ends_the_connection(data
         (b"GET /livez HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n", "keep-alive"),
     ],
 )
-async def test_odd_but_proper_requests_are_answered(data: bytes, connection: str) -> None:
+async def test_odd_but_valid_requests_are_served(data: bytes, connection: str) -> None:
     """HTTP/1.0, an empty line before, a target with its scheme."""
     status, headers, body = await exchange(data)
     assert (200, connection, b"ok\n") == (status, headers["connection"], body)
@@ -256,7 +256,7 @@ async def test_a_request_may_arrive_byte_by_byte_and_many_at_once() -> None:
         await client.close()
 
 
-async def test_a_client_that_only_half_closes_gets_its_answer() -> None:
+async def test_a_client_that_only_half_closes_gets_its_response() -> None:
     """`printf ... | nc` closes its side before it reads."""
     async with running(metrics=b"x" * 1_000_000) as port:
         client = await port.open()
@@ -301,7 +301,7 @@ async def test_a_silent_connection_is_cut(monkeypatch: pytest.MonkeyPatch, limit
 
 
 async def test_a_client_that_does_not_read_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its answers may not pile up in memory; while one waits, no further request is served."""
+    """A slow reader's responses must not pile up in memory; while one waits, no further request is served."""
     monkeypatch.setattr(admin_http, "WRITE_SECONDS_MAX", 0.05)
     async with running(metrics=b"x" * 20_000_000) as port:
         client = await port.open()
@@ -312,7 +312,7 @@ async def test_a_client_that_does_not_read_is_cut(monkeypatch: pytest.MonkeyPatc
         await client.close()
 
 
-async def test_a_probe_finds_room_beside_idle_connections() -> None:
+async def test_a_probe_gets_through_despite_idle_connections() -> None:
     """Past the limit the connection whose last request is the oldest is closed; the others stay."""
     async with running(connections_max=2) as port:
         scraper, idle = [await port.open() for _ in range(2)]
@@ -380,8 +380,8 @@ async def until(condition: Callable[[], bool], pause: Callable[[float], Awaitabl
         await pause(0.001)
 
 
-async def test_answers_keep_their_order_behind_a_late_one() -> None:
-    """Probes pass meanwhile, and a caller who leaves does not take the shared answer along."""
+async def test_responses_keep_their_order_behind_a_late_one() -> None:
+    """Probes pass meanwhile, and a caller who disconnects does not cancel the shared response."""
     late = asyncio.get_running_loop().create_future()
     asked = asyncio.Semaphore(0)
     async with running() as port:

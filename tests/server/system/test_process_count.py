@@ -25,14 +25,14 @@ def planned(data: Path, processes: object, *, cores: int = 8, memory_bytes: int 
 def test_nodes_get_their_own_places_and_a_share_of_the_limits(tmp_path: Path) -> None:
     """The first keeps the directory and the peer address of a single node, and speaks for the others."""
     host = planned(tmp_path, 2, advertise_peer="h:9001", advertise_client="[::1]:9000")
-    first, second = (seat.config() for seat in hosted_nodes(host))
+    first, second = (hosted.config() for hosted in hosted_nodes(host))
     assert ("h.1", str(tmp_path), "h:9001") == (first.node.name, first.node.data_dir, first.listen.advertise_peer)
     assert ("h", f"{tmp_path}/nodes/2", "[::1]:9020") == (
         second.node.host,
         second.node.data_dir,
         second.listen.advertised_client,
     )
-    assert [["h:9021"], []] == [seat.sibling_peer_addresses() for seat in hosted_nodes(host)]
+    assert [["h:9021"], []] == [hosted.sibling_peer_addresses() for hosted in hosted_nodes(host)]
     assert 32 * GIB == second.limits.memory_bytes_max
     assert 512 * MIB == second.storage.log_bytes_max == second.storage.disk_free_bytes_min
     assert host == load(environ=as_environment(host))
@@ -56,7 +56,7 @@ def test_what_cannot_work_is_refused(tmp_path: Path, processes: object, listen: 
         planned(tmp_path, processes, memory_bytes=2 * GIB, **listen)
 
 
-def test_auto_leaves_room_for_large_memtables(tmp_path: Path) -> None:
+def test_auto_leaves_memory_for_large_memtables(tmp_path: Path) -> None:
     """It must not choose a number that is refused; who chooses one learns why."""
     flags = {"node.data_dir": str(tmp_path), "storage.memtable_bytes": "512MiB"}
     assert (
@@ -83,7 +83,7 @@ def test_a_host_label_is_kept(tmp_path: Path) -> None:
     """Two supervisors on one machine have two names, and must not hold two replicas of a shard."""
     flags = {"node.processes": 2, "node.data_dir": str(tmp_path), "node.name": "h", "node.host": "machine"}
     host = plan_host(load(flags=flags), cores=8, memory_bytes=64 * GIB)
-    assert ["machine"] * 2 == [seat.config().node.host for seat in hosted_nodes(host)]
+    assert ["machine"] * 2 == [hosted.config().node.host for hosted in hosted_nodes(host)]
 
 
 def test_a_log_without_identity_counts_as_a_member(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ def test_without_systemd_nothing_happens(tmp_path: Path) -> None:
     assert not systemd.notify(systemd.READY, environ={"NOTIFY_SOCKET": "vsock:2:1234"})
 
 
-def test_signs_of_life_are_due_twice_as_often_as_the_watchdog_asks() -> None:
+def test_watchdog_messages_are_sent_twice_as_often_as_required() -> None:
     """For this process only; never where no watchdog is set."""
     mine = str(os.getpid())
     assert 5.0 == systemd.watchdog_seconds({"WATCHDOG_USEC": "10000000", "WATCHDOG_PID": mine})

@@ -58,7 +58,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls_reload, "POLL_SECONDS", 0.01)
 
 
-async def test_renewed_files_are_taken_up_and_useless_ones_are_not(directory: Path) -> None:
+async def test_renewed_files_are_loaded_and_unusable_ones_are_not(directory: Path) -> None:
     """A key without its certificate changes nothing but the log; the pair counts as soon as it is whole."""
     watched = Watched(directory)
     before, key = watched.certificates.client, (directory / "node-n.key").read_bytes()
@@ -81,7 +81,7 @@ async def test_renewed_files_are_taken_up_and_useless_ones_are_not(directory: Pa
 
 
 async def test_files_are_read_when_asked_though_they_are_the_same(directory: Path) -> None:
-    """SIGHUP is answered with a line, so that operators know that it was heard."""
+    """SIGHUP causes a log line, so operators know that it was handled."""
     watched = Watched(directory)
     watched.certificates.reload()
     assert {"client_expires", "peer_expires"} == set(await watched.until("certificates_reloaded"))
@@ -89,7 +89,7 @@ async def test_files_are_read_when_asked_though_they_are_the_same(directory: Pat
 
 
 async def test_an_end_that_comes_near_is_said_again(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node runs for months: it is not enough to look at its start."""
+    """A node runs for months: checking only at its start is not enough."""
     monkeypatch.setattr(tls_reload, "POLLS_PER_REMINDER", 2)
     watched = Watched(directory)
     watched.certificates._clock = ManualClock(wall_ms=SystemClock().wall_ms() + 45 * DAY_MS)
