@@ -52,7 +52,7 @@ class ConnectionOwner(Protocol):
     """The object that receives the events and frames of a `PeerConnection`, and decides what they mean."""
 
     def on_connected(self, connection: "PeerConnection") -> None: ...
-    def on_frame(self, connection: "PeerConnection", kind: FrameType, payload: memoryview) -> None:
+    def on_frame(self, connection: "PeerConnection", frame_type: FrameType, payload: memoryview) -> None:
         """Handles one received frame. `payload` is valid only during the call.
 
         Raises: `ProtocolError` or `UnsupportedVersion`, which close the connection.
@@ -176,12 +176,12 @@ class PeerConnection(asyncio.Protocol):
         self.established = True
         self.parser.payload_bytes_max = payload_bytes_max
 
-    def write_frame(self, kind: FrameType, payload: bytes) -> None:
+    def write_frame(self, frame_type: FrameType, payload: bytes) -> None:
         """Writes one frame at once, bypassing the outbox. It is meant only for the handshake and for the last frame
         before closing.
         """
         if self._transport is not None and not self.ended:
-            self._write(encode_frame(kind, payload))
+            self._write(encode_frame(frame_type, payload))
 
     def write_pending(self) -> None:
         """Writes the next `WRITE_BYTES` of the outbox to the socket, unless writing is paused or the handshake is not

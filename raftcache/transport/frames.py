@@ -63,7 +63,7 @@ class FrameType(IntEnum):
 
 
 _TYPES: tuple[FrameType | None, ...] = (None, *FrameType)
-assert all(kind is None or kind == number for number, kind in enumerate(_TYPES))
+assert all(frame_type is None or frame_type == number for number, frame_type in enumerate(_TYPES))
 
 
 class FrameWriter:
@@ -80,12 +80,12 @@ class FrameWriter:
         self.size = 0
         """The size in bytes of all frames added so far, headers included."""
 
-    def add(self, kind: FrameType, buffers: list[bytes], payload_bytes: int) -> None:
+    def add(self, frame_type: FrameType, buffers: list[bytes], payload_bytes: int) -> None:
         """Adds a frame whose payload is `buffers`, together `payload_bytes` long."""
         assert payload_bytes <= FRAME_BYTES_MAX, (
-            f"a {kind.name} frame of {payload_bytes} bytes, at most {FRAME_BYTES_MAX}"
+            f"a {frame_type.name} frame of {payload_bytes} bytes, at most {FRAME_BYTES_MAX}"
         )
-        self._frames.append((self.size, kind, payload_bytes))
+        self._frames.append((self.size, frame_type, payload_bytes))
         self._buffers.append(_BLANK_HEADER)
         self._buffers += buffers
         self.size += HEADER_BYTES + payload_bytes
@@ -97,16 +97,16 @@ class FrameWriter:
         data = bytearray().join(self._buffers)
         assert len(data) == self.size, f"frames announced {self.size} bytes and have {len(data)}"
         view = memoryview(data)
-        for offset, kind, payload_bytes in self._frames:
-            _HEADER.pack_into(data, offset, 0, MAGIC, FRAME_VERSION, kind, 0, payload_bytes)
+        for offset, frame_type, payload_bytes in self._frames:
+            _HEADER.pack_into(data, offset, 0, MAGIC, FRAME_VERSION, frame_type, 0, payload_bytes)
             _CHECKSUM.pack_into(data, offset, crc32c(view[offset + 4 : offset + HEADER_BYTES + payload_bytes]))
         return data
 
 
-def encode_frame(kind: FrameType, payload: bytes) -> bytearray:
+def encode_frame(frame_type: FrameType, payload: bytes) -> bytearray:
     """Returns one complete frame, with header and checksum, that carries `payload`."""
     writer = FrameWriter()
-    writer.add(kind, [payload], len(payload))
+    writer.add(frame_type, [payload], len(payload))
     return writer.finish()
 
 
@@ -167,8 +167,8 @@ class FrameParser:
         computed = crc32c(covered)
         if computed != checksum:
             raise ProtocolError(f"a frame of {length} bytes has the checksum {computed:#010x}, not {checksum:#010x}")
-        kind = _TYPES[number]
-        assert kind is not None
+        frame_type = _TYPES[number]
+        assert frame_type is not None
         payload = covered[HEADER_BYTES - 4 :]
         self._available -= self._need
         self._need = HEADER_BYTES
@@ -176,7 +176,7 @@ class FrameParser:
             self._data, self._position = b"", 0
         else:
             self._position = end
-        return kind, payload
+        return frame_type, payload
 
     def _join(self) -> None:
         # Linear in total: a join happens when a header or a frame has just become complete, so it copies at most

@@ -22,12 +22,12 @@ Rules of this file:
 Caveat: identities are not secret. Only mutual TLS (`net.tls`) protects against an attacker.
 """
 
-import json
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any
+
+import msgspec
 
 from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, RaftCacheError, UnsupportedVersion
 from raftcache.feature_level import BASE
@@ -167,8 +167,8 @@ def check_hello(
     mine: PeerIdentity,
     newest_incarnation: int,
     *,
-    met: BootPosition = NEVER_SEEN,
-    lived: Callable[[BootPosition], bool] = lambda met: True,
+    last_seen: BootPosition = NEVER_SEEN,
+    has_reached: Callable[[BootPosition], bool] = lambda last_seen: True,
     level: int = BASE,
 ) -> HelloReply | HelloRefusal:
     """Decides whether this node (`mine`) accepts a dialer's HELLO, and returns the reply or the refusal to send.
@@ -182,7 +182,7 @@ def check_hello(
         return HelloRefusal(
             HelloRefusalReason.VERSION,
             f"node {mine.node} speaks the peer protocol {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}, "
-            f"node {theirs.node} speaks {hello.version_min} to {hello.version_max}: upgrade the older one by single steps",
+            f"node {theirs.node} speaks {hello.version_min} to {hello.version_max}: upgrade the older one, one release at a time",
         )
     if hello.target not in (ANY_NODE, mine.node):
         # This comes before the check for a copy: a successor dials the node that had its address, and reaches itself.
@@ -203,21 +203,21 @@ def check_hello(
     if theirs.incarnation < newest_incarnation:
         return HelloRefusal(
             HelloRefusalReason.INCARNATION,
-            f"node {theirs.node} is in its life {theirs.incarnation}, and was seen in its life {newest_incarnation}: "
+            f"node {theirs.node} has incarnation {theirs.incarnation}, and was seen with incarnation {newest_incarnation}: "
             "its data directory was restored from a copy; remove the node and add it as a new one",
-            met,
+            last_seen,
         )
     if theirs.feature_level < level and same_cluster(mine, theirs):
         return HelloRefusal(HelloRefusalReason.VERSION, _release_too_old_message(theirs, level))
-    if hello.last_seen != NEVER_SEEN and not lived(hello.last_seen):
+    if hello.last_seen != NEVER_SEEN and not has_reached(hello.last_seen):
         # It is unknown here which of the two is the copy. This node finds out when it dials.
         return HelloRefusal(
             HelloRefusalReason.STALE_COPY,
-            f"node {theirs.node} has met node {mine.node} in a life that is not in its data directory here: one of the two "
-            "nodes runs on an old copy of its directory",
-            met,
+            f"node {theirs.node} has seen node {mine.node} at a point that its data directory never reached: one of the two "
+            "nodes runs on an old copy of its data directory",
+            last_seen,
         )
-    return HelloReply(mine, version, met)
+    return HelloReply(mine, version, last_seen)
 
 
 def check_hello_reply(
@@ -240,7 +240,7 @@ def check_hello_reply(
         )
     if theirs.incarnation < newest_incarnation:
         return IdentityMismatch(
-            f"node {theirs.node} answered in its life {theirs.incarnation}, and was seen in its life {newest_incarnation}: "
+            f"node {theirs.node} has incarnation {theirs.incarnation}, and was seen with incarnation {newest_incarnation}: "
             "its data directory was restored from a copy; remove the node and add it as a new one"
         )
     if theirs.feature_level < level and same_cluster(mine, theirs):
@@ -260,8 +260,8 @@ def stale_copy_message(node: NodeId, by: NodeId) -> str:
     copy.
     """
     return (
-        f"this data directory is an old copy of node {node}'s: node {by} has met the node later than the copy was made, and what "
-        "it promised since is not here. It must not vote or store under that name. Start it again: it "
+        f"this data directory is an old copy of node {node}'s: node {by} has seen the node since the copy was made, and "
+        "its later votes and writes are missing here. It must not run under that node id. Start it again: it "
         "quarantines its data and becomes a new node (docs/operating/node-lost.md). "
         f"If it is node {by} that was started on a copy, or if more than one "
         "node ends like this: delete nothing, stop that copy, and read docs/operating/data-directories.md"
@@ -284,6 +284,15 @@ _TARGET = struct.Struct("<QB")
 """The part of a HELLO after the versions: the expected node, and the connection's purpose."""
 
 
+class _IdentityExtras(msgspec.Struct):
+    """The JSON object after the fixed part of an identity. Later releases may add fields, which this one ignores."""
+
+    feature_level: int
+    boot_position: BootPosition
+    last_seen: BootPosition
+    """The position at which the sender last saw the receiver."""
+
+
 def encode_hello(hello: Hello) -> bytes:
     head = _VERSIONS.pack(hello.version_min, hello.version_max) + _TARGET.pack(hello.target, hello.purpose)
     return head + _encode_identity(hello.identity, hello.last_seen)
@@ -301,11 +310,11 @@ def decode_hello(payload: bytes) -> Hello:
                 f"{PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION_MAX}: upgrade the node with the older one"
             )
         target, number = _TARGET.unpack_from(payload, _VERSIONS.size)
-        identity, met = _decode_identity(payload, _VERSIONS.size + _TARGET.size)
+        identity, last_seen = _decode_identity(payload, _VERSIONS.size + _TARGET.size)
         purpose = ConnectionPurpose(number)
-    except (struct.error, ValueError, TypeError, KeyError) as error:
-        raise ProtocolError(f"a peer's introduction is malformed: {error}") from None
-    return Hello(identity, NodeId(target), purpose, met, version_min, version_max)
+    except (struct.error, ValueError, RecursionError) as error:
+        raise ProtocolError(f"a peer's handshake is malformed: {error}") from None
+    return Hello(identity, NodeId(target), purpose, last_seen, version_min, version_max)
 
 
 def encode_hello_reply(reply: HelloReply) -> bytes:
@@ -316,38 +325,38 @@ def decode_hello_reply(payload: bytes) -> HelloReply:
     """Decodes the payload of a HELLO_REPLY frame. Raises: `ProtocolError` if it is malformed."""
     try:
         version, _ = _VERSIONS.unpack_from(payload)
-        identity, met = _decode_identity(payload, _VERSIONS.size)
-    except (struct.error, ValueError, TypeError, KeyError) as error:
-        raise ProtocolError(f"a peer's answer to the introduction is malformed: {error}") from None
-    return HelloReply(identity, version, met)
+        identity, last_seen = _decode_identity(payload, _VERSIONS.size)
+    except (struct.error, ValueError, RecursionError) as error:
+        raise ProtocolError(f"a peer's handshake reply is malformed: {error}") from None
+    return HelloReply(identity, version, last_seen)
 
 
 def encode_refusal(refusal: HelloRefusal) -> bytes:
-    met = b"\0" + json.dumps(refusal.last_seen).encode() if refusal.last_seen != NEVER_SEEN else b""
-    return bytes([refusal.reason]) + refusal.explanation.encode()[:EXPLANATION_BYTES_MAX] + met
+    last_seen = b"\0" + msgspec.json.encode(refusal.last_seen) if refusal.last_seen != NEVER_SEEN else b""
+    return bytes([refusal.reason]) + refusal.explanation.encode()[:EXPLANATION_BYTES_MAX] + last_seen
 
 
 def decode_refusal(payload: bytes) -> HelloRefusal:
     """Decodes the payload of a REFUSE frame. Raises: `ProtocolError` if it is malformed, or its reason is unknown."""
     try:
         why = HelloRefusalReason(payload[0])
-        explanation, _, met = payload[1:].partition(b"\0")
+        explanation, _, last_seen = payload[1:].partition(b"\0")
         return HelloRefusal(
             why,
             explanation.decode(errors="replace"),
-            _boot_position({"met": json.loads(met)}, "met") if met else NEVER_SEEN,
+            msgspec.json.decode(last_seen, type=BootPosition) if last_seen else NEVER_SEEN,
         )
-    except (IndexError, ValueError, TypeError):
-        raise ProtocolError("a peer refused for no reason that is known here") from None
+    except (IndexError, ValueError):
+        raise ProtocolError("a peer refused the handshake for an unknown reason") from None
 
 
-def _encode_identity(identity: PeerIdentity, met: BootPosition) -> bytes:
+def _encode_identity(identity: PeerIdentity, last_seen: BootPosition) -> bytes:
     host, port = identity.address
     name = host.encode()
     assert len(name) <= HOST_BYTES_MAX, f"a host name of {len(name)} bytes; the configuration allows {HOST_BYTES_MAX}"
     numbers = (identity.cluster, identity.node, identity.incarnation, identity.frame_bytes_max, port, len(name))
-    facts = {"feature_level": identity.feature_level, "life": identity.boot_position, "met": met}
-    return _IDENTITY.pack(*numbers) + name + json.dumps(facts).encode()
+    extras = _IdentityExtras(identity.feature_level, identity.boot_position, last_seen)
+    return _IDENTITY.pack(*numbers) + name + msgspec.json.encode(extras)
 
 
 def _decode_identity(payload: bytes, start: int) -> tuple[PeerIdentity, BootPosition]:
@@ -362,17 +371,17 @@ def _decode_identity(payload: bytes, start: int) -> tuple[PeerIdentity, BootPosi
     if node == ANY_NODE:
         raise ValueError("a node has the id 0")
     host = payload[start:end].decode()
-    identity = PeerIdentity(ClusterId(cluster), NodeId(node), incarnation, (host, port), frame_bytes_max)
-    facts: dict[str, Any] = json.loads(payload[end:])
-    level = int(facts["feature_level"])
-    return replace(identity, feature_level=level, boot_position=_boot_position(facts, "life")), _boot_position(
-        facts, "met"
+    extras = msgspec.json.decode(payload[end:], type=_IdentityExtras)
+    identity = PeerIdentity(
+        ClusterId(cluster),
+        NodeId(node),
+        incarnation,
+        (host, port),
+        frame_bytes_max,
+        extras.feature_level,
+        extras.boot_position,
     )
-
-
-def _boot_position(facts: dict[str, Any], key: str) -> BootPosition:
-    number, log, votes = facts[key]
-    return int(number), int(log), int(votes)
+    return identity, extras.last_seen
 
 
 DURABLE = struct.Struct("<QQ")

@@ -170,9 +170,7 @@ class PeerListener:
             if silent is None:
                 return False
             del self._accepted[silent]
-            silent.connection.abort(
-                Unavailable("a connection did not introduce itself while others waited for its place")
-            )
+            silent.connection.abort(Unavailable("a connection without a handshake was closed in favor of a new one"))
         self._accepted[accepted] = None
         return True
 
@@ -226,7 +224,7 @@ class InboundConnection:
         self._outbox = Outbox(bulk_bytes_max=0, rpc_bytes_max=self._response_bytes_max + small)
         self._snapshot: SnapshotReceiver | None = None
         self._last_request_id = 0
-        self._unanswered = 0
+        self._requests_in_flight = 0
         """The number of requests that were received and have no response yet."""
         self._dirty = False
         self._leaving = False
@@ -249,15 +247,15 @@ class InboundConnection:
         if not self._listener.admit(self):
             connection.abort(Overloaded("too many connections of other nodes"))
 
-    def on_frame(self, connection: PeerConnection, kind: FrameType, payload: memoryview) -> None:
+    def on_frame(self, connection: PeerConnection, frame_type: FrameType, payload: memoryview) -> None:
         node = self.node
         if node is None:
-            self._on_hello(connection, kind, bytes(payload))
+            self._on_hello(connection, frame_type, bytes(payload))
             return
         if self._unconfirmed_hello is not None:
-            self._on_confirmation(node, self._unconfirmed_hello, kind, bytes(payload))
+            self._on_confirmation(node, self._unconfirmed_hello, frame_type, bytes(payload))
             return
-        match kind:
+        match frame_type:
             case FrameType.RAFT:
                 if self.bootstrap_only or self.purpose is not ConnectionPurpose.LINK:
                     raise ProtocolError(f"node {node} sent Raft messages on a connection that is not for them")
@@ -272,15 +270,15 @@ class InboundConnection:
             case FrameType.SNAPSHOT_BEGIN | FrameType.SNAPSHOT_CHUNK | FrameType.SNAPSHOT_END:
                 if self._snapshot is None:
                     raise ProtocolError(
-                        f"node {node} sent a {kind.name} frame on a connection that is not for snapshots"
+                        f"node {node} sent a {frame_type.name} frame on a connection that is not for snapshots"
                     )
-                self._snapshot.on_frame(kind, bytes(payload))
+                self._snapshot.on_frame(frame_type, bytes(payload))
             case FrameType.DURABLE:
                 self._on_durable(node, payload)
             case FrameType.GOODBYE:
                 connection.close()
             case _:
-                raise ProtocolError(f"node {node} sent a {kind.name} frame on a connection that it dialed")
+                raise ProtocolError(f"node {node} sent a {frame_type.name} frame on a connection that it dialed")
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
         if self._snapshot is not None:
@@ -295,20 +293,20 @@ class InboundConnection:
         ):
             self._local.record_refusal(
                 self._unconfirmed_hello.identity.node,
-                f"node {self.node} left when it heard how far it had been: it runs on an old copy of its data directory, and its "
+                f"node {self.node} ended the handshake when it learned where it was last seen: it runs on an old copy of its data directory, and its "
                 "log says what to do",
             )
         self._listener.on_closed(self)
 
     # --- The handshake ------------------------------------------------------------------------------------------------
 
-    def _on_hello(self, connection: PeerConnection, kind: FrameType, payload: bytes) -> None:
+    def _on_hello(self, connection: PeerConnection, frame_type: FrameType, payload: bytes) -> None:
         """Handles the first frame of the connection: checks the peer's HELLO, and replies with HELLO_REPLY or REFUSE.
 
         Raises: `ProtocolError` if the frame is not a well-formed HELLO.
         """
-        if kind is not FrameType.HELLO:
-            raise ProtocolError(f"a connection began with a {kind.name} frame")
+        if frame_type is not FrameType.HELLO:
+            raise ProtocolError(f"a connection began with a {frame_type.name} frame")
         local = self._local
         hello = decode_hello(payload)
         theirs = hello.identity
@@ -319,7 +317,8 @@ class InboundConnection:
             and not self._snapshots.has_capacity
         ):
             verdict = HelloRefusal(
-                HelloRefusalReason.BUSY, f"node {local.identity.node} receives as many snapshots as it may"
+                HelloRefusalReason.BUSY,
+                f"node {local.identity.node} is already receiving its maximum number of snapshots",
             )
         if not isinstance(verdict, HelloRefusal) and hello.purpose is ConnectionPurpose.LINK:
             verdict = local.check_duplicate_node(theirs) or verdict
@@ -328,7 +327,7 @@ class InboundConnection:
                 local.record_refusal(
                     theirs.node,
                     verdict.explanation,
-                    blameless=verdict.reason in (HelloRefusalReason.TARGET, HelloRefusalReason.BUSY),
+                    harmless=verdict.reason in (HelloRefusalReason.TARGET, HelloRefusalReason.BUSY),
                 )
             connection.write_frame(FrameType.REFUSE, encode_refusal(verdict))
             connection.close()
@@ -349,12 +348,12 @@ class InboundConnection:
         else:
             self._listener.on_handshake_done(self, hello)
 
-    def _on_confirmation(self, node: NodeId, hello: Hello, kind: FrameType, payload: bytes) -> None:
+    def _on_confirmation(self, node: NodeId, hello: Hello, frame_type: FrameType, payload: bytes) -> None:
         """Completes the handshake of a link. With this DURABLE frame the dialer confirms that it has checked our reply
         and is not a stale copy of the node that we saw before.
         """
-        if kind is not FrameType.DURABLE:
-            raise ProtocolError(f"node {node} sent a {kind.name} frame before it had agreed")
+        if frame_type is not FrameType.DURABLE:
+            raise ProtocolError(f"node {node} sent a {frame_type.name} frame before the end of the handshake")
         self._unconfirmed_hello = None
         self._listener.on_handshake_done(self, hello)
         self._on_durable(node, payload)
@@ -362,7 +361,7 @@ class InboundConnection:
     def _on_durable(self, node: NodeId, payload: bytes | memoryview) -> None:
         """Records how far the peer's log and votes are on its disk, as its DURABLE frame reports."""
         if len(payload) != DURABLE.size:
-            raise ProtocolError(f"node {node} said in {len(payload)} bytes how far its disk is")
+            raise ProtocolError(f"node {node} sent a DURABLE frame of {len(payload)} bytes")
         log, votes = DURABLE.unpack(payload)
         self._local.record_position(node, (self.boot_id, log, votes))
         if node in self._local.last_seen:
@@ -374,19 +373,19 @@ class InboundConnection:
         """Passes a REQUEST frame to the handler, or refuses it if the peer is not in this cluster or has too many
         requests in flight.
         """
-        request_id, kind, body = decode_request(payload)
+        request_id, rpc_number, body = decode_request(payload)
         if request_id <= self._last_request_id:
             raise ProtocolError(f"node {node} sent request {request_id} after {self._last_request_id}")
         if self._leaving:
             return  # Our GOODBYE has told the peer that this request will not be served.
         self._last_request_id = request_id
-        self._unanswered += 1
-        if self.bootstrap_only and kind not in self._local.bootstrap_rpcs:
+        self._requests_in_flight += 1
+        if self.bootstrap_only and rpc_number not in self._local.bootstrap_rpcs:
             self._respond(request_id, ResponseStatus.NOT_INITIALISED, b"")
-        elif self._unanswered > self._local.settings.requests_in_flight_max:
+        elif self._requests_in_flight > self._local.settings.requests_in_flight_max:
             self._respond(request_id, ResponseStatus.OVERLOADED, b"")
         else:
-            self._local.handler.on_request(node, kind, body, partial(self._on_served, request_id))
+            self._local.handler.on_request(node, rpc_number, body, partial(self._on_served, request_id))
 
     def _on_served(self, request_id: int, outcome: bytes | RaftCacheError) -> None:
         """Sends the handler's response to a request, or its error."""
@@ -401,22 +400,23 @@ class InboundConnection:
         """
         if self.connection.ended:
             return
-        self._unanswered -= 1
-        assert self._unanswered >= 0, f"request {request_id} of node {self.node} was answered twice"
+        self._requests_in_flight -= 1
+        assert self._requests_in_flight >= 0, f"request {request_id} of node {self.node} got two responses"
         waiting = self._outbox.rpc_bytes_waiting
-        crowded = (
+        congested = (
             waiting > 0 and waiting + len(payload) > self._response_bytes_max and len(payload) > SMALL_RESPONSE_BYTES
         )
-        if crowded or len(payload) > min(RESPONSE_BYTES_MAX, self._response_bytes_max):
+        if congested or len(payload) > min(RESPONSE_BYTES_MAX, self._response_bytes_max):
             status, payload = ResponseStatus.TOO_LARGE, b""
-        room = self._outbox.frame_bytes_max - RPC_HEADER_BYTES
-        last = max(0, len(payload) - 1) // room * room
+        part_bytes = self._outbox.frame_bytes_max - RPC_HEADER_BYTES
+        last = max(0, len(payload) - 1) // part_bytes * part_bytes
         parts = [
-            encode_response(request_id, ResponseStatus.PART, payload[at : at + room]) for at in range(0, last, room)
+            encode_response(request_id, ResponseStatus.PART, payload[at : at + part_bytes])
+            for at in range(0, last, part_bytes)
         ]
-        for call in (*parts, encode_response(request_id, status, payload[last:])):
-            if not self._outbox.add_rpc_frame(call):
-                self.connection.abort(Overloaded(f"node {self.node} does not read the answers to its requests"))
+        for frame in (*parts, encode_response(request_id, status, payload[last:])):
+            if not self._outbox.add_rpc_frame(frame):
+                self.connection.abort(Overloaded(f"node {self.node} does not read the responses to its requests"))
                 return
         if self._outbox.rpc_bytes_waiting > self._response_bytes_max:
             self.connection.pause_reading()
@@ -458,7 +458,7 @@ class InboundConnection:
         if self.node is None:
             self._handshake_rounds += 1
             if self._handshake_rounds * settings.housekeeping_ms >= settings.dial_timeout_ms:
-                connection.abort(Unavailable("a connection did not introduce itself"))
+                connection.abort(Unavailable("a connection did not complete its handshake in time"))
             return
         connection.silent_rounds += 1
         if connection.reading_paused and self._snapshot is None:

@@ -153,7 +153,7 @@ class PeerHandler(Protocol):
         """Lets the handler do periodic work. It is called every `housekeeping_ms` milliseconds."""
         ...
 
-    def on_stale_copy(self, reason: str, by: NodeId, life: int) -> None:
+    def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
         """Tells the handler that this node seems to run on a stale copy of its data directory. The peer `by` has seen
         this node further along, under the given boot id; 0 means that another process with this node's id is connected
         to `by` now.
@@ -172,7 +172,7 @@ class OwnBootIds(Protocol):
     boot_id: int
     """The boot id of the running process."""
 
-    def has_reached(self, met: BootPosition) -> bool:
+    def has_reached(self, last_seen: BootPosition) -> bool:
         """Returns whether this data directory has the boot id and log position that a peer last saw. If not, it is a
         stale copy.
         """
@@ -245,7 +245,7 @@ class LocalNode:
     """
     realm: str = ""
     """A name that is mixed into the cluster id, so that copies of a cluster in another realm cannot connect to it
-    (`ids.in_realm`).
+    (`ids.cluster_id_in_realm`).
     """
     tls: PeerTls | None = None
     report: ReportEvent = ignore_report
@@ -290,26 +290,28 @@ class LocalNode:
         self.incarnations[node] = max(theirs.incarnation, self.incarnations.get(node, 0))
         self.record_position(node, theirs.boot_position)
 
-    def record_refusal(self, node: NodeId, why: str, *, blameless: bool = False) -> None:
+    def record_refusal(self, node: NodeId, why: str, *, harmless: bool = False) -> None:
         """Records that a connection from a peer that claims to be `node` was refused, and logs each new reason once. A
         `harmless` refusal is not logged here; the peer reports it.
         """
-        if blameless:
+        if harmless:
             self.harmless_refusals.add(node)
         else:
             self.harmless_refusals.discard(node)
         if self.refusals.get(node) != why:
             self.refusals[node] = why
-            if not blameless:
+            if not harmless:
                 self.report("peer_refused", peer=node, error=why)
 
-    def record_position(self, node: NodeId, life: BootPosition) -> None:
+    def record_position(self, node: NodeId, position: BootPosition) -> None:
         """Records the boot id and durable position that `node` has reported. Within one boot id, the position never
         goes back.
         """
-        if life != NEVER_SEEN:
+        if position != NEVER_SEEN:
             number, log, votes = self.last_seen.get(node, NEVER_SEEN)
-            self.last_seen[node] = (life[0], max(log, life[1]), max(votes, life[2])) if number == life[0] else life
+            self.last_seen[node] = (
+                (position[0], max(log, position[1]), max(votes, position[2])) if number == position[0] else position
+            )
 
     # --- The handshake ------------------------------------------------------------------------------------------------
 
@@ -333,16 +335,23 @@ class LocalNode:
         member = self.identity.cluster != NO_CLUSTER and hello.purpose is not ConnectionPurpose.ONE_SHOT
         if member and self.boot_ids is None:
             return HelloRefusal(HelloRefusalReason.BUSY, f"node {self.identity.node} is starting")
-        lived = self.has_reached if member else lambda met: True
-        newest, met = self.incarnations.get(theirs.node, 0), self.last_seen.get(theirs.node, NEVER_SEEN)
+        has_reached = self.has_reached if member else lambda last_seen: True
+        newest, last_seen = self.incarnations.get(theirs.node, 0), self.last_seen.get(theirs.node, NEVER_SEEN)
         if (
             member
-            and theirs.boot_position[0] != met[0]
+            and theirs.boot_position[0] != last_seen[0]
             and self.handler.must_wait_for_original(theirs.node, theirs.address)
         ):
-            why = f"node {theirs.node} has a new address, and this node has just started: wait, it may be a copy of one that starts"
+            why = f"node {theirs.node} has a new address, and this node has just started: it must wait, because it may be a copy of a node that is still starting"
             return HelloRefusal(HelloRefusalReason.BUSY, why)
-        verdict = check_hello(hello, self.current_identity(), newest, met=met, lived=lived, level=self.feature_level())
+        verdict = check_hello(
+            hello,
+            self.current_identity(),
+            newest,
+            last_seen=last_seen,
+            has_reached=has_reached,
+            level=self.feature_level(),
+        )
         mistaken = isinstance(verdict, HelloRefusal) and verdict.reason is HelloRefusalReason.TARGET
         if mistaken and theirs.node in self.incarnations and same_cluster(self.identity, theirs):
             # The dialer expected another node at this address. This is how nodes that have swapped addresses find each
@@ -357,21 +366,21 @@ class LocalNode:
         A host that lost power leaves an open connection behind. So the refusal is `BUSY` until the older link either
         sends more bytes (`DUPLICATE_NODE`) or has missed its pings (no refusal).
         """
-        node, heard = theirs.node, self.inbound_links.get(theirs.node)
-        if heard is None or heard.boot_id in (0, theirs.boot_position[0]) or NEVER_SEEN == theirs.boot_position:
+        node, link = theirs.node, self.inbound_links.get(theirs.node)
+        if link is None or link.boot_id in (0, theirs.boot_position[0]) or NEVER_SEEN == theirs.boot_position:
             return None
-        if heard.silent_ms >= MISSED_PINGS_MAX * self.settings.ping_interval_ms:
+        if link.silent_ms >= MISSED_PINGS_MAX * self.settings.ping_interval_ms:
             return None
         received = self.traffic_of(node).bytes_received
-        if heard.received_bytes_at_conflict < 0:
-            heard.received_bytes_at_conflict = received
-        if received == heard.received_bytes_at_conflict:
+        if link.received_bytes_at_conflict < 0:
+            link.received_bytes_at_conflict = received
+        if received == link.received_bytes_at_conflict:
             return HelloRefusal(
                 HelloRefusalReason.BUSY, f"node {node} has an older connection, which may be dead: wait"
             )
         return HelloRefusal(
             HelloRefusalReason.DUPLICATE_NODE,
-            f"node {node} is running elsewhere, and heard at this moment: this data directory is a copy of its own. Stop this "
+            f"node {node} is running elsewhere, and connected at this moment: this data directory is a copy of that node's. Stop this "
             "one; another node needs an empty directory",
             self.last_seen.get(node, NEVER_SEEN),
         )
@@ -383,33 +392,33 @@ class LocalNode:
         newest = self.incarnations.get(reply.identity.node, 0)
         return check_hello_reply(reply, self.identity, expected, newest, level=self.feature_level())
 
-    def has_reached(self, met: BootPosition) -> bool:
+    def has_reached(self, last_seen: BootPosition) -> bool:
         """Returns whether this node's data directory has reached the boot id and durable position at which a peer last
         saw it. If not, it is a stale copy.
         """
         if self.boot_ids is None:
             return True
-        number, log, votes = met
+        number, log, votes = last_seen
         if number != self.boot_ids.boot_id:
-            return self.boot_ids.has_reached(met)
+            return self.boot_ids.has_reached(last_seen)
         # A restored snapshot of a virtual machine may continue the running process, with the same boot id but less on
         # its disk.
         log_now, votes_now = self.durable()
         return log <= log_now and votes <= votes_now
 
-    def check_stale_copy(self, met: BootPosition, by: NodeId) -> RaftCacheError | None:
+    def check_stale_copy(self, last_seen: BootPosition, by: NodeId) -> RaftCacheError | None:
         """Checks whether this node is a stale copy, given the position at which the peer `by` last saw it. Returns None
         if this data directory has reached that position.
 
         Otherwise it tells the handler, which usually ends the process. If the handler concludes that the peer is the
         copy, the error for the connection is returned.
         """
-        if met == NEVER_SEEN or self.has_reached(met):
+        if last_seen == NEVER_SEEN or self.has_reached(last_seen):
             return None
-        self.handler.on_stale_copy(stale_copy_message(self.identity.node, by), by, met[0])
+        self.handler.on_stale_copy(stale_copy_message(self.identity.node, by), by, last_seen[0])
         # The handler let this node live, because it works with a majority. So the peer is the copy.
         why = (
-            f"node {by} has met a copy of node {self.identity.node}, so it is a copy itself that ran elsewhere: stop it, and start a "
+            f"node {by} has seen a copy of node {self.identity.node}, so it is a copy itself that ran elsewhere: stop it, and start a "
             "new member on an empty directory in its place (docs/operating/data-directories.md)"
         )
         self.record_refusal(by, why)

@@ -137,7 +137,7 @@ class PeerNetwork:
         if self._local.dirty:
             self._local.flush()
 
-    def request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
+    def request(self, node: NodeId, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
         """Sends an RPC request to `node`. `on_reply` is called once, later, with the response or an error; a `definite`
         error means that the request had no effect.
 
@@ -146,17 +146,19 @@ class PeerNetwork:
         link = self._links.get(node)
         if link is None:
             link = self._create_link(node)
-        link.request(kind, payload, on_reply, deadline_ns)
+        link.request(rpc_number, payload, on_reply, deadline_ns)
 
-    def request_address(self, address: Address, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
+    def request_address(
+        self, address: Address, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int
+    ) -> None:
         """Sends an RPC request to whichever node listens at `address`, on a connection of its own. Init and join use
         it, before node ids are known. `on_reply` is called once, later, with the response or an error.
         """
         link = OutboundLink(self._local, ANY_NODE, lambda: address, on_idle=lambda: self._end_one_shot(link))
         if len(self._one_shot_links) >= ONE_SHOT_LINKS_MAX:
-            link.close("too many errands to bare addresses are on their way")
+            link.close("too many requests by address are in flight")
         self._one_shot_links.add(link)
-        link.request(kind, payload, on_reply, deadline_ns)
+        link.request(rpc_number, payload, on_reply, deadline_ns)
 
     def send_snapshot(
         self,
@@ -165,12 +167,12 @@ class PeerNetwork:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
-        pace: RateLimit | None = None,
+        rate_limit: RateLimit | None = None,
     ) -> None:
         """Streams a checkpoint to a follower on `node`. `on_done` is called once, later, with whether the receiver has
         verified and stored it.
         """
-        self._outgoing_snapshots.send(node, shard, message, source, on_done, pace)
+        self._outgoing_snapshots.send(node, shard, message, source, on_done, rate_limit)
 
     def connected(self, node: NodeId) -> bool:
         """Returns whether the link to `node` is up, and both nodes belong to the same cluster."""
@@ -226,14 +228,14 @@ class PeerNetwork:
     # --- Called by the composition root -------------------------------------------------------------------------------
 
     def enable_membership(
-        self, lives: OwnBootIds, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+        self, boot_ids: OwnBootIds, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
         """Lets this node handshake as a member of its cluster. It is called once the log is open.
 
         The handshake needs the data directory's boot ids, and two functions that are called repeatedly: `durable`
         returns how far log and votes are on disk, and `feature_level` the cluster's feature level.
         """
-        self._local.boot_ids, self._local.durable, self._local.feature_level = lives, durable, feature_level
+        self._local.boot_ids, self._local.durable, self._local.feature_level = boot_ids, durable, feature_level
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
         """Dials each of `nodes` whose link is idle, even with nothing to send. A peer that has seen this process's boot
@@ -276,7 +278,7 @@ class PeerNetwork:
         return link
 
     def _end_one_shot(self, link: OutboundLink) -> None:
-        link.close("the errand is done")
+        link.close("the one-shot request has ended")
         self._one_shot_links.discard(link)
 
     def _on_inbound_link(self, node: NodeId) -> None:

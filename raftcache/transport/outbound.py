@@ -154,18 +154,18 @@ class OutboundLink:
             self._dropped = True
             self._mark_dirty()
 
-    def request(self, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
+    def request(self, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
         """Queues an RPC request. `on_reply` is called once, and never from inside this call, with the response or an
         error.
         """
-        refused = self._refusal(kind, payload)
+        refused = self._refusal(rpc_number, payload)
         if refused is None:
             try:
-                call = self._in_flight.add(kind, payload, on_reply, deadline_ns)
+                frame = self._in_flight.add(rpc_number, payload, on_reply, deadline_ns)
             except Overloaded as error:
                 refused = error
             else:
-                if self.outbox.add_rpc_frame(call):
+                if self.outbox.add_rpc_frame(frame):
                     self._mark_dirty()
                     self._local.flush_soon()
                     return
@@ -174,7 +174,7 @@ class OutboundLink:
                 refused = Overloaded(f"{waiting_bytes} bytes of requests wait for {self._peer} already")
         asyncio.get_running_loop().call_soon(on_reply, refused)
 
-    def _refusal(self, kind: int, payload: bytes) -> RaftCacheError | None:
+    def _refusal(self, rpc_number: int, payload: bytes) -> RaftCacheError | None:
         """Returns the error with which a new request must be refused at once, or None if it may be queued."""
         if self._closed:
             return Unavailable("this node is shutting down")
@@ -182,7 +182,7 @@ class OutboundLink:
             return Unavailable(f"{self._peer} is not reachable: {self.error}")
         if self.state is LinkState.LEAVING:
             return Unavailable(f"{self._peer} is shutting down")
-        if self.bootstrap_only and self.state is LinkState.UP and kind not in self._local.bootstrap_rpcs:
+        if self.bootstrap_only and self.state is LinkState.UP and rpc_number not in self._local.bootstrap_rpcs:
             return Unavailable(f"{self._peer} and this node are not in one initialised cluster")
         size, size_max = (
             len(payload) + RPC_HEADER_BYTES,
@@ -326,7 +326,7 @@ class OutboundLink:
                 connection.write_frame(FrameType.HELLO, encode_hello(local.hello(self.node, purpose)))
                 await handshake
         except TimeoutError:
-            self._dial_failed(connection, Unavailable(f"no answer within {local.settings.dial_timeout_ms} ms"))
+            self._dial_failed(connection, Unavailable(f"no response within {local.settings.dial_timeout_ms} ms"))
         except (OSError, UnicodeError, RaftCacheError) as error:  # UnicodeError: a host name that is none (IDNA)
             self._dial_failed(connection, error)
         except asyncio.CancelledError:
@@ -395,11 +395,11 @@ class OutboundLink:
     def on_connected(self, connection: PeerConnection) -> None:
         """Does nothing: `_dial` sends the HELLO."""
 
-    def on_frame(self, connection: PeerConnection, kind: FrameType, payload: memoryview) -> None:
+    def on_frame(self, connection: PeerConnection, frame_type: FrameType, payload: memoryview) -> None:
         if self.state is LinkState.DIALING:
-            self._on_handshake_frame(connection, kind, bytes(payload))
+            self._on_handshake_frame(connection, frame_type, bytes(payload))
             return
-        match kind:
+        match frame_type:
             case FrameType.RESPONSE:
                 self._in_flight.on_response(payload)
             case FrameType.PONG:
@@ -409,33 +409,35 @@ class OutboundLink:
                 self.traffic.messages_dropped += self.outbox.clear()
                 self._in_flight.on_goodbye(decode_goodbye(payload))
             case _:
-                raise ProtocolError(f"{self._peer} sent a {kind.name} frame on a connection that it accepted")
+                raise ProtocolError(f"{self._peer} sent a {frame_type.name} frame on a connection that it accepted")
         if self.state is LinkState.LEAVING and not self._in_flight:
             self.error = f"{self._peer} is shutting down"
             connection.close()
         self._check_idle()
 
-    def _on_handshake_frame(self, connection: PeerConnection, kind: FrameType, payload: bytes) -> None:
+    def _on_handshake_frame(self, connection: PeerConnection, frame_type: FrameType, payload: bytes) -> None:
         """Handles the peer's HELLO_REPLY or REFUSE frame, and resolves the handshake with success or an error."""
         handshake = self._handshake
-        assert handshake is not None, "dialing without anybody waiting for the greeting"
+        assert handshake is not None, "a dialing link has no pending handshake"
         if handshake.done():
             return
-        if kind is FrameType.REFUSE:
+        if frame_type is FrameType.REFUSE:
             refusal = decode_refusal(payload)
             copy = self._local.check_stale_copy(refusal.last_seen, self.node)
             if copy is None and refusal.reason is HelloRefusalReason.DUPLICATE_NODE:
                 self._on_duplicate_node(refusal.explanation)
             handshake.set_exception(copy or refusal.as_error())
             return
-        if kind is not FrameType.HELLO_REPLY:
-            raise ProtocolError(f"{self._peer} answered the introduction with a {kind.name} frame")
+        if frame_type is not FrameType.HELLO_REPLY:
+            raise ProtocolError(f"{self._peer} replied to the handshake with a {frame_type.name} frame")
         reply = decode_hello_reply(payload)
         local = self._local
         refused = local.check_hello_reply(reply, self.node)
         if refused is None and self.node != ANY_NODE:
-            twin = local.check_duplicate_node(reply.identity)
-            refused = local.check_stale_copy(reply.last_seen, self.node) or (None if twin is None else twin.as_error())
+            duplicate = local.check_duplicate_node(reply.identity)
+            refused = local.check_stale_copy(reply.last_seen, self.node) or (
+                None if duplicate is None else duplicate.as_error()
+            )
         if refused is not None:
             handshake.set_exception(refused)
             return
@@ -484,7 +486,7 @@ class OutboundLink:
             connection.write_frame(FrameType.DURABLE, DURABLE.pack(*self._sent_durable))
         self._in_flight.fail_unsendable(
             frame_bytes_max=self.outbox.frame_bytes_max,
-            kinds=local.bootstrap_rpcs if self.bootstrap_only else None,
+            allowed_rpcs=local.bootstrap_rpcs if self.bootstrap_only else None,
         )
         if member:
             local.report("peer_connected", peer=self.node)

@@ -54,10 +54,10 @@ assert SECTION_HEAD_BYTES + 1025 * (HEARTBEAT_BYTES + HEARTBEAT_REPLY_BYTES) < S
 class RpcFrame:
     """One frame of an RPC request or response, from when it is queued until it is written."""
 
-    __slots__ = ("buffers", "cancelled", "kind", "sent", "size")
+    __slots__ = ("buffers", "cancelled", "frame_type", "sent", "size")
 
-    def __init__(self, kind: FrameType, buffers: list[bytes]) -> None:
-        self.kind = kind
+    def __init__(self, frame_type: FrameType, buffers: list[bytes]) -> None:
+        self.frame_type = frame_type
         self.buffers = buffers
         self.size = sum(map(len, buffers))
         self.sent = False
@@ -140,19 +140,19 @@ class Outbox:
         self._urgent_bytes += size
         return True
 
-    def add_control(self, kind: FrameType, payload: bytes) -> None:
+    def add_control(self, frame_type: FrameType, payload: bytes) -> None:
         """Queues a frame that leaves before all messages. A DURABLE frame replaces an older one that still waits."""
-        if self._control and kind is FrameType.DURABLE:
-            self._control = [each for each in self._control if each[0] is not kind]
-        self._control.append((kind, payload))
+        if self._control and frame_type is FrameType.DURABLE:
+            self._control = [each for each in self._control if each[0] is not frame_type]
+        self._control.append((frame_type, payload))
 
-    def add_rpc_frame(self, call: RpcFrame) -> bool:
+    def add_rpc_frame(self, frame: RpcFrame) -> bool:
         """Queues a frame of a request or response. Returns False, without queueing it, if the RPC queue is full."""
-        assert call.size <= self.frame_bytes_max, f"a call of {call.size} bytes, at most {self.frame_bytes_max}"
-        if self._rpc_frames and self._rpc_bytes + call.size > self._rpc_bytes_max:
+        assert frame.size <= self.frame_bytes_max, f"a call of {frame.size} bytes, at most {self.frame_bytes_max}"
+        if self._rpc_frames and self._rpc_bytes + frame.size > self._rpc_bytes_max:
             return False
-        self._rpc_frames.append(call)
-        self._rpc_bytes += call.size
+        self._rpc_frames.append(frame)
+        self._rpc_bytes += frame.size
         return True
 
     def clear_messages(self) -> int:
@@ -200,8 +200,8 @@ class Outbox:
         Appends alternately until about `bytes_wanted` is reached.
         """
         writer = FrameWriter()
-        for kind, payload in self._control:
-            writer.add(kind, [payload], len(payload))
+        for frame_type, payload in self._control:
+            writer.add(frame_type, [payload], len(payload))
         self._control.clear()
         self._take_urgent(writer)
         while writer.size < bytes_wanted and (self._rpc_frames or self._bulk):
@@ -251,14 +251,14 @@ class Outbox:
         replies.clear()
 
     def _take_rpc_frames(self, writer: FrameWriter, size_wanted: int) -> None:
-        calls = self._rpc_frames
-        while calls and writer.size < size_wanted:
-            call = calls.popleft()
-            self._rpc_bytes -= call.size
-            if call.cancelled:
+        frames = self._rpc_frames
+        while frames and writer.size < size_wanted:
+            frame = frames.popleft()
+            self._rpc_bytes -= frame.size
+            if frame.cancelled:
                 continue
-            call.sent = True
-            writer.add(call.kind, call.buffers, call.size)
+            frame.sent = True
+            writer.add(frame.frame_type, frame.buffers, frame.size)
 
     def _take_bulk(self, writer: FrameWriter) -> None:
         """Moves queued Appends into `writer` as one frame: at least one, and more while they fit into

@@ -63,8 +63,8 @@ class ResponseStatus(IntEnum):
     """The node responded with an error, and the payload is its reason, message and metadata."""
 
 
-def encode_request(request_id: int, kind: int, payload: bytes) -> RpcFrame:
-    return RpcFrame(FrameType.REQUEST, [_REQUEST.pack(request_id, kind), payload])
+def encode_request(request_id: int, rpc_number: int, payload: bytes) -> RpcFrame:
+    return RpcFrame(FrameType.REQUEST, [_REQUEST.pack(request_id, rpc_number), payload])
 
 
 def decode_request(payload: Payload) -> tuple[int, int, bytes]:
@@ -73,8 +73,8 @@ def decode_request(payload: Payload) -> tuple[int, int, bytes]:
     """
     if len(payload) < _REQUEST.size:
         raise ProtocolError(f"a request of {len(payload)} bytes has no head")
-    request_id, kind = _REQUEST.unpack_from(payload)
-    return request_id, kind, bytes(payload[_REQUEST.size :])
+    request_id, rpc_number = _REQUEST.unpack_from(payload)
+    return request_id, rpc_number, bytes(payload[_REQUEST.size :])
 
 
 def encode_response(request_id: int, status: ResponseStatus, payload: bytes) -> RpcFrame:
@@ -148,7 +148,7 @@ class InFlightRequests:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> RpcFrame:
+    def add(self, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> RpcFrame:
         """Registers a new request, and returns the frame that the caller must queue. Raises: `Overloaded` if too many
         requests are in flight.
         """
@@ -158,9 +158,9 @@ class InFlightRequests:
                 metadata={"limit": "requests_in_flight_max"},
             )
         self._last_id += 1
-        call = encode_request(self._last_id, kind, payload)
-        self._waiting[self._last_id] = _InFlightRequest(call, kind, on_reply, deadline_ns)
-        return call
+        frame = encode_request(self._last_id, rpc_number, payload)
+        self._waiting[self._last_id] = _InFlightRequest(frame, rpc_number, on_reply, deadline_ns)
+        return frame
 
     def forget_last(self) -> None:
         """Removes the request that was added last, without calling its callback. It is used when the send queue had no
@@ -176,7 +176,7 @@ class InFlightRequests:
         """
         request_id, status, body = decode_response(payload)
         if request_id > self._last_id:
-            raise ProtocolError(f"{self._peer} answers request {request_id}; the last one was {self._last_id}")
+            raise ProtocolError(f"{self._peer} responded to request {request_id}; the last one was {self._last_id}")
         if status is ResponseStatus.PART:
             self._on_part(request_id, body)
             return
@@ -197,8 +197,8 @@ class InFlightRequests:
             case ResponseStatus.TOO_LARGE:
                 waiting.on_reply(
                     OutcomeUnknown(
-                        f"{self._peer} carried it out and dropped the answer: it has more than {RESPONSE_BYTES_MAX} bytes, or "
-                        "too many answers wait already",
+                        f"{self._peer} served the request and dropped the response: it has more than {RESPONSE_BYTES_MAX} bytes, or "
+                        "too many responses are unsent",
                         metadata=dict(RESPONSE_DROPPED),
                     )
                 )
@@ -211,7 +211,9 @@ class InFlightRequests:
             waiting.parts = bytearray()
         waiting.parts += part
         if len(waiting.parts) > RESPONSE_BYTES_MAX:
-            raise ProtocolError(f"{self._peer} answers request {request_id} with more than {RESPONSE_BYTES_MAX} bytes")
+            raise ProtocolError(
+                f"{self._peer} responded to request {request_id} with more than {RESPONSE_BYTES_MAX} bytes"
+            )
 
     def on_goodbye(self, last_request_id: int) -> None:
         """Fails the requests after `last_request_id` with the definite error `Unavailable`: the peer is shutting down,
@@ -232,7 +234,7 @@ class InFlightRequests:
         for number in expired:
             waiting = self._waiting.pop(number)
             if waiting.frame.sent:
-                waiting.on_reply(OutcomeUnknown(f"no answer from {self._peer} within the deadline"))
+                waiting.on_reply(OutcomeUnknown(f"no response from {self._peer} within the deadline"))
             else:
                 waiting.frame.cancelled = True
                 waiting.on_reply(
@@ -247,7 +249,7 @@ class InFlightRequests:
             if not request.frame.sent:
                 del self._waiting[number]
                 request.frame.cancelled = True
-                request.on_reply(Unavailable(f"{self._peer} was not asked: {why}"))
+                request.on_reply(Unavailable(f"the request to {self._peer} was not sent: {why}"))
 
     def fail_all(self, why: str, refusal: RaftCacheError | None = None) -> None:
         """Fails all requests, because the connection was lost or could not be made. Sent requests get `OutcomeUnknown`.
@@ -257,19 +259,19 @@ class InFlightRequests:
         for request in waiting.values():
             request.frame.cancelled = True
             if request.frame.sent:
-                request.on_reply(OutcomeUnknown(f"the connection to {self._peer} ended before the answer: {why}"))
+                request.on_reply(OutcomeUnknown(f"the connection to {self._peer} ended before the response: {why}"))
             else:
                 request.on_reply(refusal or Unavailable(f"{self._peer} is not reachable: {why}"))
 
-    def fail_unsendable(self, *, frame_bytes_max: int, kinds: frozenset[int] | None) -> None:
+    def fail_unsendable(self, *, frame_bytes_max: int, allowed_rpcs: frozenset[int] | None) -> None:
         """Fails the unsent requests that the peer cannot accept, as its handshake has just shown: those larger than
-        `frame_bytes_max`, and, if a set of allowed RPC numbers is given, those not in it.
+        `frame_bytes_max`, and, if `allowed_rpcs` is given, those not in it.
         """
         for number, request in list(self._waiting.items()):
             error: RaftCacheError
             if request.frame.sent:
                 continue
-            if kinds is not None and request.rpc_number not in kinds:
+            if allowed_rpcs is not None and request.rpc_number not in allowed_rpcs:
                 error = Unavailable(f"{self._peer} and this node are not in one initialised cluster")
             elif request.frame.size > frame_bytes_max:
                 error = request_too_large(self._peer, request.frame.size, frame_bytes_max)

@@ -172,7 +172,7 @@ class IncomingSnapshots:
             # The older sender has timed out or lost its leadership; otherwise there would be no newer snapshot.
             older.fail(f"a newer snapshot of shard {shard} for replica {message.to} began")
         if not self.has_capacity:
-            raise Overloaded("this node receives as many snapshots as it may")
+            raise Overloaded("this node is already receiving its maximum number of snapshots")
         sink = self._begin(stream.node, shard, message, size=size, digest=digest)
         self._streams[key] = stream
         return sink
@@ -198,13 +198,13 @@ class SnapshotReceiver:
         self._verifying = False
         """Whether all bytes have arrived, and the sink is verifying them."""
 
-    def on_frame(self, kind: FrameType, payload: bytes) -> None:
+    def on_frame(self, frame_type: FrameType, payload: bytes) -> None:
         """Handles a SNAPSHOT_BEGIN, SNAPSHOT_CHUNK or SNAPSHOT_END frame. Raises: `ProtocolError` if it is malformed or
         out of order.
         """
         if self._verifying:
-            raise ProtocolError(f"node {self.node} sent a {kind.name} frame after the snapshot's end")
-        match kind:
+            raise ProtocolError(f"node {self.node} sent a {frame_type.name} frame after the snapshot's end")
+        match frame_type:
             case FrameType.SNAPSHOT_BEGIN:
                 self._on_begin(payload)
             case FrameType.SNAPSHOT_CHUNK:
@@ -255,10 +255,10 @@ class SnapshotReceiver:
         self._sink = None
         sink.finish(self._on_verified)
 
-    def _on_verified(self, good: bool) -> None:
+    def _on_verified(self, verified: bool) -> None:
         self._owner.remove(self)
-        words = b"" if good else b"the receiver found the snapshot damaged, or could not keep it"
-        self._connection.write_frame(FrameType.SNAPSHOT_RESULT, bytes([good]) + words)
+        explanation = b"" if verified else b"the receiver found the snapshot damaged, or could not keep it"
+        self._connection.write_frame(FrameType.SNAPSHOT_RESULT, bytes([verified]) + explanation)
         self._connection.close()
 
     def fail(self, why: str) -> None:
@@ -318,18 +318,18 @@ class OutgoingSnapshots:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
-        pace: RateLimit | None,
+        rate_limit: RateLimit | None,
     ) -> None:
         """Starts sending a snapshot, unless too many transfers are running. `on_done` is called once, later, on the
         event loop, with whether it succeeded. `source` is not used after that.
         """
         key = shard, message.to
         if key in self._tasks or len(self._tasks) >= self._local.settings.snapshots_out_max:
-            self._local.report("snapshot_deferred", peer=node, shard=shard, error="too many snapshots are on their way")
+            self._local.report("snapshot_deferred", peer=node, shard=shard, error="too many snapshots are being sent")
             asyncio.get_running_loop().call_soon(on_done, False)
             return
         task = self._local.tasks.create_task(
-            self._run(node, shard, message, source, on_done, pace), name=f"snapshot-{shard}-{message.to}"
+            self._run(node, shard, message, source, on_done, rate_limit), name=f"snapshot-{shard}-{message.to}"
         )
         self._tasks[key] = task
 
@@ -344,32 +344,32 @@ class OutgoingSnapshots:
         message: InstallSnapshot,
         source: SnapshotSource,
         on_done: Callable[[bool], None],
-        pace: RateLimit | None,
+        rate_limit: RateLimit | None,
     ) -> None:
-        good = answered = False
+        verified = replied = False
 
-        def on_answer() -> None:
-            nonlocal answered
-            answered = True
+        def on_handshake() -> None:
+            nonlocal replied
+            replied = True
             self._connect_failed_ns.pop(node, None)
 
         try:
             address = self._address_of(node)
             if address is None:
                 raise Unavailable(f"no address of node {node} is known")
-            await send_snapshot(self._local, node, address, shard, message, source, pace, on_answer)
-            good = True
+            await send_snapshot(self._local, node, address, shard, message, source, rate_limit, on_handshake)
+            verified = True
         except TimeoutError:
-            self._local.report("snapshot_not_sent", peer=node, shard=shard, error="the receiver does not go on")
+            self._local.report("snapshot_not_sent", peer=node, shard=shard, error="the receiver timed out")
         except Overloaded as busy:
             self._local.report("snapshot_deferred", peer=node, shard=shard, error=busy.message)
         except (OSError, UnicodeError, RaftCacheError) as error:
             self._local.report("snapshot_not_sent", peer=node, shard=shard, error=describe_peer_error(error))
         finally:
             del self._tasks[shard, message.to]
-            if not answered:
+            if not replied:
                 self._connect_failed_ns[node] = self._local.clock.monotonic_ns()
-            on_done(good)
+            on_done(verified)
 
 
 async def send_snapshot(
@@ -379,8 +379,8 @@ async def send_snapshot(
     shard: ShardId,
     message: InstallSnapshot,
     source: SnapshotSource,
-    pace: RateLimit | None = None,
-    on_answer: Callable[[], None] = lambda: None,
+    rate_limit: RateLimit | None = None,
+    on_handshake: Callable[[], None] = lambda: None,
 ) -> None:
     """Sends one snapshot on a new connection, and waits until the receiver has verified it. Cancelling the call drops
     the connection.
@@ -405,14 +405,14 @@ async def send_snapshot(
         frames = _FrameReader(reader)
         async with asyncio.timeout(timeout_s):
             _write(writer, FrameType.HELLO, encode_hello(local.hello(node, ConnectionPurpose.SNAPSHOT)))
-            greeting = await frames.next_frame()
-            on_answer()
-            frame_bytes_max = _check_handshake_frame(local, node, *greeting)
+            reply = await frames.next_frame()
+            on_handshake()
+            frame_bytes_max = _check_handshake_frame(local, node, *reply)
         _write(writer, FrameType.SNAPSHOT_BEGIN, encode_begin(shard, message, size=source.size, digest=source.digest))
         async with asyncio.TaskGroup() as group:
             # The receiver may refuse at any time. If either the sending or the waiting fails, both end.
             result = group.create_task(_await_result(frames), name=f"snapshot-result-{shard}")
-            await _send_chunks(local, writer, source, frame_bytes_max, pace)
+            await _send_chunks(local, writer, source, frame_bytes_max, rate_limit)
             async with asyncio.timeout(settings.snapshot_verify_ms / 1000):
                 await result
     except ExceptionGroup as failures:
@@ -430,9 +430,9 @@ def _configure_connection(writer: asyncio.StreamWriter, settings: PeerSettings) 
         check_peer_certificate(secured.getpeercert(binary_form=True))
 
 
-def _write(writer: asyncio.StreamWriter, kind: FrameType, payload: bytes) -> None:
+def _write(writer: asyncio.StreamWriter, frame_type: FrameType, payload: bytes) -> None:
     require_open(writer)
-    writer.write(encode_frame(kind, payload))
+    writer.write(encode_frame(frame_type, payload))
 
 
 class _FrameReader:
@@ -454,16 +454,16 @@ class _FrameReader:
         return frame[0], bytes(frame[1])
 
 
-def _check_handshake_frame(local: LocalNode, node: NodeId, kind: FrameType, payload: bytes) -> int:
+def _check_handshake_frame(local: LocalNode, node: NodeId, frame_type: FrameType, payload: bytes) -> int:
     """Checks the receiver's reply to the HELLO of a snapshot connection, and returns the largest frame payload that
     both ends accept.
 
     Raises: `RaftCacheError` if the receiver refused, or is not the expected node of this cluster.
     """
-    if kind is FrameType.REFUSE:
+    if frame_type is FrameType.REFUSE:
         raise decode_refusal(payload).as_error()
-    if kind is not FrameType.HELLO_REPLY:
-        raise ProtocolError(f"node {node} answered the introduction with a {kind.name} frame")
+    if frame_type is not FrameType.HELLO_REPLY:
+        raise ProtocolError(f"node {node} replied to the handshake with a {frame_type.name} frame")
     reply = decode_hello_reply(payload)
     refused = local.check_hello_reply(reply, node)
     if refused is not None:
@@ -474,15 +474,19 @@ def _check_handshake_frame(local: LocalNode, node: NodeId, kind: FrameType, payl
 
 
 async def _await_result(frames: _FrameReader) -> None:
-    kind, payload = await frames.next_frame()
-    if kind is not FrameType.SNAPSHOT_RESULT or not payload:
-        raise ProtocolError(f"a {kind.name} frame came where the result of a snapshot was expected")
+    frame_type, payload = await frames.next_frame()
+    if frame_type is not FrameType.SNAPSHOT_RESULT or not payload:
+        raise ProtocolError(f"a {frame_type.name} frame came where the result of a snapshot was expected")
     if payload[0] != 1:
         raise Unavailable(f"the receiver refused the snapshot: {payload[1:].decode(errors='replace')}")
 
 
 async def _send_chunks(
-    local: LocalNode, writer: asyncio.StreamWriter, source: SnapshotSource, frame_bytes_max: int, pace: RateLimit | None
+    local: LocalNode,
+    writer: asyncio.StreamWriter,
+    source: SnapshotSource,
+    frame_bytes_max: int,
+    rate_limit: RateLimit | None,
 ) -> None:
     """Sends all chunks of `source` within the rate limits, then the SNAPSHOT_END frame with their checksum."""
     loop = asyncio.get_running_loop()
@@ -499,7 +503,9 @@ async def _send_chunks(
             checksum = crc32c(chunk, checksum)
             async with asyncio.timeout(settings.snapshot_stall_ms / 1000):
                 await writer.drain()
-            limits = [rate for rate in (settings.snapshot_bytes_per_second_max, pace() if pace else 0) if rate]
+            limits = [
+                rate for rate in (settings.snapshot_bytes_per_second_max, rate_limit() if rate_limit else 0) if rate
+            ]
             if limits:
                 now_ns = clock.monotonic_ns()
                 # Carry over at most one second of unused rate; otherwise a lowered limit would take effect late.

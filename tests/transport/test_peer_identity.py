@@ -170,7 +170,7 @@ async def test_acceptor_that_says_nothing_is_given_up() -> None:
     async with listen_by_hand(play) as address, rig() as net:
         one = await net.node(1, replace(FAST, dial_timeout_ms=50))
         net.book[TWO] = address
-        with pytest.raises(Unavailable, match="no answer within 50 ms"):
+        with pytest.raises(Unavailable, match="no response within 50 ms"):
             await one.ask(2, b"?")
 
 

@@ -334,7 +334,7 @@ async def test_link_is_not_up_before_the_loop_hands_its_socket_over(monkeypatch:
     async with rig() as net:
         one = await net.node(1, replace(FAST, dial_timeout_ms=200))
         await net.node(2)
-        with pytest.raises(Unavailable, match="no answer within"):
+        with pytest.raises(Unavailable, match="no response within"):
             await one.ask(2, b"x")
 
 

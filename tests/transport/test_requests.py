@@ -243,7 +243,7 @@ async def test_answer_larger_than_any_is_an_unknown_outcome(monkeypatch: pytest.
         asked = asyncio.ensure_future(one.ask(2, b"x"))
         await two.until(lambda: len(two.unanswered) == 1)
         two.unanswered[0](bytes(2 * MIB + 1))
-        with pytest.raises(OutcomeUnknown, match="carried it out") as caught:
+        with pytest.raises(OutcomeUnknown, match="served the request") as caught:
             await asked
         assert RESPONSE_DROPPED == caught.value.metadata
 
@@ -276,7 +276,7 @@ async def test_peer_whose_answer_has_no_end_is_cut_off(monkeypatch: pytest.Monke
         request_id, _, _ = decode_request(await peer.read_kind(FrameType.REQUEST))
         for _ in range(3):
             call = encode_response(request_id, ResponseStatus.PART, bytes(400))
-            peer.write(call.kind, b"".join(call.buffers))
+            peer.write(call.frame_type, b"".join(call.buffers))
         await peer.read_to_the_end()
 
     async with listen_by_hand(play) as address, rig() as net:
@@ -296,7 +296,7 @@ async def test_peer_that_leaves_tells_what_it_did_not_take() -> None:
         peer.write(FrameType.GOODBYE, encode_goodbye(ids[1]))
         for request_id in ids[:2]:
             call = encode_response(request_id, ResponseStatus.OK, b"fine")
-            peer.write(call.kind, b"".join(call.buffers))
+            peer.write(call.frame_type, b"".join(call.buffers))
         assert [kind for kind in await peer.read_to_the_end() if kind is not FrameType.PING] == []
 
     async with listen_by_hand(play) as address, rig() as net:

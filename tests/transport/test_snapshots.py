@@ -211,7 +211,7 @@ async def test_receiver_that_stops_reading_is_a_failure() -> None:
         one = await net.node(1, replace(FAST, snapshot_stall_ms=50))
         net.book[TWO] = address
         assert not await transfer(one, Source(bytes(16 * MIB)))
-        assert one.reported("snapshot_not_sent") == ["the receiver does not go on"]
+        assert one.reported("snapshot_not_sent") == ["the receiver timed out"]
 
 
 async def test_sender_that_goes_silent_is_cut_off() -> None:
@@ -309,7 +309,7 @@ async def test_receiver_takes_a_few_at_once() -> None:
         one.network.send_snapshot(TWO, SHARD, offer(21), Source(b"x"), lambda ok: None)
         await receiver.until(lambda: bool(receiver.sinks))
         assert not await transfer(one, Source(b"x"), offer(22))
-        assert "as many snapshots as it may" in one.reported("snapshot_deferred")[0]
+        assert "maximum number of snapshots" in one.reported("snapshot_deferred")[0]
         assert [] == one.reported("snapshot_not_sent") + two.reported("peer_refused")
 
 

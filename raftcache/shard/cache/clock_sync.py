@@ -79,7 +79,7 @@ class ClockSync:
         self._registry = registry
         self._ready_queue = ready_queue
         self._polls: dict[ShardId, ClockPoll] = {}
-        self._tended_every_ns = (VISIT_QUIESCED_EVERY_TICKS - 1) * env.settings.tick_ns
+        self._visited_every_ns = (VISIT_QUIESCED_EVERY_TICKS - 1) * env.settings.tick_ns
 
     def tick(self) -> None:
         """Starts a new poll for each leader whose last one is old, and repeats the failed requests of unfinished
@@ -90,7 +90,7 @@ class ClockSync:
             poll = self._polls.pop(replica.shard, None)
             if not replica.is_leader:
                 continue
-            due_ns = POLL_EVERY_NS - (self._tended_every_ns if replica.is_quiesced else 0)
+            due_ns = POLL_EVERY_NS - (self._visited_every_ns if replica.is_quiesced else 0)
             if poll is None or poll.term != replica.raft.term or now_ns - poll.began_ns >= due_ns:
                 self.begin(replica)
                 continue

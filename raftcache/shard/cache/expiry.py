@@ -157,11 +157,11 @@ class KeyExpirer:
         that is due, or whose sliding TTL needs renewal. One entry is in flight at a time, for up to
         `RENEWALS_PER_ENTRY` keys.
         """
-        held = replica.reads.deferred
-        if not held or replica in self._renewing:
+        deferred = replica.reads.deferred
+        if not deferred or replica in self._renewing:
             return
-        namespace = next((name[0] for name in held if name is not None), DEFAULT_NAMESPACE)
-        names = [name for name in held if name is None or name[0] == namespace][:RENEWALS_PER_ENTRY]
+        namespace = next((name[0] for name in deferred if name is not None), DEFAULT_NAMESPACE)
+        names = [name for name in deferred if name is None or name[0] == namespace][:RENEWALS_PER_ENTRY]
         self._renewing.add(replica)
         if full := self._space.delete_refusal(replica):
             self._on_renewed(replica, names, StorageFull(full))

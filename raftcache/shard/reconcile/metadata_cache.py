@@ -46,7 +46,9 @@ class MetadataCache:
             return
         if document.cluster != registry.metadata.cluster:
             self._observer.event(
-                "bad_request_from_node", from_node=registry.node, error=f"a directory of cluster {document.cluster}"
+                "bad_request_from_node",
+                from_node=registry.node,
+                error=f"the metadata is of another cluster, {document.cluster}",
             )
             return
         was_removed = registry.removed

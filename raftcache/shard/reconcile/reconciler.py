@@ -56,7 +56,7 @@ class Reconciler:
         ready_queue: ReadyQueue,
         lifecycle: ReplicaLifecycle,
         leaderships: LeaderTransfers,
-        directory: ReplicatedDocument[ClusterMetadata],
+        metadata: ReplicatedDocument[ClusterMetadata],
     ) -> None:
         self.waiting_for: dict[ShardId, str] = {}
         """For each shard led here that has a change in progress, what the change waits for, in words for operators."""
@@ -69,7 +69,7 @@ class Reconciler:
         self._ready_queue = ready_queue
         self._lifecycle = lifecycle
         self._leaderships = leaderships
-        self._metadata = directory
+        self._metadata = metadata
         self._timers = env.timers
         self._metadata_updates: dict[ShardId, Callable[[ClusterMetadata], ClusterMetadata]] = {}
         """For each shard led here, the update of the cluster metadata that the last pass found to be due."""
@@ -93,7 +93,7 @@ class Reconciler:
         """Reads the newest cluster metadata from the catalog if a shard seems to need a step, and then takes it."""
         if self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
-            self._metadata.update(lambda directory: directory, self._on_confirmed)
+            self._metadata.update(lambda metadata: metadata, self._on_confirmed)
 
     def _on_confirmed(self, outcome: ClusterMetadata | RaftCacheError) -> None:
         """Takes the due steps, if the metadata that was just read from the catalog is still this node's newest."""
@@ -177,7 +177,7 @@ class Reconciler:
                 # Let a running transfer finish: choosing another target now would start it again.
                 if replica.raft.lead_transferee == NO_REPLICA:
                     self._leaderships.transfer(replica, reason="its replica leaves this node")
-                return f"replica {replica.replica_id}, which is to go, to hand leadership over"
+                return f"replica {replica.replica_id}, which is being removed, to transfer its leadership"
             case UpdateMetadataStep():
                 self._metadata_updates[replica.shard] = step.transform
             case _:
@@ -192,12 +192,12 @@ class Reconciler:
             return
         records = self._metadata_updates
 
-        def transform(directory: ClusterMetadata) -> ClusterMetadata:
+        def transform(metadata: ClusterMetadata) -> ClusterMetadata:
             for record in records.values():
                 # A refused update is derived again later, and must not block the others.
                 with suppress(RaftCacheError):
-                    directory = record(directory)
-            return directory
+                    metadata = record(metadata)
+            return metadata
 
         def done(outcome: ClusterMetadata | RaftCacheError) -> None:
             self._updating_metadata = False
@@ -214,8 +214,8 @@ class Reconciler:
         """Updates this node's entry in the cluster metadata if its address, name or labels have changed."""
         entry = self._registry.node_entry
 
-        def transform(directory: ClusterMetadata) -> ClusterMetadata:
-            return with_node(directory, entry) if entry.node in directory.nodes else directory
+        def transform(metadata: ClusterMetadata) -> ClusterMetadata:
+            return with_node(metadata, entry) if entry.node in metadata.nodes else metadata
 
         def done(outcome: ClusterMetadata | RaftCacheError) -> None:
             self._correcting = False

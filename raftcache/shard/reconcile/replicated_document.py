@@ -169,7 +169,7 @@ class ReplicatedDocument(Generic[D]):
             done(error)
 
         if attempts == 0:
-            fail(Unavailable("the document kept changing under this change; try again"))
+            fail(Unavailable("other changes of the cluster metadata kept coming first; try again"))
             return
 
         def on_read(error: RaftCacheError | None) -> None:
@@ -261,7 +261,7 @@ class ReplicatedDocument(Generic[D]):
             if error is not None:
                 done(error)
             elif stuck and from_base:
-                done(Unavailable(f"the catalog holds nothing that leads from epoch {known} to {epoch}"))
+                done(Unavailable(f"the catalog has no patches that lead from epoch {known} to {epoch}"))
             else:
                 self._catch_up(read, epoch, done, from_base=stuck)
 
@@ -392,7 +392,11 @@ class ReplicatedDocument(Generic[D]):
 
 
 def _as_error(result: object) -> RaftCacheError:
-    return result if isinstance(result, RaftCacheError) else Unavailable(f"the catalog answered a read by {result}")
+    return (
+        result
+        if isinstance(result, RaftCacheError)
+        else Unavailable(f"a read of the catalog returned the unexpected result {result}")
+    )
 
 
 def _error_raised_by(action: Callable[[], None]) -> RaftCacheError | None:

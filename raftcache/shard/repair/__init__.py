@@ -6,8 +6,8 @@
 - `consistency_check`: compares the state hashes of a shard's replicas, and rebuilds a replica that differs.
 - `slot_diff`: finds out in which slots replicas differ, for diagnosis.
 
-A replica whose log has lost entries keeps a *floor*: the term and index that its log had reached. While its log ends
-below the floor, it is *in limbo*: it does not campaign, and votes as if it still had those entries. Intact entries
-behind the gap are its *remnants*. Limbo ends when its checkpoint covers the gap, when a leader refills it like any
-follower, or through `log_refill`.
+A replica whose log has lost entries keeps a *vote floor*: the term and index that its log had reached. While its log
+ends below that floor, the log is *incomplete*: the replica does not campaign, and votes as if it still had those
+entries. Intact entries behind the gap are its *remnants*. The log is complete again when a checkpoint covers the gap,
+when a leader refills it like that of any follower, or through `log_refill`.
 """

@@ -1,8 +1,8 @@
 """Replicas whose logs have lost entries to damage fetch them again: from their leader, or, without one, from each
 other.
 
-Such a replica has a *floor*, the term and index that its log had reached, and is *in limbo* while its log ends below
-it. A *span* is a run of consecutive entries of one term.
+Such a replica has a *vote floor*, the term and index that its log had reached. Its log is *incomplete* while it ends
+below that floor. A *span* is a run of consecutive entries of one term.
 
     LOG_SPANS     the spans that the peer holds, in its log or behind a gap; a leader adds where its own log ends
     LOG_ENTRIES   a page of the entries of one span
@@ -10,8 +10,8 @@ it. A *span* is a run of consecutive entries of one term.
 `raft.log_repair` has the rule for choosing what to fetch, and why it is safe.
 
 Rules of this file:
-- a replica queries its peers while it has a floor. So does an intact replica that has been queried by one in limbo and
-  has no leader, because its checkpoint may be the only way past a gap. A healthy group sends nothing;
+- a replica queries its peers while it has a vote floor. So does an intact replica without a leader that has been
+  queried by an incomplete one, because its checkpoint may be the only way past a gap. A healthy group sends nothing;
 - a response counts only for the replica object that sent the request: the end of a leader's log bounds only what was
   acknowledged *before* the request;
 - one query per peer and one page of entries are in flight. The next page waits until the last one is durable;
@@ -44,7 +44,7 @@ from raftcache.storage.wal.replica_log import ReplicaLog, read_span, spans_in
 
 QUERY_EVERY_TICKS = 3
 HELP_TICKS = 10 * QUERY_EVERY_TICKS
-"""For how many ticks an intact replica joins in the refill after a replica in limbo has queried it."""
+"""For how many ticks an intact replica joins in the refill after one with an incomplete log has queried it."""
 SPANS_MAX = 10_000
 """The most spans in one response, some 300 kB. A log has one span for each term since its last compaction."""
 
@@ -107,7 +107,7 @@ class LogRefill:
         refill = self._refill_of(replica)
         if not raft.may_repair_log() or self._next_fetch(refill) is not None:
             return f"{lacks}; it is being refilled"
-        lacks += f"; no replica that answers can continue it, so writes after entry {raft.last_index} would be lost"
+        lacks += f"; no reachable replica has the next entry, so writes after entry {raft.last_index} would be lost"
         if silent := [str(peer) for peer in self._peers(replica) if peer not in refill.offers]:
             return f"{lacks}. Bring replica {' and '.join(silent)} back, or see `raftcache recover --help`"
         return f"{lacks}. If the shard stays without a leader, see `raftcache recover --help`"

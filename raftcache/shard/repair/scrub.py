@@ -167,7 +167,7 @@ class Scrubber:
             except OSError as error:
                 self._report(path, f"it cannot be written again: {error}")
         for path in repaired:
-            self._report(path, "it is not what was written; it is written again from memory")
+            self._report(path, "its content has changed on disk; it was rewritten from memory")
 
     def _check_checkpoint(self, replica: Replica) -> Iterator[ScheduleStep]:
         check = replica.state.check_newest()

@@ -131,7 +131,7 @@ class BackupCopies:
         """
         held = self._held.get((request.backup, request.shard))
         if held is None or held.outcome is None or held.taken_ns != request.copy:
-            raise PreconditionFailed(f"this node holds the copy of shard {request.shard} no longer")
+            raise PreconditionFailed(f"this node no longer holds the copy of shard {request.shard}")
         self._last_request_ns[request.backup] = self._clock.monotonic_ns()
         if isinstance(held.outcome, RaftCacheError):
             raise held.outcome
@@ -168,7 +168,9 @@ class BackupCopies:
             if not self._is_running(replica):
                 self._fail(held, "its replica here is not running")
             elif self._spare_disk_bytes() < replica.state_bytes:
-                self._fail(held, f"it needs {replica.state_bytes} bytes, beyond twice storage.disk_free_bytes_min")
+                self._fail(
+                    held, f"it needs {replica.state_bytes} free bytes, in addition to twice storage.disk_free_bytes_min"
+                )
             elif replica.raft.applied >= held.index_min:
                 self._copying = held
                 self._copy_due_ns = self._clock.monotonic_ns() + COPY_NS + replica.state_bytes * COPY_NS_PER_BYTE

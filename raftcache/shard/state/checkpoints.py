@@ -123,7 +123,7 @@ class Checkpointer:
                 return
             elif not replica.writes and not replica.reads:
                 self._bloated.discard(replica_id)
-                self._lifecycle.rebuild(replica, "its live environment has grown past twice its records")
+                self._lifecycle.rebuild(replica, "its LMDB file has grown past twice the size of its records")
                 return
 
     def _most_urgent(self) -> Replica | None:

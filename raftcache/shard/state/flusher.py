@@ -263,7 +263,7 @@ class Flusher:
         if full and not replica.full:
             replica.full = (
                 f"the state of shard {replica.shard} takes {taken} bytes, near storage.map_bytes ({limit}): delete keys, "
-                "start the nodes with more, or let a namespace evict: `raftcache namespace set default --max-bytes SIZE --evict lru`"
+                "raise that setting, or let a namespace evict: `raftcache namespace set default --max-bytes SIZE --evict lru`"
             )
             observer.event("state_full", shard=replica.shard, reason=replica.full)
         elif replica.full and not full:

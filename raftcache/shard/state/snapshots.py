@@ -114,12 +114,12 @@ class SnapshotTransfers:
         """Returns the bytes per second allowed for a snapshot of `shard` to `node`, or 0 for no limit. All new replicas
         in the cluster share `jobs.bytes-per-second` equally. An existing member that has fallen behind is not limited.
         """
-        directory = self._registry.metadata
-        limit, listed = directory.settings.jobs_bytes_per_second, directory.shards.get(shard)
+        metadata = self._registry.metadata
+        limit, listed = metadata.settings.jobs_bytes_per_second, metadata.shards.get(shard)
         if not limit or listed is None or listed.receiving_node() != node:
             return 0
         return max(
-            BYTES_PER_SECOND_MIN, limit // sum(each.receiving_node() is not None for each in directory.shards.values())
+            BYTES_PER_SECOND_MIN, limit // sum(each.receiving_node() is not None for each in metadata.shards.values())
         )
 
     def _on_sent(self, replica: Replica, to: ReplicaId, reader: OutgoingCheckpoint, ok: bool) -> None:

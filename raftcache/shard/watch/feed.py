@@ -79,8 +79,8 @@ class ShardFeed:
         elif not (self._cohorts or self.working):
             # All its watchers are starting or paused, so the feed has fetched nothing and cannot be behind.
             self._caught_up_ns = now_ns
-        for after, answer in list(self._fetches.items()):
-            if isinstance(answer, RaftCacheError) and not isinstance(answer, Compacted):
+        for after, response in list(self._fetches.items()):
+            if isinstance(response, RaftCacheError) and not isinstance(response, Compacted):
                 del self._fetches[after]
         self._wake(self)
         return now_ns - self._caught_up_ns <= self._histories.silence_ns
@@ -123,20 +123,20 @@ class ShardFeed:
                 found[after] = history.page(after)
             elif after not in self._fetches and len(self._fetches) < FETCHES_MAX:
                 self._fetch(after, gone_here=history is not None)
-        for after, answer in list(self._fetches.items()):
-            if isinstance(answer, (HistoryPage, Compacted)):
-                found.setdefault(after, answer)
+        for after, response in list(self._fetches.items()):
+            if isinstance(response, (HistoryPage, Compacted)):
+                found.setdefault(after, response)
                 del self._fetches[after]
         return found
 
     def _fetch(self, after: int, *, gone_here: bool) -> None:
-        def done(answer: HistoryPage | RaftCacheError, age_ns: int) -> None:
-            self._fetches[after] = answer
-            if isinstance(answer, HistoryPage):
+        def done(response: HistoryPage | RaftCacheError, age_ns: int) -> None:
+            self._fetches[after] = response
+            if isinstance(response, HistoryPage):
                 self._caught_up_ns = max(self._caught_up_ns, self._clock.monotonic_ns() - age_ns)
-                self.newest_revision = max(self.newest_revision, answer.through)
-            elif isinstance(answer, Compacted):
-                self.newest_revision = max(self.newest_revision, int(answer.metadata["revision"]))
+                self.newest_revision = max(self.newest_revision, response.through)
+            elif isinstance(response, Compacted):
+                self.newest_revision = max(self.newest_revision, int(response.metadata["revision"]))
             self._wake(self)
 
         self._fetches[after] = None

@@ -102,19 +102,19 @@ class WatchHub:
 
         Raises: `InvalidRequest` for a bad position; `Overloaded` if too few cursors are free; `Unavailable`.
         """
-        directory = self._registry.metadata
+        metadata = self._registry.metadata
         slots = self._slots_of(selection)
         if self._cursors + len(slots) + held // 4 > self._cursors_max:
             raise Overloaded(
                 f"this node serves {self._cursors_max} watchers, counted once per shard, and one stream gets four fifths of those "
                 "that are free: use another node"
             )
-        start = WatchPosition.decode(position) if position else WatchPosition(directory.cluster, [(0, SLOT_COUNT, 0)])
-        if start.cluster != directory.cluster:
+        start = WatchPosition.decode(position) if position else WatchPosition(metadata.cluster, [(0, SLOT_COUNT, 0)])
+        if start.cluster != metadata.cluster:
             raise bad_position_error("comes from another cluster")
         if position and start.namespace != selection.namespace:
             raise bad_position_error("comes from another namespace, or from a dropped one of this name")
-        watcher = Watcher(selection, sink, directory.cluster, progress_ns=progress_ms * MS)
+        watcher = Watcher(selection, sink, metadata.cluster, progress_ns=progress_ms * MS)
         watcher.sink = SupervisedSink(sink, partial(self._on_sink_error, watcher))
         for shard, ranges in slots.items():
             if shard in self._feeds and self._has_moved(self._feeds[shard]):
@@ -203,7 +203,7 @@ class WatchHub:
             shards = self._registry.metadata.shards.values()
             if sum([hi - lo for shard in shards for lo, hi in shard.ranges]) == SLOT_COUNT:
                 return {shard.shard: shard.ranges for shard in shards if shard.ranges}
-        raise Unavailable("some slots have no shard, by the newest directory that this node has")
+        raise Unavailable("some slots have no shard in this node's copy of the cluster metadata")
 
     def _feed_of(self, shard: ShardId) -> ShardFeed:
         if shard not in self._feeds:
@@ -232,7 +232,7 @@ class WatchHub:
         for cursor in cursors:
             watcher = cursor.watcher
             if not isinstance(result, ScanResult):
-                self.end(watcher, Unavailable(f"shard {feed.shard} does not tell its revision: {result}"))
+                self.end(watcher, Unavailable(f"the current revision of shard {feed.shard} cannot be read: {result}"))
             elif cursor.start_max > result.revision:
                 self.end(
                     watcher, bad_position_error(f"lies ahead of shard {feed.shard}, which is at {result.revision}")
@@ -350,6 +350,6 @@ def _slots_moved_error(shard: ShardId) -> Unavailable:
 
 def _no_leader_error(shard: ShardId) -> Unavailable:
     return Unavailable(
-        f"this node has heard no leader of shard {shard} for an election timeout: resume from the position, on any node",
+        f"this node has had no contact with a leader of shard {shard} for an election timeout: resume from the position, on any node",
         metadata={"shard": str(shard)},
     )

@@ -72,7 +72,7 @@ def test_a_node_that_is_cut_off_says_so(at: int) -> None:
     nodes.isolate(nodes[at])
     timeouts = 3 if at == LEADER else 1
     nodes.tick(timeouts * nodes.settings.election_timeout_ticks + 2)
-    assert "heard no leader" in stream.last.error.message
+    assert "no contact with a leader" in stream.last.error.message
     assert put_many(nodes, 2, 1) == resumed(nodes[OTHER], stream).keys()
 
 
