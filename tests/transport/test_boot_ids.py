@@ -20,7 +20,7 @@ from raftcache.transport.handshake import (
 )
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.fakes.disk import SimulatedDisk
-from tests.framework.network.peers import FAST, HandPeer, Node, Rig, hand_identity, listen_by_hand, rig
+from tests.framework.network.peers import FAST, ManualPeer, Node, Rig, listen_manually, manual_identity, rig
 
 ONE, TWO = NodeId(1), NodeId(2)
 
@@ -36,7 +36,7 @@ async def end(net: Rig, node: Node) -> None:
     net.nodes.remove(node)
 
 
-async def test_restored_directory_ends_itself_before_it_says_anything() -> None:
+async def test_restored_data_directory_ends_itself_before_it_says_anything() -> None:
     """A copy lacks the life that came after it: the node hears so when it dials, and no Raft message of it arrives."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
@@ -57,7 +57,7 @@ async def test_restored_directory_ends_itself_before_it_says_anything() -> None:
         assert not restored.network.connected(NodeId(1))
 
 
-async def test_restored_directory_is_left_by_those_who_dial_it() -> None:
+async def test_restored_data_directory_is_left_by_those_who_dial_it() -> None:
     """Whoever met the node later gets no answer but that one of the two is old, and is not accused itself."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
@@ -74,13 +74,13 @@ async def test_restored_directory_is_left_by_those_who_dial_it() -> None:
 
 
 @pytest.mark.parametrize(("log", "votes", "known"), [(499, 7, False), (500, 6, False), (500, 7, True), (900, 9, True)])
-async def test_copy_of_the_life_that_was_met_is_known_by_its_log(log: int, votes: int, known: bool) -> None:
+async def test_copy_of_the_boot_that_was_seen_is_known_by_its_log(log: int, votes: int, known: bool) -> None:
     """An image of a running disk has the life; but the node went on, and said how far."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         await meet(one, two)
         two.durable = (500, 7)
-        await one.until(lambda: one.met[TWO][1:] == (500, 7))
+        await one.until(lambda: one.last_seen[TWO][1:] == (500, 7))
         await end(net, two)
         restored = await net.node(2, disk=two.disk, durable=(log, votes))
         await restored.beat_until(1, lambda: restored.network.connected(ONE) or bool(restored.copies))
@@ -94,7 +94,7 @@ async def test_how_far_a_disk_is_arrives_no_later_than_the_messages_that_rely_on
         one, two = await net.node(1, settings), await net.node(2, settings)
         await meet(one, two)
         two.durable = (500, 7)
-        await two.beat_until(1, lambda: one.met[TWO][1:] == (500, 7))
+        await two.beat_until(1, lambda: one.last_seen[TWO][1:] == (500, 7))
 
 
 @pytest.mark.slow
@@ -114,11 +114,11 @@ async def test_second_process_of_a_node_is_kept_out_while_the_first_is_heard() -
         assert one.network.refusals() == {}, "node 2 is well: nobody need look after it"
 
 
-async def test_node_is_let_in_again_when_its_last_life_has_ended_without_a_word() -> None:
+async def test_node_is_let_in_again_when_its_last_process_ended_silently() -> None:
     """After a power cut the old connection stays open for a while: it misses its pings, and makes place."""
     async with rig() as net:
         one = await net.node(1)
-        old = await net.dial(one, hand_identity(2, life=(7, 1, 1)))
+        old = await net.dial(one, manual_identity(2, boot_position=(7, 1, 1)))
         await old.read_kind(FrameType.HELLO_REPLY)
         await one.until(lambda: one.heard("connected", 2) == 1)
         disk = SimulatedDisk(Random(2))
@@ -186,7 +186,7 @@ async def test_machine_that_was_set_back_with_its_memory_is_known() -> None:
         one, two = await net.node(1), await net.node(2)
         await meet(one, two)
         two.durable = (500, 7)
-        await one.until(lambda: one.met[TWO][1:] == (500, 7))
+        await one.until(lambda: one.last_seen[TWO][1:] == (500, 7))
         two.durable = (400, 7)
         link = two.network._links[ONE].connection
         assert link is not None
@@ -194,7 +194,7 @@ async def test_machine_that_was_set_back_with_its_memory_is_known() -> None:
         await two.beat_until(1, lambda: bool(two.copies))
 
 
-async def test_twin_that_is_dialed_is_left_while_the_node_is_heard() -> None:
+async def test_duplicate_that_is_dialed_is_dropped_while_the_node_is_connected() -> None:
     """It said nothing first, so nobody refused it: the dialer looks as well, or two processes would answer for one node."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
@@ -209,7 +209,7 @@ async def test_node_is_known_before_it_has_anything_to_say() -> None:
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         two.network.connect_to([ONE])
-        await one.until(lambda: one.met.get(TWO) == (two.lives.boot_id, *two.durable))
+        await one.until(lambda: one.last_seen.get(TWO) == (two.boot_ids.boot_id, *two.durable))
 
 
 async def test_how_far_a_disk_is_never_goes_back() -> None:
@@ -218,16 +218,16 @@ async def test_how_far_a_disk_is_never_goes_back() -> None:
         one = await net.node(1)
         for life in ((7, 500, 9), (7, 499, 8), (7, 400, 10)):
             one.network._local.record_position(TWO, life)
-        assert one.met == {TWO: (7, 500, 10)}
+        assert one.last_seen == {TWO: (7, 500, 10)}
         one.network._local.record_position(TWO, (8, 1, 1))
-        assert one.met == {TWO: (8, 1, 1)}, "another life has another log"
+        assert one.last_seen == {TWO: (8, 1, 1)}, "another life has another log"
 
 
-async def test_node_is_taken_for_a_twin_only_if_it_is_kept_out_all_the_time() -> None:
+async def test_node_is_taken_for_a_duplicate_only_if_it_is_kept_out_all_the_time() -> None:
     """Refused for a moment now and then, each time until its last life is forgotten, it must not end itself."""
     refuses = [True, False, True, True]
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.read_kind(FrameType.HELLO)
         if refuses.pop(0):
             peer.write(
@@ -236,13 +236,13 @@ async def test_node_is_taken_for_a_twin_only_if_it_is_kept_out_all_the_time() ->
             )
             peer.finish()
         else:
-            peer.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(hand_identity(2), PROTOCOL_VERSION_MAX)))
+            peer.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(manual_identity(2), PROTOCOL_VERSION_MAX)))
             await peer.read_messages()
             peer.cut()
         clock.advance_ns(2 * FAST.idle_timeout_ms * NS_PER_MS)
 
     clock = ManualClock(monotonic_ns=1)
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         one.network._local.clock = clock
         net.book[TWO] = address

@@ -97,7 +97,7 @@ def test_wrong_acceptor_is_left(reply: HelloReply, error: type) -> None:
     assert type(check_hello_reply(reply, MINE, NodeId(2), newest_incarnation=3)) is error
 
 
-def test_newer_life_of_a_node_is_welcome() -> None:
+def test_newer_incarnation_of_a_node_is_welcome() -> None:
     """A restart is not a mismatch."""
     assert isinstance(check_hello(HELLO, MINE, newest_incarnation=0), HelloReply)
 
@@ -165,7 +165,7 @@ def test_refusals_become_the_errors_that_the_dialer_reports() -> None:
 
 
 @given(identities, st.integers(0, 2**63 - 1), st.sampled_from(ConnectionPurpose))
-def test_introductions_survive_the_wire(identity: PeerIdentity, target: int, purpose: ConnectionPurpose) -> None:
+def test_handshakes_survive_the_wire(identity: PeerIdentity, target: int, purpose: ConnectionPurpose) -> None:
     """Both sides of the handshake round-trip."""
     hello = Hello(identity, NodeId(target), purpose)
     assert decode_hello(encode_hello(hello)) == hello
@@ -174,7 +174,7 @@ def test_introductions_survive_the_wire(identity: PeerIdentity, target: int, pur
 
 
 @given(st.data())
-def test_malformed_introductions_are_refused(data: st.DataObject) -> None:
+def test_malformed_handshakes_are_refused(data: st.DataObject) -> None:
     """Cut or random bytes raise the declared errors and nothing else."""
     good = encode_hello(HELLO)
     bad = data.draw(st.one_of(st.binary(max_size=80), st.integers(0, len(good) - 1).map(lambda end: good[:end])))

@@ -18,13 +18,13 @@ from raftcache.transport.handshake import (
 from raftcache.transport.requests import ResponseStatus
 from tests.framework.network.peers import (
     CLUSTER,
+    ECHO_RPC,
     FAST,
-    KIND_ECHO,
-    KIND_IDENTIFY,
-    HandPeer,
-    hand_identity,
+    IDENTIFY_RPC,
+    ManualPeer,
     heartbeat,
-    listen_by_hand,
+    listen_manually,
+    manual_identity,
     outcome,
     rig,
     soon_ns,
@@ -96,29 +96,29 @@ async def test_own_address_under_another_name_is_refused() -> None:
         assert one.network.refusals() == {}
 
 
-async def test_older_life_of_a_node_is_refused() -> None:
+async def test_older_incarnation_of_a_node_is_refused() -> None:
     """A data directory restored from a copy has voted already; it must not come back as the same node."""
     async with rig() as net:
         one = await net.node(1)
-        newer = await net.dial(one, hand_identity(2, incarnation=5))
+        newer = await net.dial(one, manual_identity(2, incarnation=5))
         await newer.read_kind(FrameType.HELLO_REPLY)
-        older = await net.dial(one, hand_identity(2, incarnation=4))
+        older = await net.dial(one, manual_identity(2, incarnation=4))
         refusal = decode_refusal(await older.read_kind(FrameType.REFUSE))
         assert refusal.reason is HelloRefusalReason.INCARNATION
         newer.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
         await one.until(lambda: len(one.messages) == 1)
 
 
-async def test_older_life_is_refused_by_the_dialer_too() -> None:
+async def test_older_incarnation_is_refused_by_the_dialer_too() -> None:
     """Whoever dials it finds it out as well."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         await peer.read_to_the_end()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
-        newer = await net.dial(one, hand_identity(2, incarnation=5))
+        newer = await net.dial(one, manual_identity(2, incarnation=5))
         await newer.read_kind(FrameType.HELLO_REPLY)
         net.book[TWO] = address
         one.network.send(TWO, ShardId(1), heartbeat())
@@ -130,11 +130,11 @@ async def test_older_life_is_refused_by_the_dialer_too() -> None:
 async def test_newer_release_is_refused_with_both_versions() -> None:
     """The dialer's report carries the acceptor's words."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.read_kind(FrameType.HELLO)
         peer.write(FrameType.REFUSE, encode_refusal(HelloRefusal(HelloRefusalReason.VERSION, "node 2 speaks 4 to 5")))
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         net.book[TWO] = address
         one.network.send(TWO, ShardId(1), heartbeat())
@@ -146,11 +146,11 @@ async def test_newer_release_is_refused_with_both_versions() -> None:
 async def test_something_else_on_the_port_is_reported() -> None:
     """An address that leads to another service fails with a hint, and is tried again later."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         peer.write_bytes(b"220 mail.example.org ESMTP\r\n")
         await peer.read_to_the_end()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         net.book[TWO] = address
         one.network.send(TWO, ShardId(1), heartbeat())
@@ -164,10 +164,10 @@ async def test_something_else_on_the_port_is_reported() -> None:
 async def test_acceptor_that_says_nothing_is_given_up() -> None:
     """A dial, handshake included, has a limit."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.read_to_the_end()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1, replace(FAST, dial_timeout_ms=50))
         net.book[TWO] = address
         with pytest.raises(Unavailable, match="no response within 50 ms"):
@@ -181,26 +181,26 @@ async def test_uninitialised_nodes_exchange_bootstrap_requests_only() -> None:
     """`identify` and `join` pass, everything else is refused, and Raft messages never leave."""
     async with rig() as net:
         one, two = await net.node(1, cluster=NO_CLUSTER), await net.node(2, cluster=NO_CLUSTER)
-        assert await one.ask(2, b"who", kind=KIND_IDENTIFY) == b"answer to who"
+        assert await one.ask(2, b"who", rpc_number=IDENTIFY_RPC) == b"answer to who"
         with pytest.raises(Unavailable, match="not in one initialised cluster"):
-            await one.ask(2, b"x", kind=KIND_ECHO)
+            await one.ask(2, b"x", rpc_number=ECHO_RPC)
         one.network.send(TWO, ShardId(0), heartbeat())
         one.network.flush()
         assert one.network.status()[0].traffic.messages_dropped == 1
         assert not one.network.connected(TWO)
-        assert two.requests == [(NodeId(1), KIND_IDENTIFY, b"who")]
+        assert two.requests == [(NodeId(1), IDENTIFY_RPC, b"who")]
 
 
-@pytest.mark.parametrize("kind", [KIND_ECHO, KIND_IDENTIFY])
+@pytest.mark.parametrize("kind", [ECHO_RPC, IDENTIFY_RPC])
 async def test_member_guards_its_own_door(kind: int) -> None:
     """Even a dialer that does not hold back gets no answer, and no Raft message in, without a cluster."""
     async with rig() as net:
         one = await net.node(1)
-        peer = await net.dial(one, hand_identity(2, cluster=NO_CLUSTER))
+        peer = await net.dial(one, manual_identity(2, cluster=NO_CLUSTER))
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write(FrameType.REQUEST, b"\1\0\0\0\0\0\0\0" + bytes([kind]))
         response = await peer.read_kind(FrameType.RESPONSE)
-        expected = ResponseStatus.OK if kind == KIND_IDENTIFY else ResponseStatus.NOT_INITIALISED
+        expected = ResponseStatus.OK if kind == IDENTIFY_RPC else ResponseStatus.NOT_INITIALISED
         assert response[8] == expected
         peer.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
         assert await peer.read_to_the_end() == []
@@ -211,33 +211,33 @@ async def test_node_that_joins_is_linked_to_as_a_member() -> None:
     """With the cluster id set, old bootstrap connections make place for real ones."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2, cluster=NO_CLUSTER)
-        await one.ask(2, b"join", kind=KIND_IDENTIFY)
+        await one.ask(2, b"join", rpc_number=IDENTIFY_RPC)
         assert not one.network.connected(TWO)
         two.network.set_cluster(CLUSTER)
         await one.beat_until(2, lambda: bool(two.messages))
         await two.beat_until(1, lambda: bool(one.messages))
 
 
-async def test_bare_address_answers_whoever_lives_there() -> None:
+async def test_request_by_address_reaches_any_node_there() -> None:
     """`init` and `join` know addresses only; the connection is for that one request."""
     async with rig() as net:
         one, two = await net.node(1, cluster=NO_CLUSTER), await net.node(2)
         ask = one.network.request_address
-        answer = await outcome(lambda done: ask(two.address, KIND_IDENTIFY, b"who", done, soon_ns()))
+        answer = await outcome(lambda done: ask(two.address, IDENTIFY_RPC, b"who", done, soon_ns()))
         assert answer == b"answer to who"
         assert one.network.status() == []
         for nobody, shown in ((("127.0.0.1", 1), "127.0.0.1:1"), (("::1", 1), "[::1]:1")):
             with pytest.raises(Unavailable, match=re.escape(f"the node at {shown} is not reachable")):
-                await outcome(lambda done, to=nobody: ask(to, KIND_IDENTIFY, b"who", done, soon_ns()))
+                await outcome(lambda done, to=nobody: ask(to, IDENTIFY_RPC, b"who", done, soon_ns()))
         assert [] == one.reported("peer_unreachable"), "the caller has the reason, and no member is missing"
-        answer = await outcome(lambda done: ask(one.address, KIND_IDENTIFY, b"me", done, soon_ns()))
+        answer = await outcome(lambda done: ask(one.address, IDENTIFY_RPC, b"me", done, soon_ns()))
         assert answer == b"answer to me", "`init` names all first members, this node among them"
 
 
-async def test_errand_to_another_cluster_is_refused_for_good() -> None:
+async def test_one_shot_request_to_another_cluster_is_refused_for_good() -> None:
     """Who asks an address and meets another cluster is told so, and not to come again later."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2, cluster=ClusterId(8))
         ask = one.network.request_address
         with pytest.raises(IdentityMismatch, match="belongs to cluster 8"):
-            await outcome(lambda done: ask(two.address, KIND_IDENTIFY, b"who", done, soon_ns()))
+            await outcome(lambda done: ask(two.address, IDENTIFY_RPC, b"who", done, soon_ns()))

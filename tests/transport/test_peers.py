@@ -17,13 +17,13 @@ from raftcache.transport.handshake import decode_refusal
 from raftcache.transport.local_node import PeerSettings
 from raftcache.transport.outbound import LinkState
 from tests.framework.network.peers import (
+    ECHO_RPC,
     FAST,
-    KIND_ECHO,
-    HandPeer,
+    ManualPeer,
     append,
-    hand_identity,
     heartbeat,
-    listen_by_hand,
+    listen_manually,
+    manual_identity,
     rig,
     soon_ns,
     until_blocked,
@@ -107,9 +107,9 @@ async def test_newer_link_replaces_the_older() -> None:
     """A second link from the same node means that the first is dead at its end."""
     async with rig() as net:
         one = await net.node(1)
-        first = await net.dial(one, hand_identity(2))
+        first = await net.dial(one, manual_identity(2))
         await first.read_kind(FrameType.HELLO_REPLY)
-        second = await net.dial(one, hand_identity(2))
+        second = await net.dial(one, manual_identity(2))
         await second.read_kind(FrameType.HELLO_REPLY)
         assert await first.read_to_the_end() == []
         second.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
@@ -125,14 +125,14 @@ async def test_heartbeats_overtake_appends_when_a_stopped_peer_reads_again() -> 
     done = asyncio.Event()
     received: list[tuple[ShardId, Message]] = []
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         await reading.wait()
         while len(received) < 128:
             received.extend(await peer.read_messages())
         done.set()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1, replace(FAST, bulk_bytes_max=80 * MIB))
         net.book[TWO] = address
         one.network.send(TWO, ShardId(99), heartbeat())
@@ -160,11 +160,11 @@ async def test_heartbeats_overtake_appends_when_a_stopped_peer_reads_again() -> 
 async def test_peer_that_does_not_read_costs_a_bounded_queue() -> None:
     """Appends beyond the bound are dropped and counted, and the owner is told once per flush."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         await asyncio.Event().wait()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1, replace(FAST, bulk_bytes_max=4 * MIB))
         net.book[TWO] = address
         one.network.send(TWO, ShardId(1), heartbeat())
@@ -195,11 +195,11 @@ async def test_appends_are_dropped_without_a_connection_and_votes_wait() -> None
 async def test_silent_peer_is_cut_off() -> None:
     """A peer that accepts and then says nothing is dead, however healthy its kernel is."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         await peer.read_to_the_end()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1, replace(FAST, idle_timeout_ms=60, ping_interval_ms=20))
         net.book[TWO] = address
         one.network.send(TWO, ShardId(1), heartbeat())
@@ -212,12 +212,12 @@ async def test_dialer_that_goes_silent_is_cut_off() -> None:
     """The accepting side needs no pings of its own: it misses the dialer's."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, idle_timeout_ms=60, ping_interval_ms=20))
-        peer = await net.dial(one, hand_identity(2))
+        peer = await net.dial(one, manual_identity(2))
         await peer.read_kind(FrameType.HELLO_REPLY)
         assert await peer.read_to_the_end() == []
 
 
-async def test_connection_without_introduction_is_cut_off() -> None:
+async def test_connection_without_handshake_is_cut_off() -> None:
     """Whoever connects and says nothing does not hold a place for ever."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, dial_timeout_ms=60))
@@ -229,20 +229,20 @@ async def test_too_many_connections_are_refused() -> None:
     """The bound on accepted connections holds, and those that are there stay."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, accepted_max=1))
-        first = await net.dial(one, hand_identity(2))
+        first = await net.dial(one, manual_identity(2))
         await first.read_kind(FrameType.HELLO_REPLY)
-        second = await net.dial(one, hand_identity(3))
+        second = await net.dial(one, manual_identity(3))
         assert await second.read_to_the_end() == []
         first.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
         await one.until(lambda: len(one.messages) == 1)
 
 
-async def test_silent_connections_make_room_for_nodes() -> None:
+async def test_silent_connections_make_space_for_nodes() -> None:
     """Whoever says nothing cannot keep a node from its peers."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, accepted_max=1))
         silent = await net.connect(one)
-        node = await net.dial(one, hand_identity(2))
+        node = await net.dial(one, manual_identity(2))
         await node.read_kind(FrameType.HELLO_REPLY)
         assert await silent.read_to_the_end() == []
 
@@ -280,7 +280,7 @@ async def test_damaged_frame_closes_the_connection(stream: bytes, words: str) ->
     """What came before it counts, nothing after it does, and the report says what was wrong."""
     async with rig() as net:
         one = await net.node(1)
-        peer = await net.dial(one, hand_identity(2))
+        peer = await net.dial(one, manual_identity(2))
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write_bytes(RAFT_FRAME + stream + RAFT_FRAME)
         assert await peer.read_to_the_end() == []
@@ -305,14 +305,14 @@ async def test_large_frame_before_the_handshake_is_refused() -> None:
 async def test_close_ends_a_dial_in_progress() -> None:
     """A node that shuts down while it dials does not hang, and pending requests end."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.read_to_the_end()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1, replace(FAST, dial_timeout_ms=3_600_000))
         net.book[TWO] = address
         results: list[bytes | RaftCacheError] = []
-        one.network.request(TWO, KIND_ECHO, b"x", results.append, soon_ns())
+        one.network.request(TWO, ECHO_RPC, b"x", results.append, soon_ns())
         one.network.flush()
         await asyncio.sleep(0)
         await one.network.aclose()
@@ -358,9 +358,9 @@ async def test_older_release_is_let_in_until_the_feature_level_is_raised() -> No
     """Nodes of two releases are one cluster while it uses only what both know."""
     async with rig() as net:
         one = await net.node(1)
-        old = await net.dial(one, hand_identity(2))
+        old = await net.dial(one, manual_identity(2))
         await old.read_kind(FrameType.HELLO_REPLY)
         net.feature_level = 2
-        late = await net.dial(one, hand_identity(3))
+        late = await net.dial(one, manual_identity(3))
         refusal = decode_refusal(await late.read_kind(FrameType.REFUSE))
         assert "feature level 2" in refusal.explanation

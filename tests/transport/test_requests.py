@@ -31,13 +31,13 @@ from raftcache.transport.requests import (
 )
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.network.peers import (
+    ECHO_RPC,
     FAST,
-    KIND_ECHO,
-    HandPeer,
+    ManualPeer,
     append,
-    hand_identity,
     heartbeat,
-    listen_by_hand,
+    listen_manually,
+    manual_identity,
     rig,
     soon_ns,
     until_blocked,
@@ -47,11 +47,11 @@ MIB = 1 << 20
 TWO = NodeId(2)
 
 
-async def test_requests_are_answered_each_by_its_own_answer() -> None:
+async def test_each_request_gets_its_own_response() -> None:
     """Many at once, answered in another order than asked."""
     async with rig() as net:
         one, two = await net.pair()
-        two.answering = False
+        two.responding = False
         answers: dict[int, bytes | RaftCacheError] = {}
         for number in range(20):
 
@@ -59,11 +59,11 @@ async def test_requests_are_answered_each_by_its_own_answer() -> None:
                 answers[number] = result
                 one.changed.set()
 
-            one.network.request(TWO, KIND_ECHO, b"%d" % number, on_reply, soon_ns())
+            one.network.request(TWO, ECHO_RPC, b"%d" % number, on_reply, soon_ns())
         assert answers == {}, "nobody is called back from inside request"
-        await two.until(lambda: len(two.unanswered) == 20)
+        await two.until(lambda: len(two.pending) == 20)
         for number in reversed(range(20)):
-            two.unanswered[number](b"re %d" % number)
+            two.pending[number](b"re %d" % number)
         await one.until(lambda: len(answers) == 20)
         assert answers == {number: b"re %d" % number for number in range(20)}
 
@@ -84,7 +84,7 @@ async def test_burst_of_requests_is_handled_over_several_turns() -> None:
 
         two.on_request = handle_slowly  # type: ignore[method-assign]
         for number in range(20):
-            one.network.request(TWO, KIND_ECHO, b"%d" % number, lambda _: None, soon_ns())
+            one.network.request(TWO, ECHO_RPC, b"%d" % number, lambda _: None, soon_ns())
         await two.until(lambda: len(two.requests) == 20)
         assert b"answer to last" == await one.ask(2, b"last")
         assert [b"%d" % number for number in range(20)] == [payload for _, _, payload in two.requests[:20]]
@@ -107,17 +107,17 @@ async def test_request_that_left_before_a_cut_is_indefinite() -> None:
     """The peer may have carried it out: the outcome is unknown, and says so. One that had not left is definite."""
     got_request = asyncio.Event()
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         await peer.read_kind(FrameType.REQUEST)
         got_request.set()
         await asyncio.Event().wait()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         net.book[TWO] = address
         results: list[bytes | RaftCacheError] = []
-        one.network.request(TWO, KIND_ECHO, b"left", results.append, soon_ns())
+        one.network.request(TWO, ECHO_RPC, b"left", results.append, soon_ns())
         async with asyncio.timeout(60):
             await got_request.wait()
         # Fill the socket, so that the next request cannot leave.
@@ -125,7 +125,7 @@ async def test_request_that_left_before_a_cut_is_indefinite() -> None:
             one.network.send(TWO, ShardId(1), append(index, 4 * MIB))
         one.network.flush()
         await until_blocked(one)
-        one.network.request(TWO, KIND_ECHO, b"waits", results.append, soon_ns())
+        one.network.request(TWO, ECHO_RPC, b"waits", results.append, soon_ns())
         one.network.flush()
         one.network.forget(TWO)
         await one.until(lambda: len(results) == 2)
@@ -133,27 +133,27 @@ async def test_request_that_left_before_a_cut_is_indefinite() -> None:
         assert by_definite == {False: OutcomeUnknown, True: Unavailable}
 
 
-async def test_request_without_answer_ends_at_its_deadline() -> None:
+async def test_request_without_response_ends_at_its_deadline() -> None:
     """Indefinite, since it left; an answer that comes later is dropped."""
     async with rig() as net:
         one, two = await net.pair()
-        two.answering = False
+        two.responding = False
         with pytest.raises(OutcomeUnknown, match="within the deadline"):
             await one.ask(2, b"x", seconds=0.05)
-        await two.until(lambda: len(two.unanswered) == 1)
-        two.unanswered[0](b"late")
-        two.answering = True
+        await two.until(lambda: len(two.pending) == 1)
+        two.pending[0](b"late")
+        two.responding = True
         assert await one.ask(2, b"y") == b"answer to y"
 
 
 async def test_request_that_could_not_leave_before_its_deadline_is_definite() -> None:
     """It waited behind a peer that does not read, and never will leave."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         await asyncio.Event().wait()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         net.book[TWO] = address
         one.network.send(TWO, ShardId(1), heartbeat())
@@ -171,10 +171,10 @@ async def test_too_many_requests_in_flight_are_refused() -> None:
     """At the bound the caller hears of it at once, definitely."""
     async with rig() as net:
         one, two = await net.pair(replace(FAST, requests_in_flight_max=2))
-        two.answering = False
+        two.responding = False
         results: list[bytes | RaftCacheError] = []
         for _ in range(2):
-            one.network.request(TWO, KIND_ECHO, b"x", results.append, soon_ns())
+            one.network.request(TWO, ECHO_RPC, b"x", results.append, soon_ns())
         with pytest.raises(Overloaded, match="2 requests to node 2 are in flight"):
             await one.ask(2, b"y")
         assert results == []
@@ -184,11 +184,11 @@ async def test_acceptor_bounds_what_it_takes() -> None:
     """A dialer that keeps no bound of its own is told that there is one."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, requests_in_flight_max=2))
-        one.answering = False
-        peer = await net.dial(one, hand_identity(2))
+        one.responding = False
+        peer = await net.dial(one, manual_identity(2))
         await peer.read_kind(FrameType.HELLO_REPLY)
         for number in (1, 2, 3):
-            peer.write(FrameType.REQUEST, bytes([number, 0, 0, 0, 0, 0, 0, 0, KIND_ECHO]))
+            peer.write(FrameType.REQUEST, bytes([number, 0, 0, 0, 0, 0, 0, 0, ECHO_RPC]))
         response = await peer.read_kind(FrameType.RESPONSE)
         assert (response[0], response[8]) == (3, ResponseStatus.OVERLOADED)
 
@@ -204,11 +204,11 @@ async def test_request_larger_than_a_frame_is_refused() -> None:
 async def test_lesser_frame_size_of_the_two_counts() -> None:
     """During a change of the setting the peer may still have the smaller one; it is known after the handshake."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2, frame_bytes_max=200_000)
         await peer.read_to_the_end()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         net.book[TWO] = address
         with pytest.raises(BatchTooLarge, match="larger than a frame of 200000 bytes"):
@@ -220,43 +220,43 @@ async def test_lesser_frame_size_of_the_two_counts() -> None:
 
 
 @pytest.mark.parametrize("more", [-RPC_HEADER_BYTES, 0, 1, 4 * MIB])
-async def test_answer_larger_than_a_frame_comes_in_parts(more: int) -> None:
+async def test_response_larger_than_a_frame_comes_in_parts(more: int) -> None:
     """And the others between them."""
     answers = [bytes([1]) * (MIB + more), b"small", bytes([3]) * (MIB + more)]
     async with rig() as net:
         one, two = await net.pair(replace(FAST, frame_bytes_max=MIB))
-        two.answering = False
+        two.responding = False
         asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in answers]
-        await two.until(lambda: len(two.unanswered) == len(answers))
-        for respond, answer in zip(two.unanswered, answers, strict=True):
+        await two.until(lambda: len(two.pending) == len(answers))
+        for respond, answer in zip(two.pending, answers, strict=True):
             respond(answer)
         assert answers == await asyncio.gather(*asked)
 
 
 @pytest.mark.interpreted
-async def test_answer_larger_than_any_is_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_response_larger_than_any_is_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     """It was carried out; only the answer does not fit."""
     monkeypatch.setattr(inbound, "RESPONSE_BYTES_MAX", 2 * MIB)
     async with rig() as net:
         one, two = await net.pair(replace(FAST, frame_bytes_max=MIB))
-        two.answering = False
+        two.responding = False
         asked = asyncio.ensure_future(one.ask(2, b"x"))
-        await two.until(lambda: len(two.unanswered) == 1)
-        two.unanswered[0](bytes(2 * MIB + 1))
+        await two.until(lambda: len(two.pending) == 1)
+        two.pending[0](bytes(2 * MIB + 1))
         with pytest.raises(OutcomeUnknown, match="served the request") as caught:
             await asked
         assert RESPONSE_DROPPED == caught.value.metadata
 
 
-async def test_answers_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -> None:
+async def test_responses_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -> None:
     """Here 4 MiB may wait. The link is Raft's, and everybody else's requests': small answers pass, and nothing is cut off."""
     answers = [bytes(MIB + MIB // 2)] * 5 + [bytes(SMALL_RESPONSE_BYTES)] * 2
     async with rig() as net:
         one, two = await net.pair(replace(FAST, frame_bytes_max=MIB, rpc_bytes_max=MIB))
-        two.answering = False
+        two.responding = False
         asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in answers]
-        await two.until(lambda: len(two.unanswered) == len(answers))
-        for respond, answer in zip(two.unanswered, answers, strict=True):
+        await two.until(lambda: len(two.pending) == len(answers))
+        for respond, answer in zip(two.pending, answers, strict=True):
             respond(answer)
         assert not any(connection.reading_paused for connection in two.network._listener.connections)
         results = await asyncio.gather(*asked, return_exceptions=True)
@@ -267,11 +267,11 @@ async def test_answers_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -
 
 
 @pytest.mark.interpreted
-async def test_peer_whose_answer_has_no_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_whose_response_has_no_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """Parts are kept, so there is a limit to them."""
     monkeypatch.setattr(requests, "RESPONSE_BYTES_MAX", 1_000)
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         request_id, _, _ = decode_request(await peer.read_kind(FrameType.REQUEST))
         for _ in range(3):
@@ -279,7 +279,7 @@ async def test_peer_whose_answer_has_no_end_is_cut_off(monkeypatch: pytest.Monke
             peer.write(call.frame_type, b"".join(call.buffers))
         await peer.read_to_the_end()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         net.book[TWO] = address
         with pytest.raises(OutcomeUnknown):
@@ -290,7 +290,7 @@ async def test_peer_whose_answer_has_no_end_is_cut_off(monkeypatch: pytest.Monke
 async def test_peer_that_leaves_tells_what_it_did_not_take() -> None:
     """Requests after the one that its goodbye names are definite; those before are answered still."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         ids = [decode_request(await peer.read_kind(FrameType.REQUEST))[0] for _ in range(3)]
         peer.write(FrameType.GOODBYE, encode_goodbye(ids[1]))
@@ -299,44 +299,44 @@ async def test_peer_that_leaves_tells_what_it_did_not_take() -> None:
             peer.write(call.frame_type, b"".join(call.buffers))
         assert [kind for kind in await peer.read_to_the_end() if kind is not FrameType.PING] == []
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         net.book[TWO] = address
         results: list[bytes | RaftCacheError] = []
         for _ in range(3):
-            one.network.request(TWO, KIND_ECHO, b"x", results.append, soon_ns())
+            one.network.request(TWO, ECHO_RPC, b"x", results.append, soon_ns())
         await one.until(lambda: one.heard("disconnected", 2) == 1)
         assert [type(result) for result in results] == [Unavailable, bytes, bytes]
 
 
-async def test_node_that_closes_answers_what_it_took() -> None:
+async def test_node_that_closes_responds_to_what_it_accepted() -> None:
     """A rolling restart loses no request that had arrived."""
     async with rig() as net:
         one, two = await net.pair()
-        two.answering = False
+        two.responding = False
         results: list[bytes | RaftCacheError] = []
-        one.network.request(TWO, KIND_ECHO, b"x", results.append, soon_ns())
-        await two.until(lambda: len(two.unanswered) == 1)
+        one.network.request(TWO, ECHO_RPC, b"x", results.append, soon_ns())
+        await two.until(lambda: len(two.pending) == 1)
         closing = asyncio.ensure_future(two.network.aclose(timeout_ms=10_000))
         await asyncio.sleep(0)
-        two.unanswered[0](b"still answered")
+        two.pending[0](b"still answered")
         await closing
         await one.until(lambda: one.heard("disconnected", 2) == 1)
         assert results == [b"still answered"]
 
 
-async def test_peer_that_does_not_read_its_answers_is_no_longer_read() -> None:
+async def test_peer_that_does_not_read_its_responses_is_no_longer_read() -> None:
     """Answers are bounded by taking no more requests, and in the end by cutting the peer off."""
     async with rig() as net:
         settings = replace(FAST, rpc_bytes_max=MIB, idle_timeout_ms=300, requests_in_flight_max=1000)
         one = await net.node(1, settings)
-        one.answering = False
-        peer = await net.dial(one, hand_identity(2))
+        one.responding = False
+        peer = await net.dial(one, manual_identity(2))
         await peer.read_kind(FrameType.HELLO_REPLY)
         for number in range(1, 200):
-            peer.write(FrameType.REQUEST, number.to_bytes(8, "little") + bytes([KIND_ECHO]))
-        await one.until(lambda: len(one.unanswered) == 199)
-        for respond in one.unanswered:
+            peer.write(FrameType.REQUEST, number.to_bytes(8, "little") + bytes([ECHO_RPC]))
+        await one.until(lambda: len(one.pending) == 199)
+        for respond in one.pending:
             respond(bytes(MIB // 4))
         traffic = one.network._local.traffic_of(TWO)
         # It never reads; what waits is bounded, and then the connection is gone.
@@ -350,10 +350,10 @@ async def test_error_of_a_handler_arrives_with_its_class_message_and_metadata() 
     """It takes the place of the response, and the link stays up."""
     async with rig() as net:
         one, two = await net.pair()
-        two.answering = False
+        two.responding = False
         asking = asyncio.ensure_future(one.ask(2, b"x"))
-        await two.until(lambda: bool(two.unanswered))
-        two.unanswered[0](NotLeader("ask node 3", metadata={"leader_node": "3"}))
+        await two.until(lambda: bool(two.pending))
+        two.pending[0](NotLeader("ask node 3", metadata={"leader_node": "3"}))
         with pytest.raises(NotLeader, match="ask node 3") as raised:
             await asking
         assert {"leader_node": "3"} == raised.value.metadata

@@ -21,7 +21,7 @@ from raftcache.transport.frames import FrameType
 from raftcache.transport.handshake import ConnectionPurpose
 from raftcache.transport.snapshots import decode_begin, encode_begin
 from tests.framework.network.message_strategies import install_snapshots, shards, u64
-from tests.framework.network.peers import FAST, HandPeer, Node, Rig, hand_identity, heartbeat, listen_by_hand, rig
+from tests.framework.network.peers import FAST, ManualPeer, Node, Rig, heartbeat, listen_manually, manual_identity, rig
 from tests.framework.network.snapshots import CHUNK_BYTES, SHARD, TWO, Receiver, Source, offer, transfer
 from tests.framework.network.unreachable import silent_port
 
@@ -57,7 +57,7 @@ async def test_snapshot_obeys_a_limit_that_comes_while_it_is_sent() -> None:
 
 
 @pytest.mark.slow
-async def test_a_node_is_reached_by_whichever_of_its_addresses_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_is_reached_by_whichever_of_its_addresses_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its name has another one, which swallows packets: for messages and for snapshots (RFC 8305)."""
     receiver = Receiver()
     resolve = dial._resolve
@@ -113,7 +113,7 @@ async def test_unwanted_snapshot_is_refused_with_the_reason() -> None:
         assert one.reported("snapshot_not_sent") == ["the receiver refused the snapshot: there is no replica 21 here"]
 
 
-async def test_node_that_takes_no_connection_is_known_until_it_answers_one() -> None:
+async def test_node_that_takes_no_connection_is_known_until_it_accepts_one() -> None:
     """A refusal is an answer, so a busy receiver is not taken for an unreachable one."""
     async with rig() as net:
         one, two = await one_and_receiver(net, Receiver(refuse=RaftCacheError("not now")))
@@ -148,7 +148,7 @@ async def test_sender_that_dies_midway_leaves_nothing() -> None:
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, begin_snapshot=receiver.begin)
-        peer = await net.dial(two, hand_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
+        peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
         peer.write(FrameType.SNAPSHOT_CHUNK, bytes(60))
@@ -161,12 +161,12 @@ async def test_sender_that_dies_midway_leaves_nothing() -> None:
 async def test_receiver_that_dies_midway_is_a_failure() -> None:
     """The sender hears of it by the cut, or by silence."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         await peer.read_kind(FrameType.SNAPSHOT_CHUNK)
         peer.cut()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1)
         net.book[TWO] = address
         assert not await transfer(one, Source(bytes(4 * MIB)))
@@ -203,11 +203,11 @@ async def test_connection_may_break_in_any_turn_of_the_loop(monkeypatch: pytest.
 async def test_receiver_that_stops_reading_is_a_failure() -> None:
     """The sender has patience, and then no more."""
 
-    async def play(peer: HandPeer) -> None:
+    async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
         await asyncio.Event().wait()
 
-    async with listen_by_hand(play) as address, rig() as net:
+    async with listen_manually(play) as address, rig() as net:
         one = await net.node(1, replace(FAST, snapshot_stall_ms=50))
         net.book[TWO] = address
         assert not await transfer(one, Source(bytes(16 * MIB)))
@@ -219,7 +219,7 @@ async def test_sender_that_goes_silent_is_cut_off() -> None:
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, replace(FAST, snapshot_stall_ms=50), begin_snapshot=receiver.begin)
-        peer = await net.dial(two, hand_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
+        peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
         assert await peer.read_to_the_end() == []
@@ -258,7 +258,7 @@ async def test_malformed_transfer_is_cut_off(frames: list[tuple[FrameType, bytes
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, begin_snapshot=receiver.begin)
-        peer = await net.dial(two, hand_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
+        peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
         for kind, payload in frames:
             peer.write(kind, payload)
@@ -272,7 +272,7 @@ async def test_wrong_total_checksum_is_refused() -> None:
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, begin_snapshot=receiver.begin)
-        peer = await net.dial(two, hand_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
+        peer = await net.dial(two, manual_identity(1), purpose=ConnectionPurpose.SNAPSHOT)
         await peer.read_kind(FrameType.HELLO_REPLY)
         peer.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=3, digest=b""))
         peer.write(FrameType.SNAPSHOT_CHUNK, b"abc")
@@ -318,7 +318,7 @@ async def test_newer_snapshot_for_a_replica_replaces_the_older() -> None:
     receiver = Receiver()
     async with rig() as net:
         one, two = await one_and_receiver(net, receiver)
-        old = await net.dial(two, hand_identity(3), purpose=ConnectionPurpose.SNAPSHOT)
+        old = await net.dial(two, manual_identity(3), purpose=ConnectionPurpose.SNAPSHOT)
         await old.read_kind(FrameType.HELLO_REPLY)
         old.write(FrameType.SNAPSHOT_BEGIN, encode_begin(SHARD, offer(), size=100, digest=b""))
         await receiver.until(lambda: len(receiver.sinks) == 1)

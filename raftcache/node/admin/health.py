@@ -168,7 +168,7 @@ def _shard_findings(shard: ShardInfo, responses: NodeStatuses, reports: ReplicaS
         report = reports.get(replica.replica, {})
         for key, code, state in (
             ("stopped", "replica_stopped", "stopped"),
-            ("limbo", "log_incomplete", "is in limbo"),
+            ("limbo", "log_incomplete", "has an incomplete log"),
             ("replaying", "replica_behind", "is behind"),
         ):
             if why := report.get(key):

@@ -1,4 +1,4 @@
-"""Real nodes on loopback, with a recorder for a brain, and a peer played by hand, frame by frame."""
+"""Real peer networks on loopback whose handlers record what arrives, and a peer that a test drives frame by frame."""
 
 import asyncio
 import random
@@ -37,14 +37,14 @@ from raftcache.transport.snapshots import BeginSnapshot, SnapshotSink
 from tests.framework.fakes.disk import SimulatedDisk
 
 CLUSTER = ClusterId(7)
-PATIENCE_S = 20
+TIMEOUT_S = 20
 """Only a test that would fail waits this long."""
-KIND_ECHO = 1
-KIND_IDENTIFY = 16
+ECHO_RPC = 1
+IDENTIFY_RPC = 16
 CLOCK = SystemClock()
 
 
-def soon_ns(seconds: float = PATIENCE_S) -> int:
+def soon_ns(seconds: float = TIMEOUT_S) -> int:
     return CLOCK.monotonic_ns() + int(seconds * NS_PER_SECOND)
 
 
@@ -59,39 +59,39 @@ def append(index: int, size: int, to: int = 2) -> AppendEntries:
 
 @dataclass
 class Node:
-    """A `PeerNetwork` and what its handler heard."""
+    """A `PeerNetwork` and a record of everything that its handler received."""
 
     number: NodeId
     address: Address = ("127.0.0.1", 0)
     messages: list[tuple[NodeId, ShardId, Message]] = field(default_factory=list)
     requests: list[tuple[NodeId, int, bytes]] = field(default_factory=list)
-    unanswered: list[Respond] = field(default_factory=list)
-    """Requests are kept here while `answering` is False."""
-    answering: bool = True
+    pending: list[Respond] = field(default_factory=list)
+    """The `respond` callbacks of the requests that arrived while `responding` is False."""
+    responding: bool = True
     events: list[tuple[str, NodeId]] = field(default_factory=list)
     reports: list[tuple[str, dict[str, object]]] = field(default_factory=list)
     early: set[Address] = field(default_factory=set)
-    """Where nodes live that have to wait."""
+    """The addresses for which `must_wait_for_original` returns True."""
     copies: list[str] = field(default_factory=list)
-    """What `on_stale_copy` was told."""
+    """The reasons that `on_stale_copy` was called with."""
     disk: SimulatedDisk = field(default_factory=lambda: SimulatedDisk(random.Random(1)))
-    """Has the lives of its directory."""
-    lives: BootHistory = field(init=False)
-    met: dict[NodeId, BootPosition] = field(default_factory=dict)
+    """Holds the boot ids of the node's data directory."""
+    boot_ids: BootHistory = field(init=False)
+    last_seen: dict[NodeId, BootPosition] = field(default_factory=dict)
     durable: tuple[int, int] = (1, 1)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     network: PeerNetwork = field(init=False)
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Waits for a condition that some callback of this node makes true."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 self.changed.clear()
                 await self.changed.wait()
 
     async def beat_until(self, to: int, condition: Callable[[], bool]) -> None:
         """Sends a heartbeat every few milliseconds, as a leader's ticks do, until the condition holds."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 self.network.send(NodeId(to), ShardId(0), heartbeat(to=to))
                 self.network.flush()
@@ -100,9 +100,11 @@ class Node:
     def heard(self, event: str, node: int) -> int:
         return self.events.count((event, NodeId(node)))
 
-    async def ask(self, node: int, payload: bytes, *, kind: int = KIND_ECHO, seconds: float = PATIENCE_S) -> bytes:
-        """One request. Raises what the callback was given."""
-        return await outcome(lambda done: self.network.request(NodeId(node), kind, payload, done, soon_ns(seconds)))
+    async def ask(self, node: int, payload: bytes, *, rpc_number: int = ECHO_RPC, seconds: float = TIMEOUT_S) -> bytes:
+        """Sends one request, and returns its response or raises its error."""
+        return await outcome(
+            lambda done: self.network.request(NodeId(node), rpc_number, payload, done, soon_ns(seconds))
+        )
 
     # --- PeerHandler, Report --------------------------------------------------------------------------------------------
 
@@ -110,12 +112,12 @@ class Node:
         self.messages += [(from_node, shard, message) for shard, message in messages]
         self.changed.set()
 
-    def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
-        self.requests.append((from_node, kind, payload))
-        if self.answering:
+    def on_request(self, from_node: NodeId, rpc_number: int, payload: bytes, respond: Respond) -> None:
+        self.requests.append((from_node, rpc_number, payload))
+        if self.responding:
             respond(b"answer to " + payload)
         else:
-            self.unanswered.append(respond)
+            self.pending.append(respond)
         self.changed.set()
 
     def on_connected(self, node: NodeId, address: Address) -> None:
@@ -139,7 +141,7 @@ class Node:
     def on_housekeeping(self) -> None:
         pass
 
-    def on_stale_copy(self, reason: str, by: NodeId, life: int) -> None:
+    def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
         self.copies.append(reason)
         self.changed.set()
 
@@ -159,14 +161,14 @@ async def outcome(ask: Callable[[Callable[[bytes | RaftCacheError], None]], None
     """Turns a callback into a result or an exception."""
     future: asyncio.Future[bytes | RaftCacheError] = asyncio.get_running_loop().create_future()
     ask(future.set_result)
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         result = await future
     if isinstance(result, RaftCacheError):
         raise result
     return result
 
 
-class HandPeer:
+class ManualPeer:
     """One end of a connection, played by the test: it reads only when told to, and writes whatever it is told."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -177,7 +179,7 @@ class HandPeer:
 
     async def read_frame(self) -> tuple[FrameType, bytes] | None:
         """The next frame; None at the end of the stream."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while (frame := self._parser.next_frame()) is None:
                 try:
                     data = await self._reader.read(1 << 16)
@@ -220,26 +222,28 @@ class HandPeer:
         self._writer.close()
 
     async def accept(self, node: int, *, cluster: ClusterId = CLUSTER, frame_bytes_max: int = 8 << 20) -> None:
-        """Takes the HELLO and agrees."""
+        """Reads the HELLO, and accepts it as the given node."""
         frame = await self.read_frame()
         assert frame is not None
         assert frame[0] is FrameType.HELLO
         self.hello = decode_hello(frame[1])
-        identity = hand_identity(node, cluster=cluster, frame_bytes_max=frame_bytes_max)
+        identity = manual_identity(node, cluster=cluster, frame_bytes_max=frame_bytes_max)
         self.write(FrameType.HELLO_REPLY, encode_hello_reply(HelloReply(identity, PROTOCOL_VERSION_MAX)))
         if self.hello.purpose is ConnectionPurpose.LINK and same_cluster(identity, self.hello.identity):
-            await self.read_frame()  # The dialer's DURABLE frame, unless it refuses this answer.
+            await self.read_frame()  # The dialer's DURABLE frame, unless it refuses this reply.
 
 
-def hand_identity(
+def manual_identity(
     node: int,
     *,
     cluster: ClusterId = CLUSTER,
     incarnation: int = 1,
     frame_bytes_max: int = 8 << 20,
-    life: BootPosition = NEVER_SEEN,
+    boot_position: BootPosition = NEVER_SEEN,
 ) -> PeerIdentity:
-    return PeerIdentity(cluster, NodeId(node), incarnation, ("127.0.0.1", 9), frame_bytes_max, boot_position=life)
+    return PeerIdentity(
+        cluster, NodeId(node), incarnation, ("127.0.0.1", 9), frame_bytes_max, boot_position=boot_position
+    )
 
 
 FAST = PeerSettings(
@@ -248,7 +252,7 @@ FAST = PeerSettings(
 
 
 def no_snapshots(*_: object, **__: object) -> SnapshotSink:
-    """For nodes to which none is sent."""
+    """Refuses every snapshot. It is the default for nodes that should get none."""
     raise Unavailable("this node takes no snapshots")
 
 
@@ -258,7 +262,7 @@ class Rig:
     def __init__(self, tasks: asyncio.TaskGroup) -> None:
         self.book: dict[NodeId, Address] = {}
         self.nodes: list[Node] = []
-        self.peers: list[HandPeer] = []
+        self.peers: list[ManualPeer] = []
         self.feature_level = BASE
         self._tasks = tasks
 
@@ -275,10 +279,10 @@ class Rig:
         durable: tuple[int, int] = (1, 1),
         realm: str = "",
     ) -> Node:
-        """`disk` is that of an earlier life, which ended at `durable`."""
+        """Starts a node. `disk` may be that of an earlier process, whose log and votes were durable up to `durable`."""
         node = Node(NodeId(number), disk=disk or SimulatedDisk(random.Random(number)), durable=durable)
-        node.lives = BootHistory(node.disk, ".")
-        node.lives.begin(*node.durable)
+        node.boot_ids = BootHistory(node.disk, ".")
+        node.boot_ids.begin(*node.durable)
         local = LocalNode(
             identity_of(settings, cluster, node.number, incarnation, realm),
             settings,
@@ -286,28 +290,28 @@ class Rig:
             clock=CLOCK,
             random=random.Random(number),
             incarnations={},
-            last_seen=node.met,
+            last_seen=node.last_seen,
             realm=realm,
             tls=tls,
             report=node.report,
-            bootstrap_rpcs=frozenset({KIND_IDENTIFY}),
+            bootstrap_rpcs=frozenset({IDENTIFY_RPC}),
         )
         node.network = PeerNetwork(local, address_of=self.book.get, begin_snapshot=begin_snapshot)
         node.address = self.book[node.number] = await node.network.start(self._tasks)
-        node.network.enable_membership(node.lives, lambda: node.durable, lambda: self.feature_level)
+        node.network.enable_membership(node.boot_ids, lambda: node.durable, lambda: self.feature_level)
         self.nodes.append(node)
         return node
 
-    async def connect(self, node: Node) -> HandPeer:
+    async def connect(self, node: Node) -> ManualPeer:
         """A bare connection to a node, on which nothing was said yet."""
-        peer = HandPeer(*await asyncio.open_connection(*node.address))
+        peer = ManualPeer(*await asyncio.open_connection(*node.address))
         self.peers.append(peer)
         return peer
 
     async def dial(
         self, node: Node, identity: PeerIdentity, *, purpose: ConnectionPurpose = ConnectionPurpose.LINK
-    ) -> HandPeer:
-        """Connects to a node and says HELLO; the answer is still to be read."""
+    ) -> ManualPeer:
+        """Connects to a node and says HELLO; the caller reads the reply."""
         peer = await self.connect(node)
         peer.write(FrameType.HELLO, encode_hello(Hello(identity, node.number, purpose)))
         if purpose is ConnectionPurpose.LINK and identity.cluster == CLUSTER:
@@ -358,13 +362,13 @@ async def until_blocked(node: Node) -> None:
 
 
 @asynccontextmanager
-async def listen_by_hand(play: Callable[[HandPeer], Awaitable[None]]) -> AsyncIterator[Address]:
+async def listen_manually(play: Callable[[ManualPeer], Awaitable[None]]) -> AsyncIterator[Address]:
     """A listener whose connections are played by `play`, and which reads little ahead of it."""
-    peers: list[HandPeer] = []
+    peers: list[ManualPeer] = []
     failures: list[BaseException] = []
 
     async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer = HandPeer(reader, writer)
+        peer = ManualPeer(reader, writer)
         peers.append(peer)
         try:
             await play(peer)

@@ -105,7 +105,7 @@ def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-def test_a_replica_copies_the_ranking_after_a_snapshot() -> None:
+def test_a_replica_copies_the_eviction_order_after_a_snapshot() -> None:
     """It has missed the reads, and becomes the leader."""
     cache = full_cache("lru")
     nodes, leader, late = cache.nodes, cache.nodes.lead(), follower(cache)
@@ -213,7 +213,7 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.interpreted
-def test_writes_do_not_wait_for_the_copy_of_a_ranking(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_do_not_wait_for_the_copy_of_an_eviction_order(monkeypatch: pytest.MonkeyPatch) -> None:
     """The peers do not answer. Other namespaces and leases would wait, too."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
     cache = full_cache("none")
@@ -311,7 +311,7 @@ def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> 
     assert cache.nodes[1].engine.evictions.stalls
 
 
-def test_a_copied_ranking_takes_no_key_with_a_lease() -> None:
+def test_a_copied_eviction_order_takes_no_key_with_a_lease() -> None:
     """A peer that lags may still name it. It would be the next victim for ever."""
     cache = Cache(InProcessCluster(3), "lru", keys_max=10)
     nodes, late = cache.nodes, follower(cache)

@@ -223,7 +223,7 @@ def test_removal_keeps_up_with_clients(nodes: InProcessCluster) -> None:
     assert 0 == records(nodes[1])
 
 
-def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_room(nodes: InProcessCluster) -> None:
+def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_space(nodes: InProcessCluster) -> None:
     """The last room is for elections."""
     put(nodes, 5)
     room = nodes[1].engine.space_guard
@@ -384,7 +384,7 @@ def test_puts_of_one_entry_keep_their_own_ttls(nodes: InProcessCluster) -> None:
     assert ttls_ms == {key: left_ms(nodes, nodes.get(nodes[1], key)) for key in ttls_ms}
 
 
-def test_nothing_is_removed_where_the_log_has_no_room(nodes: InProcessCluster) -> None:
+def test_nothing_is_removed_where_the_log_has_no_space(nodes: InProcessCluster) -> None:
     """The last room is for elections."""
     put(nodes, 5)
     room = nodes[1].engine.space_guard

@@ -150,7 +150,7 @@ def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
     assert [0, 1, 59] == sorted(share.keys for share in cluster.info().shares)
 
 
-def test_a_write_larger_than_any_share_gets_room() -> None:
+def test_a_write_larger_than_any_share_gets_space() -> None:
     """The room is kept until its client tries again."""
     cluster = Cluster(bytes_max=100_000)
     assert FULL == cluster.call("Put", key=b"k", value=bytes(80_000), namespace="ours")
@@ -173,7 +173,7 @@ def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Evic
 
 
 @pytest.mark.slow
-def test_keys_that_cannot_be_evicted_keep_their_room() -> None:
+def test_keys_that_cannot_be_evicted_keep_their_space() -> None:
     """One shard has borrowed it for keys without a TTL, so the others cannot have it back."""
     cluster = Cluster(InProcessCluster(1, shards=3), keys_max=60, eviction=Eviction.TTL)
     for number in range(160):

@@ -371,7 +371,7 @@ def test_cancelling_too_late_finishes_the_change() -> None:
 
 
 @pytest.mark.slow
-def test_leader_with_an_old_directory_begins_nothing() -> None:
+def test_leader_with_old_metadata_begins_nothing() -> None:
     """It missed that a change was cancelled: before it goes on with it, it asks the catalog."""
     nodes = InProcessCluster(5, shards=2)
     shard = ShardId(2)
@@ -462,7 +462,7 @@ def test_repair_that_reaches_the_catalog_late_changes_nothing() -> None:
 
 
 @pytest.mark.slow
-def test_answer_that_all_is_done_is_not_given_from_an_old_directory() -> None:
+def test_response_that_all_is_done_is_not_given_from_old_metadata() -> None:
     """Asked of a node that missed the last change: it asks the catalog before it says that there is nothing to do."""
     nodes = four()
     asked = nodes.add()
@@ -477,7 +477,7 @@ def test_answer_that_all_is_done_is_not_given_from_an_old_directory() -> None:
     assert "comes" in change(nodes, asked, "add", nodes[3])
 
 
-def test_member_that_the_directory_no_longer_lists_is_removed_from_the_group() -> None:
+def test_member_that_the_metadata_no_longer_lists_is_removed_from_the_group() -> None:
     """A leader with an old directory added a learner after the change was given up: the next look takes it out again."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
@@ -493,7 +493,7 @@ def test_member_that_the_directory_no_longer_lists_is_removed_from_the_group() -
     assert leader.engine.metadata.next_replica == stray + 1
 
 
-def test_member_that_is_newer_than_the_directory_is_left_alone() -> None:
+def test_member_that_is_newer_than_the_metadata_is_left_alone() -> None:
     """This node has not heard yet of the change that brings it."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
@@ -588,7 +588,7 @@ def test_node_with_replicas_is_not_removed() -> None:
 # --- The directory on its way ------------------------------------------------------------------------------------
 
 
-def test_node_that_missed_many_epochs_gets_the_newest_directory() -> None:
+def test_node_that_missed_many_epochs_gets_the_newest_metadata() -> None:
     """It was away while the directory changed a dozen times; two seconds after its return it has the last one."""
     nodes = four()
     nodes.make_leader(nodes[1], CATALOG)
@@ -618,7 +618,7 @@ def test_lost_push_is_made_up_for_by_asking() -> None:
     )
 
 
-def test_directory_of_another_cluster_or_nonsense_is_not_adopted() -> None:
+def test_metadata_of_another_cluster_or_nonsense_is_not_adopted() -> None:
     """Whatever another node sends as a directory: it is refused, reported, and ends nothing."""
     nodes = InProcessCluster(3)
     node = nodes.lead()
@@ -638,7 +638,7 @@ def test_directory_of_another_cluster_or_nonsense_is_not_adopted() -> None:
     assert "bad_request_from_node" in node.observer.names()
 
 
-def test_change_of_the_directory_with_a_lost_answer_is_made_once() -> None:
+def test_change_of_the_metadata_with_a_lost_response_is_made_once() -> None:
     """The compare-and-swap may or may not have gone through: it is read again, and not made twice."""
     nodes = four()
     nodes.make_leader(nodes[1], CATALOG)
@@ -671,7 +671,7 @@ def test_change_of_the_directory_with_a_lost_answer_is_made_once() -> None:
     assert before + 1 == nodes[1].engine.metadata.next_replica
 
 
-def test_change_of_the_directory_in_a_newer_format_is_an_error_and_no_crash() -> None:
+def test_change_of_the_metadata_in_a_newer_format_is_an_error_and_no_crash() -> None:
     """A newer release wrote the directory: this one says so, to whoever wants to change it."""
     nodes = InProcessCluster(1)
     node = nodes.lead(CATALOG)
@@ -782,7 +782,7 @@ def test_leadership_that_cannot_go_home_is_left_alone_for_a_while(monkeypatch: p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", ["draining", "disk"])
-def test_leadership_does_not_go_home_to_a_node_that_hands_it_off(reason: str) -> None:
+def test_leadership_does_not_return_to_a_node_that_sheds_it(reason: str) -> None:
     """A node that is leaving or has no room is left in peace: no shard goes back and forth between two nodes."""
     nodes = InProcessCluster(3)
     home = preferred(nodes)

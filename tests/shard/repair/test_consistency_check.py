@@ -145,7 +145,7 @@ def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
 
 
 @pytest.mark.slow
-def test_recount_waits_for_room_on_the_disk() -> None:
+def test_verification_waits_for_space_on_the_disk() -> None:
     """A replica that cannot write a checkpoint when it is asked recounts later, and serves no damaged state until chance finds it."""
     nodes, leader, followers = written()
     followers[0].crash()
@@ -179,7 +179,7 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
     assert "snapshot_installed" in followers[1].observer.names()
 
 
-def test_verdict_of_who_does_not_lead_any_more_is_ignored() -> None:
+def test_verdict_of_a_former_leader_is_ignored() -> None:
     """It may come late, when the replica has fetched its state already: twice in the wrong, it would be stopped for good."""
     nodes, leader, (replaced, other) = written()
     replica = replaced.replica()
@@ -193,7 +193,7 @@ def test_verdict_of_who_does_not_lead_any_more_is_ignored() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("with_error", [True, False])
-def test_no_answer_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_response_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that is silent, or answers with an error, is unknown; the others are still compared."""
     nodes, leader, followers = written()
     silent = followers[0].node

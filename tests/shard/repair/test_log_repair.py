@@ -199,7 +199,7 @@ def test_a_leader_that_reads_damage_for_a_follower_serves_on() -> None:
     assert "log_damaged" in nodes[1].observer.names()
 
 
-def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_goes_through_limbo() -> None:
+def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_refills_its_log() -> None:
     """The process goes on."""
     nodes = InProcessCluster()
     put(nodes, range(9))
@@ -271,7 +271,7 @@ def test_clean_state_survives_a_power_cut_during_the_start() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_restart_ends_the_limbo_of_a_passing_read_error(count: int) -> None:
+def test_restart_completes_the_log_after_a_passing_read_error(count: int) -> None:
     """All nodes have it at once, and finish their repairs meanwhile."""
     nodes = InProcessCluster(count)
     put(nodes, range(6))

@@ -86,7 +86,7 @@ def two_due(**settings: int) -> tuple[InProcessCluster, InProcessNode]:
     return nodes, node
 
 
-def test_a_node_rests_twice_as_long_as_its_checkpoint_took(begun: Begun) -> None:
+def test_a_node_pauses_twice_as_long_as_its_checkpoint_took(begun: Begun) -> None:
     """Where a checkpoint takes long the next is not begun at once, however much log there is."""
     nodes, _ = two_due()
     nodes.tick()

@@ -65,7 +65,7 @@ def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
 
 
 @pytest.mark.slow
-def test_memory_is_bounded_while_writes_never_rest() -> None:
+def test_memory_is_bounded_while_writes_never_pause() -> None:
     """Each brings more than a slice stores, and the next one comes at once."""
     nodes = InProcessCluster(1, memtable_bytes=10 * MEMTABLE_BYTES)
     node = nodes.lead()
@@ -147,7 +147,7 @@ def test_memory_of_a_sleeping_shard_counts() -> None:
     assert sum(machine_of(replica).unstored_bytes for replica in replicas) < MEMTABLE_BYTES
 
 
-def test_little_waits_where_the_state_has_little_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_little_waits_where_the_state_has_little_space(monkeypatch: pytest.MonkeyPatch) -> None:
     """What waits must fit into the map, or the state is lost when it is stored."""
     monkeypatch.setattr(StateStore, "space", lambda self: (0, MEMTABLE_BYTES))
     nodes = InProcessCluster(1)

@@ -27,7 +27,7 @@ def test_the_oldest_kept_change_is_told_and_the_one_before_is_compacted(at: int)
     assert ("COMPACTED", keys[2:]) == (gone.last.error.reason, kept.keys())
 
 
-def test_a_watcher_belongs_to_one_life_of_one_namespace() -> None:
+def test_a_watcher_ends_with_its_namespace() -> None:
     """It sees no other namespace, ends with its own, and cannot resume in a new one of the same name."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
@@ -48,7 +48,7 @@ def test_a_watcher_belongs_to_one_life_of_one_namespace() -> None:
     assert "dropped" in named.watch(namespace="n", position=named.last.position).last.error.message
 
 
-def test_a_stream_that_breaks_during_a_delivery_frees_its_room() -> None:
+def test_a_stream_that_breaks_during_a_delivery_frees_its_space() -> None:
     """etcd #18879 and #6134: watchers that vanished together blocked new ones, and leaked."""
     nodes = InProcessCluster(1, watch_cursors_max=62)
     node = nodes.lead()

@@ -201,7 +201,7 @@ def test_a_watcher_goes_on_if_the_transport_takes_a_large_response_at_once() -> 
     assert [b"large", b"next"] == stream.keys()
 
 
-def test_a_stream_has_no_room_while_fragments_wait() -> None:
+def test_a_stream_has_no_space_while_fragments_wait() -> None:
     """Otherwise a client that reads quickly would let further revisions pile up behind them."""
     stream, _ = amid_a_large_revision()
     assert (False, False) == (stream.handler.accepts_events, stream.handler.reading)
@@ -310,7 +310,7 @@ def test_a_bad_watcher_is_refused_and_the_stream_lives_on(create: dict[str, Any]
     assert stream.watch().last.created
 
 
-def test_watchers_need_permission_and_room() -> None:
+def test_watchers_need_permission_and_space() -> None:
     """Each has its reason."""
 
     class Nobody:
