@@ -313,7 +313,7 @@ class TlsServer:
 
 
 def _first_record_bytes(data: bytes) -> int:
-    """Returns how many bytes must arrive before OpenSSL can answer a connection that begins with `data`: the whole
+    """Returns how many bytes must arrive before OpenSSL can respond to a connection that begins with `data`: the whole
     first record, or only its header if it is not a TLS handshake.
     """
     size = int.from_bytes(data[3:_RECORD_HEADER_BYTES])

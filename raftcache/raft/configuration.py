@@ -98,7 +98,9 @@ def change_configuration(current: Configuration, change: ConfigurationChange) ->
             still joint.
     """
     if is_joint(current):
-        raise PreconditionFailed("the group is in a joint configuration; it is left on its own once that is committed")
+        raise PreconditionFailed(
+            "the group is in a joint configuration; it leaves that automatically once it is committed"
+        )
     named = [*change.add_voters, *change.add_learners, *change.remove]
     if len(named) != len(set(named)):
         raise PreconditionFailed(f"a replica is named twice: {sorted(named)}")
@@ -106,11 +108,11 @@ def change_configuration(current: Configuration, change: ConfigurationChange) ->
         raise PreconditionFailed(f"replica ids start at 1: {sorted(named)}")
     members = {*current.voters, *current.learners}
     if strangers := sorted(set(change.remove) - members):
-        raise PreconditionFailed(f"not members, cannot be removed: {strangers}")
+        raise PreconditionFailed(f"these replicas are not members, and cannot be removed: {strangers}")
     if already := sorted(set(change.add_voters) & set(current.voters)):
-        raise PreconditionFailed(f"voters already: {already}")
+        raise PreconditionFailed(f"these replicas are voters already: {already}")
     if already := sorted(set(change.add_learners) & set(current.learners)):
-        raise PreconditionFailed(f"learners already: {already}")
+        raise PreconditionFailed(f"these replicas are learners already: {already}")
 
     voters = ({*current.voters, *change.add_voters} - {*change.remove}) - {*change.add_learners}
     learners = ({*current.learners, *change.add_learners} - {*change.remove}) - {*change.add_voters}

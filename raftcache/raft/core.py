@@ -704,7 +704,7 @@ class Raft:
         if not ok:
             progress.pending_snapshot = Index(0)
         progress.become_probe()
-        # Wait for the acknowledgement (it follows an installed snapshot), or for the next heartbeat's answer.
+        # Wait for the acknowledgement (it follows an installed snapshot), or for the next heartbeat response.
         progress.paused = True
 
     def report_log_end(self, peer: ReplicaId, end: LogEnd) -> None:

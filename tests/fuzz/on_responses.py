@@ -45,7 +45,7 @@ class FrameByFrame(Http2ClientConnection):
         pass
 
 
-def run_answers(data: bytes) -> None:
+def run_responses(data: bytes) -> None:
     """Nothing raises, all accounts add up, every call ends once and not before its end, and what is written is HTTP/2."""
     outcomes = [_played(data, role(LIMITS, 0)) for role in (Http2ClientConnection, FrameByFrame)]
     assert outcomes[0] == outcomes[1], f"at once: {outcomes[0]}; frame by frame: {outcomes[1]}"
@@ -234,7 +234,7 @@ SEEDS: Final = (
 )
 
 
-def mutate_answers(data: bytes, size_max: int, seed: int, raw: Callable[[bytes, int], bytes]) -> bytes:
+def mutate_responses(data: bytes, size_max: int, seed: int, raw: Callable[[bytes, int], bytes]) -> bytes:
     """`mutate_frames`, with what a server would send."""
     return mutate_frames(data, size_max, seed, raw, _new_answers)
 

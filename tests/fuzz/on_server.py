@@ -53,7 +53,7 @@ def run_server(data: bytes) -> None:
 
 
 class _Scene:
-    """A gRPC server, its clients, and its surroundings."""
+    """A gRPC server, its clients, and its clock and event loop."""
 
     def __init__(self) -> None:
         self.now_ns = 1

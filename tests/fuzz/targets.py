@@ -10,7 +10,7 @@ from tests.fuzz.on_grpc import run_grpc
 from tests.fuzz.on_hpack import run_hpack, run_huffman
 from tests.fuzz.on_peer import run_peer
 from tests.fuzz.on_resp import RESP_SEEDS, run_resp
-from tests.fuzz.on_responses import SEEDS, mutate_answers, run_answers
+from tests.fuzz.on_responses import SEEDS, mutate_responses, run_responses
 from tests.fuzz.on_server import run_server
 
 Mutate = Callable[[bytes, int, int, Callable[[bytes, int], bytes]], bytes]
@@ -40,7 +40,7 @@ TARGETS: Final = {
         ),
         mutate_frames,
     ),
-    "answers": Target(run_answers, 4_096, SEEDS, mutate_answers),
+    "responses": Target(run_responses, 4_096, SEEDS, mutate_responses),
     "hpack": Target(
         run_hpack,
         1_024,

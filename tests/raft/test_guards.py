@@ -176,7 +176,7 @@ GUARDS = [
         (("self._configurations = [(meta.index, meta.configuration), *later]", "pass"),),
     ),
     Guard(
-        "in limbo a vote goes only to a log that reaches what was lost",
+        "a replica with an incomplete log votes only for a log that reaches what it lost",
         "test_pitfalls::test_pitfall_38_damaged_log_votes_only_for_logs_that_reach_what_it_lost",
         (("        if granted and self.vote_floor is not None:", "        if False:"),),
     ),
@@ -304,7 +304,7 @@ GUARDS = [
     ),
     Guard(
         "a read needs a quorum's answers",
-        "core.test_reads::test_read_waits_for_a_quorum_of_heartbeat_answers",
+        "core.test_reads::test_read_waits_for_a_quorum_of_heartbeat_responses",
         (("self._reads.confirm(self._quorum_position())", "self._reads.confirm(self._reads.position)"),),
     ),
     # --- Leases ---------------------------------------------------------------------------------------------------------

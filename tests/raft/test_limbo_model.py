@@ -1,8 +1,8 @@
-"""The model check of limbo and mending, and the broken builds that it must refute."""
+"""The model check of vote floors and log repair, and the broken builds that it must refute."""
 
 import pytest
 
-from tests.framework.raft.limbo_model import Violation, explore, mend_all
+from tests.framework.raft.limbo_model import Violation, explore, repair_all
 from tests.simulation.zoo import broken
 
 
@@ -25,7 +25,7 @@ def test_no_damage_makes_a_leader_lack_what_is_committed(replicas: int, entries_
 @pytest.mark.parametrize("entries_by_term", [(1, 1, 1), pytest.param((2, 1, 1), marks=pytest.mark.long)])
 def test_damage_at_different_places_ends_in_an_election(entries_by_term: tuple[int, ...]) -> None:
     """Damage at the same place does not."""
-    elected, stopped = mend_all(entries_by_term=entries_by_term)
+    elected, stopped = repair_all(entries_by_term=entries_by_term)
     assert elected > stopped > 0
 
 
@@ -50,7 +50,7 @@ def test_each_part_of_the_rule_is_needed(bug: str, invariant: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-def test_limbo_alone_deadlocks() -> None:
+def test_vote_floors_without_repair_deadlock() -> None:
     """Every entry is sound somewhere, and nobody is elected."""
     with broken("no_mending"), pytest.raises(Violation, match="recovery"):
-        mend_all(entries_by_term=(1, 1))
+        repair_all(entries_by_term=(1, 1))

@@ -1,4 +1,4 @@
-"""Mending without a leader: what is fetched, what the core takes, and what it no longer believes after damage."""
+"""Repair without a leader: what is fetched, what the core takes, and what it no longer believes after damage."""
 
 import pytest
 
@@ -49,7 +49,7 @@ def test_only_the_leader_of_its_term_lowers_a_floor(end: tuple[Term, Index], flo
     assert floor == solo.raft.vote_floor
 
 
-def test_a_replica_in_limbo_forgets_a_silent_leader() -> None:
+def test_a_replica_with_an_incomplete_log_forgets_a_silent_leader() -> None:
     """Otherwise its node would seem ready."""
     solo = lost_tail()
     solo.step(heartbeat(3))
@@ -58,7 +58,7 @@ def test_a_replica_in_limbo_forgets_a_silent_leader() -> None:
     assert 0 == solo.raft.leader
 
 
-def test_mending_raises_the_term_and_acknowledges_nothing() -> None:
+def test_repair_raises_the_term_and_acknowledges_nothing() -> None:
     """Entries that follow another predecessor are ignored."""
     solo = lost_tail()
     for _ in range(2 * TIMEOUT):
@@ -69,8 +69,8 @@ def test_mending_raises_the_term_and_acknowledges_nothing() -> None:
     assert (4, False, []) == (solo.raft.term, solo.raft.log_incomplete, solo.turn())
 
 
-def test_mending_replaces_no_entry_of_a_log_that_reaches_its_floor() -> None:
-    """The entries may have been asked for while it was still in limbo."""
+def test_repair_replaces_no_entry_of_a_log_that_reaches_its_floor() -> None:
+    """The entries may have been asked for while its log was still incomplete."""
     solo = lost_tail()
     for _ in range(2 * TIMEOUT):
         solo.tick()

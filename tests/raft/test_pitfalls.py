@@ -74,7 +74,7 @@ def test_pitfall_01_interleaved_changes_of_two_leaders(
         cluster.cut(1, other)
     cluster[1].call("propose_configuration", first)
     cluster.settle()
-    cluster.lose_patience(*range(3, voters + 1))
+    cluster.expire_vote_embargo(*range(3, voters + 1))
     with cluster.dropping(lambda m: isinstance(m, AppendEntriesReply) and m.to == 2):
         cluster.elect(2)
         with pytest.raises(PreconditionFailed):
@@ -327,7 +327,7 @@ def test_pitfall_14_reads_do_not_survive_a_change_of_leader() -> None:
     assert [s.index for s in cluster[3].read_states] == [cluster[3].raft.commit]
 
 
-def test_pitfall_14_late_answer_does_not_meet_a_new_question() -> None:
+def test_pitfall_14_late_response_does_not_meet_a_new_request() -> None:
     """A follower's read is retried in the next term; the old leader's answer, delayed, matches nothing."""
     cluster = Cluster(3, check_quorum=False)
     cluster.elect(1)
@@ -669,7 +669,7 @@ def test_pitfall_35_canary_wiped_disk_loses_committed_entries() -> None:
 
 
 def test_pitfall_38_damaged_log_votes_only_for_logs_that_reach_what_it_lost() -> None:
-    """A replica whose acknowledged tail was damaged (limbo) neither campaigns nor helps a log without that tail to win."""
+    """A replica whose acknowledged tail was damaged neither campaigns nor helps a log without that tail to win."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -692,7 +692,7 @@ def test_pitfall_38_damaged_log_votes_only_for_logs_that_reach_what_it_lost() ->
 
 
 def with_floor(shell: Shell, floor: tuple[Term, Index]) -> None:
-    """Restarts a replica in limbo."""
+    """Restarts a replica with an incomplete log and a vote floor."""
     from raftcache.raft.core import Raft, RaftConfig
 
     shell.restart()
@@ -710,7 +710,7 @@ def with_floor(shell: Shell, floor: tuple[Term, Index]) -> None:
     )
 
 
-def test_pitfall_38_canary_damaged_log_without_limbo_is_noticed() -> None:
+def test_pitfall_38_canary_damaged_log_without_vote_floor_is_noticed() -> None:
     """The same damage without the vote floor: a leader without an acknowledged entry is elected, and noticed."""
     cluster = Cluster(3)
     cluster.elect(1)

@@ -98,13 +98,15 @@ def parse_response_head(headers: HeaderList) -> ResponseHead:
     error_status = None
     if status != b"200":
         error_status = ErrorStatus(
-            _CODE_BY_HTTP_STATUS.get(status, UNKNOWN), f"the answer is HTTP status {status.decode()}, and not gRPC"
+            _CODE_BY_HTTP_STATUS.get(status, UNKNOWN), f"the response is HTTP status {status.decode()}, and not gRPC"
         )
     elif not is_grpc(content_type):
-        error_status = ErrorStatus(UNKNOWN, f"the answer is {content_type.decode('ascii', 'replace')!r}, and not gRPC")
+        error_status = ErrorStatus(
+            UNKNOWN, f"the response is {content_type.decode('ascii', 'replace')!r}, and not gRPC"
+        )
     elif encoding not in (b"", b"identity", b"gzip"):
         named = encoding.decode("ascii", "replace")
-        error_status = ErrorStatus(INTERNAL, f"the answer is compressed by {named!r}, which was not asked for")
+        error_status = ErrorStatus(INTERNAL, f"the response is compressed by {named!r}, which was not asked for")
     return ResponseHead(error_status, encoding == b"gzip")
 
 
@@ -121,10 +123,10 @@ def status_of(fields: Fields, head: ResponseHead) -> ErrorStatus | None:
         elif name == DETAILS_TRAILER:
             details = value
     if status == b"0" or not status:
-        missing = None if status else ErrorStatus(UNKNOWN, "the answer ends without a gRPC status")
+        missing = None if status else ErrorStatus(UNKNOWN, "the response ends without a gRPC status")
         return head.error_status or missing
     if not status.isdigit() or len(status) > 2 or int(status) >= len(STATUS_NAMES):
-        return ErrorStatus(UNKNOWN, f"the answer's gRPC status is {status!r}")
+        return ErrorStatus(UNKNOWN, f"the response's gRPC status is {status!r}")
     return ErrorStatus(int(status), percent_decode(message), decode_binary_header(details) or b"")
 
 

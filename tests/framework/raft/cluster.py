@@ -795,10 +795,10 @@ class Cluster:
             self.tick(only=only)
         raise AssertionError(f"not after {ticks_max} ticks: {self.describe()}")
 
-    def lose_patience(self, *numbers: int) -> None:
+    def expire_vote_embargo(self, *numbers: int) -> None:
         """An election timeout passes for these replicas without a word from a leader, and without their campaigning.
 
-        Their lease is over: they vote for whoever asks.
+        Their vote embargo is over, so they vote for any candidate.
         """
         for number in numbers:
             shell = self[number]
@@ -807,9 +807,9 @@ class Cluster:
                 shell.tick(ELECTION_TICKS)
 
     def elect(self, number: int) -> Shell:
-        """Makes a replica campaign and win now; the others have lost patience with whoever led before."""
+        """Makes a replica campaign and win now; the others have stopped waiting for the previous leader."""
         shell = self[number]
-        self.lose_patience(*[other.id for other in self.running if other is not shell])
+        self.expire_vote_embargo(*[other.id for other in self.running if other is not shell])
         shell.call("campaign")
         self.settle()
         assert shell.raft.role is Role.LEADER, self.describe()

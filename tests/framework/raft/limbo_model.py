@@ -1,13 +1,13 @@
-"""An exhaustive check of limbo and mending in a small scope. The real core and the real `next_fetch` take every decision.
+"""An exhaustive check of vote floors and log repair in a small scope. The real core and the real `next_fetch` take every decision.
 
-**Safety** (`explore`): all orders of elections, appends, heartbeats, mending and damage. A leader is only a log here: its messages
+**Safety** (`explore`): all orders of elections, appends, heartbeats, repairs and damage. A leader is only a log here: its messages
 arrive at any later time, any number of times, and an acknowledgement counts for ever. Damage strikes any replica any number of
-times, and leaves *any* log that it could have had, so truncated entries come back. Mending offers any entry, however stale.
+times, and leaves *any* log that it could have had, so truncated entries come back. Repair offers any entry, however stale.
 
 Replicas affect each other only by votes and acknowledgements. So a `Group` holds for each replica the *set* of states in which it
 may be after those, and stands for every combination of them. That keeps the search small, and leaves nothing out.
 
-**Recovery** (`mend_all`): all logs that three replicas may have, with every subset of their entries destroyed.
+**Recovery** (`repair_all`): all logs that three replicas may have, with every subset of their entries destroyed.
 
 Assumed of storage, and checked by the simulator: term and vote survive, and the floor is at least the log's true end.
 Not modelled: changes of membership, snapshots, writes in flight, and a leader's end that arrives after later entries of its own.
@@ -94,7 +94,7 @@ def _vote(raft: Raft, term: Term, log: Log) -> None:
     raft.step(RequestVote(ME, PEER, term, Index(len(log)), _end(log)[0]), 0)
 
 
-def _mend(raft: Raft, log: Log) -> None:
+def _repair(raft: Raft, log: Log) -> None:
     raft.repair_log(_end(log[:-1])[0], _entries(log)[-1:])
 
 
@@ -281,7 +281,7 @@ def _unnoticed(state: State, leader: Leader, acknowledged: int) -> frozenset[Sta
     own = [log for log in _prefixes([leader.log]) if term in log]
     steps = [step for step in _appends(state, term, leader) if step[1] <= acknowledged]
     steps += [_step(state, _heartbeat, term, commit) for commit in range(min(acknowledged, leader.commit) + 1)]
-    steps += [_step(state, _mend, log) for log in own]
+    steps += [_step(state, _repair, log) for log in own]
     steps += [_step(state, _lower_floor, log) for log in own if len(log) >= acknowledged]
     return frozenset(after for after, _ in steps)
 
@@ -299,7 +299,7 @@ def _damaged(state: State, logs: tuple[Log, ...]) -> frozenset[State]:
 # --- Recovery ---------------------------------------------------------------------------------------------------------
 
 
-def mend_all(*, entries_by_term: tuple[int, ...]) -> tuple[int, int]:
+def repair_all(*, entries_by_term: tuple[int, ...]) -> tuple[int, int]:
     """Somebody must be elected if each entry of a majority's logs is sound somewhere.
 
     Returns the number of cases that elect, and of those that stop. Raises: `Violation`.
@@ -312,7 +312,7 @@ def mend_all(*, entries_by_term: tuple[int, ...]) -> tuple[int, int]:
     for logs in sorted({logs for tree in trees for logs in combinations_with_replacement(tree, 3)}):
         for sound in product(*(_subsets(_prefixes([log])) for log in logs)):
             left = {each for held in sound for each in held}
-            outcomes.append(_elects(_mended(logs, sound)))
+            outcomes.append(_elects(_repaired(logs, sound)))
             if not outcomes[-1] and sum(left.issuperset(_prefixes([log])) for log in logs) >= 2:
                 raise Violation(f"recovery: nobody is elected with the logs {logs}, of which {sound} is sound")
     return outcomes.count(True), outcomes.count(False)
@@ -322,7 +322,7 @@ def _subsets(entries: list[Log]) -> list[tuple[Log, ...]]:
     return [subset for count in range(len(entries) + 1) for subset in combinations(entries, count)]
 
 
-def _mended(logs: tuple[Log, ...], sound: tuple[tuple[Log, ...], ...]) -> list[State]:
+def _repaired(logs: tuple[Log, ...], sound: tuple[tuple[Log, ...], ...]) -> list[State]:
     offers = {
         ReplicaId(holder): [TermSpan(*_end(each), Index(len(each)), _end(each[:-1])[0]) for each in held]
         for holder, held in enumerate(sound)
@@ -337,7 +337,7 @@ def _mended(logs: tuple[Log, ...], sound: tuple[tuple[Log, ...], ...]) -> list[S
             fetch = log_repair.next_fetch(_end(()), own, offers, state.floor)
             if fetch is None:
                 break
-            state = _step(state, _mend, named[fetch.span.term, fetch.span.first])[0]
+            state = _step(state, _repair, named[fetch.span.term, fetch.span.first])[0]
         states.append(state)
     return states
 

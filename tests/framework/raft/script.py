@@ -148,7 +148,7 @@ class Script:
         )
 
     def do_impatient(self, words: list[str]) -> None:
-        self.cluster.lose_patience(*map(int, words))
+        self.cluster.expire_vote_embargo(*map(int, words))
 
     def do_propose(self, words: list[str]) -> None:
         for data in words[1:]:

@@ -116,7 +116,7 @@ def test_both_roles_carry_bodies_of_any_size_through_any_windows(
 
 @given(st.lists(st.binary(max_size=30_000), min_size=1, max_size=4), st.integers(0, 100_000))
 @settings(max_examples=30, deadline=None)
-def test_h2_as_a_server_takes_our_requests_and_we_take_its_answers(bodies: list[bytes], window: int) -> None:
+def test_h2_as_a_server_takes_our_requests_and_we_take_its_responses(bodies: list[bytes], window: int) -> None:
     """Whatever windows it has, it gets every request whole; its answers come back as what they are."""
     client = Http2ClientConnection(Http2Limits(), 0)
     server = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding=None))
@@ -163,7 +163,7 @@ def test_h2_as_a_server_takes_our_requests_and_we_take_its_answers(bodies: list[
     assert not client.streams
 
 
-def test_an_answer_may_be_cut_anywhere() -> None:
+def test_a_response_may_be_cut_anywhere() -> None:
     """Byte by byte it is the same answer; in one piece it is one event."""
     server = Http2ServerConnection(Http2Limits(), 0)
     whole, cut = (Http2ClientConnection(Http2Limits(), 0) for _ in range(2))
@@ -211,7 +211,7 @@ def test_what_the_server_has_not_looked_at_is_refused_and_the_rest_is_answered()
     assert not [event for event in pair.of_client if isinstance(event, StreamReset)]
 
 
-def test_a_goodbye_that_announces_itself_refuses_nothing() -> None:
+def test_a_first_goaway_refuses_nothing() -> None:
     """The first of two GOAWAYs names the highest id there is."""
     pair = Pair()
     stream = pair.request()
@@ -242,7 +242,7 @@ def test_a_reset_for_another_reason_is_no_refusal() -> None:
     assert CANCEL == event.code
 
 
-def test_an_early_answer_ends_the_stream() -> None:
+def test_an_early_response_ends_the_stream() -> None:
     """What is left of the request is not sent, and the server is told so (RFC 9113 §8.1)."""
     pair = Pair(server=Http2Limits(stream_window=10))
     stream = pair.request(bytes(1_000))
@@ -255,7 +255,7 @@ def test_an_early_answer_ends_the_stream() -> None:
     assert ({}, 0) == (pair.client.streams, pair.client.sender.unsent)
 
 
-def test_the_answer_to_a_stream_that_was_given_up_is_passed_over() -> None:
+def test_the_response_to_a_stream_that_was_given_up_is_passed_over() -> None:
     """And the streams beside it, and the compression table, are as they were."""
     pair = Pair()
     given_up, other = pair.request(), pair.request()
@@ -336,7 +336,7 @@ def test_what_ends_a_stream(flaw: str) -> None:
     assert frames.rst_stream(1, 0)[:9] in client.sender.data_to_send()
 
 
-def test_answers_that_are_alike_are_compared_with_their_content_length() -> None:
+def test_responses_that_are_alike_are_compared_with_their_content_length() -> None:
     """RFC 9113 §8.1.1, each time: one that is longer than the ones before it is found."""
     client = asked()
     for _ in range(3):

@@ -59,7 +59,7 @@ class Pair:
 
 @given(st.lists(st.binary(max_size=40_000), min_size=1, max_size=5), st.integers(0, 200_000))
 @settings(max_examples=40, deadline=None)
-def test_answers_of_any_size_arrive_through_any_window(bodies: list[bytes], window: int) -> None:
+def test_responses_of_any_size_arrive_through_any_window(bodies: list[bytes], window: int) -> None:
     """`h2` as the client: whatever windows it has, every answer is whole once it has opened them."""
     pair = Pair(INITIAL_WINDOW_SIZE=window)
     ids = [2 * number + 1 for number in range(len(bodies))]
@@ -164,7 +164,7 @@ def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], has_pr
     assert server.sender.unsent == sum(len(chunk) for stream in server.streams.values() for chunk in stream.queue or ())
 
 
-def test_one_large_answer_holds_up_no_other() -> None:
+def test_one_large_response_holds_up_no_other() -> None:
     """Streams take turns, a frame each."""
     pair = Pair(INITIAL_WINDOW_SIZE=1 << 20)
     for stream_id in (1, 3):

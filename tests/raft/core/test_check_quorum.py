@@ -82,7 +82,7 @@ def test_new_leader_supersedes_an_old_one_only_after_the_lease() -> None:
     cluster[3].call("campaign")
     cluster.settle()
     assert cluster[3].raft.role is Role.CANDIDATE
-    cluster.lose_patience(2)
+    cluster.expire_vote_embargo(2)
     cluster[3].call("campaign")
     cluster.settle()
     assert cluster[3].raft.role is Role.LEADER
@@ -165,7 +165,7 @@ def test_split_pre_vote_is_resolved() -> None:
         cluster = Cluster(3, seed=seed)
         cluster.elect(1)
         cluster.crash(1)
-        cluster.lose_patience(2, 3)
+        cluster.expire_vote_embargo(2, 3)
         cluster[2].call("campaign")
         cluster[3].call("campaign")
         cluster.settle()
@@ -181,7 +181,7 @@ def test_pre_vote_of_a_lagging_log_is_refused_without_disturbance() -> None:
     cluster.propose(1, b"x")
     cluster.crash(1)
     cluster.heal()
-    cluster.lose_patience(2)
+    cluster.expire_vote_embargo(2)
     cluster[3].call("campaign")
     cluster.settle()
     assert cluster[3].raft.role is not Role.LEADER
@@ -227,7 +227,7 @@ def test_stuck_pre_candidate_of_a_higher_term_is_freed_in_a_mixed_group() -> Non
     cluster.assert_converged()
 
 
-def test_answers_to_the_deposed_tell_the_newer_term() -> None:
+def test_responses_to_the_deposed_tell_the_newer_term() -> None:
     """Heartbeats, appends and vote requests of an old term are answered with the newer one, so their sender steps down."""
     shell = Shell(1, term=5)
     sent = shell.deliver(

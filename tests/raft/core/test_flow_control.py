@@ -179,7 +179,7 @@ def test_unreachable_follower_is_probed() -> None:
     assert progress.next == progress.match + 1 == 3
 
 
-def test_an_answer_that_brings_nothing_new_ends_a_probe() -> None:
+def test_a_response_that_brings_nothing_new_ends_a_probe() -> None:
     """A follower that had everything when it was lost says so once it is back, and is pipelined again at once."""
     shell = leader()
     shell.call("report_unreachable", TWO)

@@ -180,7 +180,7 @@ def test_replica_with_a_damaged_log_does_not_campaign() -> None:
     assert [] == solo.turn()
 
 
-def test_limbo_ends_with_a_durable_entry_that_the_leader_committed_in_its_own_term() -> None:
+def test_vote_floor_ends_with_a_durable_entry_that_the_leader_committed_in_its_own_term() -> None:
     """Not by old entries, not by uncommitted ones, not before the disk has them."""
     solo = lost_tail()
     refill = [entry(index, 3) for index in range(6, 11)]
@@ -198,7 +198,7 @@ def test_limbo_ends_with_a_durable_entry_that_the_leader_committed_in_its_own_te
     assert solo.raft.promotable()
 
 
-def test_limbo_waits_for_the_disk() -> None:
+def test_vote_floor_stays_until_the_refill_is_durable() -> None:
     """An entry that reaches the floor but is still on its way to the disk proves nothing."""
     solo = lost_tail()
     refill = [*[entry(index, 3) for index in range(6, 11)], entry(11, 4)]

@@ -349,7 +349,7 @@ def test_learner_does_not_campaign_until_promoted() -> None:
     cluster.change(1, adding(3))
     cluster.tick(2)
     cluster.crash(1)
-    cluster.lose_patience(2)
+    cluster.expire_vote_embargo(2)
     cluster[3].call("campaign")
     cluster.settle()
     assert cluster[3].raft.role is Role.LEADER

@@ -96,7 +96,7 @@ def test_replicate_runs_ahead_until_the_window_is_full() -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 12), st.integers(0, 12)), max_size=30))
-def test_answers_in_any_order_keep_match_below_next(steps: list[tuple[bool, int, int]]) -> None:
+def test_responses_in_any_order_keep_match_below_next(steps: list[tuple[bool, int, int]]) -> None:
     """Acknowledgements and refusals, old or new, never move `match` back nor `next` to or below it."""
     follower = replicating(0)
     for accepted, index, hint in steps:

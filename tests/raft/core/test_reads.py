@@ -50,7 +50,7 @@ def test_learner_reads_through_the_leader() -> None:
     assert pending not in dict(states(cluster[1]))
 
 
-def test_read_waits_for_a_quorum_of_heartbeat_answers() -> None:
+def test_read_waits_for_a_quorum_of_heartbeat_responses() -> None:
     """A leader serves a read only when a majority has answered a heartbeat that left after the question."""
     shell = Shell(1, voters=(1, 2, 3, 4, 5)).become_leader(acknowledged_by=(2, 3, 4, 5))
     shell.read(7)
@@ -66,7 +66,7 @@ def test_read_waits_for_a_quorum_of_heartbeat_answers() -> None:
     assert states(shell) == [(7, 2)]
 
 
-def test_heartbeat_answers_from_before_the_question_confirm_nothing() -> None:
+def test_heartbeat_responses_from_before_the_request_confirm_nothing() -> None:
     """Answers to earlier heartbeats carry earlier positions and do not count for a later read."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.tick()
@@ -86,7 +86,7 @@ def test_heartbeat_answers_from_before_the_question_confirm_nothing() -> None:
     assert states(shell) == [(1, 2), (2, 2)]
 
 
-def test_answers_of_learners_do_not_confirm_reads() -> None:
+def test_responses_of_learners_do_not_confirm_reads() -> None:
     """Only voters prove leadership."""
     shell = Shell(1, learners=(4, 5)).become_leader(acknowledged_by=(2, 3))
     shell.read(1)
@@ -128,7 +128,7 @@ def test_a_round_under_way_is_confirmed_by_a_change_to_fewer_voters() -> None:
     assert [context for context, _ in states(shell)] == [1]
 
 
-def test_an_answer_that_was_not_enough_is_enough_for_fewer_voters() -> None:
+def test_a_response_that_was_not_enough_is_enough_for_fewer_voters() -> None:
     """Two of four are none; once the fourth is removed, they are a majority of three, and need not be asked again."""
     shell = Shell(1, configuration=Configuration(voters=ids(1, 2, 3, 4))).become_leader(acknowledged_by=(2, 3))
     shell.read(1)
@@ -305,7 +305,7 @@ def test_partitioned_leader_never_answers_a_read() -> None:
     assert cluster[1].reads_dropped == [context]
 
 
-def test_paused_leader_does_not_answer_an_old_read_from_old_answers() -> None:
+def test_paused_leader_does_not_answer_an_old_read_from_old_responses() -> None:
     """Answers that arrive after a pause, from before the new leader's time, confirm nothing that is stale.
 
     The read is asked, the heartbeats leave, the answers are held. A new leader commits. Then the answers arrive: they

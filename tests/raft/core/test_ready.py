@@ -98,7 +98,7 @@ def test_vote_request_leaves_only_when_the_own_vote_is_durable() -> None:
     assert shell.image.hard_state == HardState(Term(2), ONE)
 
 
-def test_stalled_disk_does_not_hold_back_heartbeat_answers() -> None:
+def test_stalled_disk_does_not_hold_back_heartbeat_responses() -> None:
     """A heartbeat's answer promises nothing about entries; a slow disk must not look like a dead replica."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))

@@ -204,7 +204,7 @@ class BatchRunner:
         if self._stopped:
             return
         complete: list[Batch] = []
-        answered, hints = self._sequencer.on_reply, self._gateway.routes.leader_hint
+        on_reply, hints = self._sequencer.on_reply, self._gateway.routes.leader_hint
         setting_max = self._gateway.settings.batch_reply_bytes_max
         unfinished, unfinished_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
         for reply in replies:
@@ -234,7 +234,7 @@ class BatchRunner:
                     batch.serialise_result(position, operation, reply, hints)
                 else:
                     fill_result(result, operation, reply, hints)
-            answered(slot)
+            on_reply(slot)
             self._count_result(batch, complete)
         self._advance(complete)
 

@@ -204,7 +204,7 @@ def _transaction_operation(message: kv_pb2.Operation, branch: str) -> KeyOperati
     operation = converter.decode(item)
     field = f"{branch}.{converter.field}"
     if not isinstance(operation, KeyOperation):
-        raise InvalidRequest(f"a {converter.field} stands inside a transaction", metadata={"field": field})
+        raise InvalidRequest(f"a {converter.field} is not allowed inside a transaction", metadata={"field": field})
     if item.namespace:
         raise InvalidRequest(
             "an operation inside a transaction has a namespace: name it in the transaction",
@@ -276,7 +276,7 @@ def fill_entry(message: types_pb2.KeyEntry, entry: KeyEntry) -> None:
 
 
 def _fill_get(message: kv_pb2.GetResponse | kv_pb2.TimeToLiveResponse, _: Operation, result: Result) -> None:
-    assert isinstance(result, GetResult), f"a Get was answered by {result}"
+    assert isinstance(result, GetResult), f"a Get has the result {result}"
     if result.entry is not None:
         fill_entry(message.entry, result.entry)
 
@@ -284,7 +284,7 @@ def _fill_get(message: kv_pb2.GetResponse | kv_pb2.TimeToLiveResponse, _: Operat
 def _fill_write(
     message: kv_pb2.PutResponse | kv_pb2.DeleteResponse | kv_pb2.CompareAndSwapResponse, _: Operation, result: Result
 ) -> None:
-    assert isinstance(result, WriteResult), f"a write was answered by {result}"
+    assert isinstance(result, WriteResult), f"a write has the result {result}"
     message.succeeded = result.succeeded
     if result.current is not None:
         fill_entry(message.current, result.current)
@@ -300,26 +300,26 @@ def _fill_increment(message: kv_pb2.IncrementResponse, _: Increment, result: Res
     if isinstance(result, IncrementResult):
         message.value = result.value
         return
-    assert isinstance(result, WriteResult), f"an Increment was answered by {result}"
+    assert isinstance(result, WriteResult), f"an Increment has the result {result}"
     message.out_of_bounds = True
     if result.current is not None:
         fill_entry(message.current, result.current)
 
 
 def _fill_append(message: kv_pb2.AppendResponse, _: Append, result: Result) -> None:
-    assert isinstance(result, IncrementResult), f"an Append was answered by {result}"
+    assert isinstance(result, IncrementResult), f"an Append has the result {result}"
     message.length = result.value
 
 
 def _fill_touch(message: kv_pb2.TouchResponse, _: Touch, result: Result) -> None:
-    assert isinstance(result, WriteResult), f"a Touch was answered by {result}"
+    assert isinstance(result, WriteResult), f"a Touch has the result {result}"
     message.found = result.succeeded
     if result.previous is not None:
         fill_entry(message.previous, result.previous)
 
 
 def _fill_transaction(message: kv_pb2.TransactionResponse, operation: Transaction, result: Result) -> None:
-    assert isinstance(result, TransactionResult), f"a Transaction was answered by {result}"
+    assert isinstance(result, TransactionResult), f"a Transaction has the result {result}"
     message.succeeded = result.succeeded
     branch = operation.then if result.succeeded else operation.otherwise
     for inner, inner_result in zip(branch, result.results, strict=True):
@@ -335,7 +335,7 @@ def add_result(message: kv_pb2.TransactionResponse, operation: Operation, result
 
 
 def _fill_open_session(message: kv_pb2.OpenSessionResponse, _: OpenSession, result: Result) -> None:
-    assert isinstance(result, SessionResult), f"an OpenSession was answered by {result}"
+    assert isinstance(result, SessionResult), f"an OpenSession has the result {result}"
     message.session = result.session
 
 
@@ -392,7 +392,8 @@ def decode(converter: Converter, message: Any, routes: Routes, namespace: str = 
     if type(operation) is Get and operation.max_age_ms:
         if message.consistency == types_pb2.CONSISTENCY_LINEARIZABLE:
             raise InvalidRequest(
-                "a linearizable read has no age: leave out one of the two", metadata={"field": "max_age_ms"}
+                "a linearizable read cannot have `max_age_ms`: unset either that or `consistency`",
+                metadata={"field": "max_age_ms"},
             )
         return operation, None, Consistency.STALE
     if not operation.writes():

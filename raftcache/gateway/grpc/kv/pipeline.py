@@ -101,7 +101,7 @@ class PipelineStream:
         for _ in range(count):
             self._unsent_bytes -= self._unsent_sizes.popleft()
         assert self._batches >= self._running_batches, (
-            f"{self._batches} batches in the window, {self._running_batches} unanswered"
+            f"{self._batches} batches in the window, {self._running_batches} running"
         )
         self._maybe_resume()
 
@@ -112,7 +112,7 @@ class PipelineStream:
         if not self._closing:
             self._closing = True
             self._final_error = Unavailable(
-                "this node is stopping; what was not answered was not read, and had no effect"
+                "this node is stopping; the batches without a response were not read, and had no effect"
             )
             self._maybe_finish()
 

@@ -178,7 +178,7 @@ class PutBatch:
         if failure is not None:
             found = [_error_result(failure, reply.shard)] * len(positions)
         else:
-            assert isinstance(result, (PutManyResult, WriteResult)), f"puts were answered by {result}"
+            assert isinstance(result, (PutManyResult, WriteResult)), f"puts have the result {result}"
             if isinstance(result, PutManyResult) and result.refused:
                 again = self._on_refused([positions[place] for place in result.refused], result.failure, reply.shard)
                 refused = set(result.refused)
@@ -262,4 +262,4 @@ def _retry_error(failure: RaftCacheError) -> RaftCacheError:
     """
     if not failure.definite or isinstance(failure, (InvalidRequest, SessionWindow, QuotaExceeded, NamespaceNotFound)):
         return failure
-    return OutcomeUnknown(f"the put may have been applied; its result could not be had: {failure.message}")
+    return OutcomeUnknown(f"the put may have been applied; its result could not be fetched: {failure.message}")

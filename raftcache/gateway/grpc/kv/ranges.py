@@ -89,7 +89,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
     if keys:
         replies = yield {shard: DeleteMany(keys, as_of, scan.namespace)}
         result = replies[shard].result
-        assert isinstance(result, IncrementResult), f"a DeleteMany was answered by {result}"
+        assert isinstance(result, IncrementResult), f"a DeleteMany has the result {result}"
         deleted = result.value
     return _encode_step(deleted, shards if page.more else shards[1:], page.next_key)
 
@@ -183,6 +183,4 @@ def _decode_token(token: bytes) -> tuple[list[tuple[ShardId, Revision]], bytes]:
         end = _TOKEN_HEAD.size + count * _TOKEN_SHARD.size
         if version == _TOKEN_VERSION and count and end <= len(token) <= end + KEY_BYTES_CEILING:
             return list(_TOKEN_SHARD.iter_unpack(token[_TOKEN_HEAD.size : end])), token[end:]
-    raise InvalidRequest(
-        "the token is not one that DeleteRange gave out: begin without it", metadata={"field": "token"}
-    )
+    raise InvalidRequest("DeleteRange did not issue this token: start again without one", metadata={"field": "token"})

@@ -48,7 +48,7 @@ def encode_transaction_response(
     serialised one by one, and those that do not fit are never copied, because they may add up to 32 MiB.
     """
     result = reply.result
-    assert isinstance(result, TransactionResult), f"a Transaction was answered by {result}"
+    assert isinstance(result, TransactionResult), f"a Transaction has the result {result}"
     if value_bytes(result) <= SERIALISED_AT_ONCE_BYTES:
         return encode_response(transaction, reply, hints)
     bytes_max, setting = response_bytes_max(peer), ""
@@ -111,14 +111,14 @@ def result_too_large(*, reads: bool, bytes_max: int, setting: str = "") -> RaftC
     effect. `setting` names the server's limit that was hit; if it is empty, the limit is the client's.
     """
     if setting:
-        limit = f"the values in answers are limited by {setting}, {bytes_max} bytes"
+        limit = f"the values in a response are limited by {setting}, {bytes_max} bytes"
     else:
-        limit = f"this client takes answers of {bytes_max} bytes, unless its metadata says more as {_FIELD}"
+        limit = f"this client accepts responses of up to {bytes_max} bytes, unless it sends a higher {_FIELD} in its metadata"
     facts = {"setting": setting or _FIELD, "limit": str(bytes_max)}
     if reads:
         return Overloaded(f"{limit}: ask for this key in another request", metadata=facts)
     return OutcomeUnknown(
-        f"the operation was carried out, and what it returned does not fit: {limit}. Under a session, send it again "
+        f"the operation was carried out, but its result does not fit: {limit}. Under a session, send it again "
         f"with the same sequence number; else read the key",
         metadata=facts,
     )

@@ -159,7 +159,7 @@ class ScanCall:
         else:
             start_keys = dict.fromkeys(shards, start_keys[CATALOG_SHARD])
         if any(lo < request.lo or (request.hi and lo >= request.hi) for lo in start_keys.values()):
-            raise _bad_token("it lies outside of the range")
+            raise _bad_token("it is outside the range")
         return start_keys
 
     def _encode_page(self) -> bytes:
@@ -167,7 +167,7 @@ class ScanCall:
         pages: list[tuple[ShardId, ScanResult]] = []
         for reply in sorted(self._replies, key=_shard_of):
             result = reply.result
-            assert isinstance(result, ScanResult), f"a Scan was answered by {result}"
+            assert isinstance(result, ScanResult), f"a Scan has the result {result}"
             fill_header(response.headers.add(), reply, result.revision, self._gateway.routes.leader_hint)
             pages.append((_shard_of(reply), result))
         if request.count_only:
@@ -217,7 +217,7 @@ def client_shard(gateway: Gateway, number: int) -> ShardId:
     # Before `init` there are none; the node itself then says what to do.
     if not gateway.routes.owns_slots(ShardId(number)) and (table := gateway.routes.table()).shards:
         raise WrongShard(
-            f"there is no shard {number} in the shard map of epoch {table.epoch}: ShardMap lists those there are",
+            f"there is no shard {number} in the shard map of epoch {table.epoch}: ShardMap lists the existing shards",
             metadata={"shard": str(number)},
         )
     return ShardId(number)
@@ -247,14 +247,14 @@ def _decode_token(token: bytes) -> tuple[int, dict[ShardId, bytes]]:
         if at > len(token):
             raise _bad_token("it is cut short")
         if shard in start_keys or len(start_keys) == SLOT_COUNT:
-            raise _bad_token("it is not one that this release gives out")
+            raise _bad_token("this release did not issue it")
         start_keys[ShardId(shard)] = token[at - size : at]
     if (
         token[0] not in (_SCAN_TOKEN, _COUNT_TOKEN)
         or not start_keys
         or (token[0] == _SCAN_TOKEN) != (list(start_keys) == [CATALOG_SHARD])
     ):
-        raise _bad_token("it is not one that this release gives out")
+        raise _bad_token("this release did not issue it")
     return token[0], start_keys
 
 

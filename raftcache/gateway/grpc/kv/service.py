@@ -257,7 +257,9 @@ class _UnaryHandler:
         elif target == "shard":
             shard = client_shard(self._gateway, request.shard)
         else:
-            raise InvalidRequest("name the shard of the session, or a key in it", metadata={"field": "target"})
+            raise InvalidRequest(
+                "the request names no shard for the session: set `shard` or `key`", metadata={"field": "target"}
+            )
         self._submit_to_shard(call, OpenSession(), deadline_ns, slot=slot, shard=shard)
 
     def _close_session(self, call: GrpcCall, deadline_ns: int) -> None:

@@ -281,14 +281,14 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
     """
     lo, hi = create.lo, create.hi
     if len([given for given in (create.key, create.prefix, lo or hi) if given]) > 1:
-        raise InvalidRequest("give one of key, prefix and range", metadata={"field": "key"})
+        raise InvalidRequest("a watcher takes only one of key, prefix and range", metadata={"field": "key"})
     if create.key:
         lo, hi = create.key, create.key + b"\0"
     elif create.prefix:
         stem = create.prefix.rstrip(b"\xff")
         lo, hi = create.prefix, stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
     elif hi and hi <= lo:
-        raise InvalidRequest("the range is empty: its end must lie after its first key", metadata={"field": "hi"})
+        raise InvalidRequest("the range is empty: its end must come after its first key", metadata={"field": "hi"})
     kinds = tuple([kind for kind, number in _EVENT_KINDS.items() if number in create.kinds])
     if len(kinds) != len(set(create.kinds)):
         raise InvalidRequest("the kinds of events are put, delete, expired and evicted", metadata={"field": "kinds"})

@@ -13,4 +13,8 @@ is the project's own, on `raftcache.net.http2`, because grpcio costs 30 to 40 ti
 - `status`: converts errors to gRPC statuses.
 - `health`: the standard gRPC health service.
 - `reflection`: the standard gRPC reflection service.
+
+The three `http2_*` modules refer to each other, on purpose. A server, its connections and their calls use each other's
+fields on every request, which the compiled build does directly only between concrete classes. Through a `Protocol`, each
+access would be a lookup by name.
 """

@@ -58,7 +58,7 @@ _CLUSTER_FIELD = CLUSTER_FIELD.decode()
 _BUG = ErrorStatus(INTERNAL, BUG)
 _EVICTED = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE.value[0],
-    "the answers that this stream has not taken hold too much of the server's memory, and were dropped",
+    "the unread responses of this stream held too much of the server's memory, and were dropped",
 )
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
@@ -165,13 +165,13 @@ class GrpcioServer:
 
     def deliver(self, responses: list[CallResponse]) -> None:
         """Passes each response to the coroutine that waits for it, by completing the call's future."""
-        for call, answer in responses:
+        for call, response in responses:
             call.release(self._clients)
             future = call.token
             assert isinstance(future, asyncio.Future), f"the token of a call came back as {future!r}"
             # A caller that hung up has cancelled its future.
             if not future.done():
-                future.set_result(answer)
+                future.set_result(response)
 
     def _flush(self) -> None:
         self._scheduled = self._queue.dispatch()
@@ -181,8 +181,8 @@ class GrpcioServer:
     def _method_handlers(self) -> dict[str, _MethodHandler]:
         handlers: dict[str, _MethodHandler] = {}
         unary = {method: self._as_awaited(service) for method, service in self._handlers.unary.items()}
-        for method, answer in {**unary, **self._handlers.awaited}.items():
-            handlers[method] = grpc.unary_unary_rpc_method_handler(self._unary_handler(method, answer))
+        for method, handle_call in {**unary, **self._handlers.awaited}.items():
+            handlers[method] = grpc.unary_unary_rpc_method_handler(self._unary_handler(method, handle_call))
         for method, streamed in self._handlers.streams.items():
             handlers[method] = grpc.stream_stream_rpc_method_handler(self._stream_handler(method, streamed))
         return handlers
@@ -193,18 +193,18 @@ class GrpcioServer:
         """
         calls, loop = self._queue.calls_of(service), asyncio.get_running_loop()
 
-        async def answer(call: GrpcCall) -> bytes | ErrorStatus:
+        async def handle_call(call: GrpcCall) -> bytes | ErrorStatus:
             call.token = future = loop.create_future()
             if not self._scheduled:
                 self._scheduled = True
                 loop.call_soon(self._flush)
             calls.append(call)
-            answer: bytes | ErrorStatus = await future
-            return answer
+            response: bytes | ErrorStatus = await future
+            return response
 
-        return answer
+        return handle_call
 
-    def _unary_handler(self, method: str, answer: AwaitedMethod) -> Callable[..., Any]:
+    def _unary_handler(self, method: str, handle_call: AwaitedMethod) -> Callable[..., Any]:
         name, monotonic_ns, on_ended = (
             method.rpartition("/")[2],
             self._clients.clock.monotonic_ns,
@@ -214,7 +214,7 @@ class GrpcioServer:
         async def handle(message: bytes, context: _Context) -> bytes:
             began_ns = monotonic_ns()
             try:
-                reply = await self._run_call(self._make_call(method, message, context), answer)
+                reply = await self._run_call(self._make_call(method, message, context), handle_call)
             except asyncio.CancelledError:
                 on_ended(name, grpc.StatusCode.CANCELLED.name, monotonic_ns() - began_ns)
                 raise
@@ -227,7 +227,7 @@ class GrpcioServer:
 
         return handle
 
-    async def _run_call(self, call: GrpcCall, answer: AwaitedMethod) -> bytes | ErrorStatus:
+    async def _run_call(self, call: GrpcCall, handle_call: AwaitedMethod) -> bytes | ErrorStatus:
         """Runs one unary call under the in-flight limits, and returns its response or error status. An exception in the
         service becomes INTERNAL.
         """
@@ -235,7 +235,7 @@ class GrpcioServer:
         if overloaded is not None:
             return self._handlers.error_status(overloaded)
         try:
-            return await answer(call)
+            return await handle_call(call)
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
             if task is None or task.cancelling():

@@ -18,7 +18,7 @@ READINESS: Final = "readiness"
 """The service name under which the health service reports whether the node is ready. Clients may also ask for
 `LIVENESS`, "" or a gRPC service.
 """
-_NOT_A_REQUEST: Final = ErrorStatus(INVALID_ARGUMENT, "not a HealthCheckRequest")
+_NOT_A_REQUEST: Final = ErrorStatus(INVALID_ARGUMENT, "the message is not a HealthCheckRequest")
 
 _Status = health_pb2.HealthCheckResponse
 

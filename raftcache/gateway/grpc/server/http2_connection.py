@@ -78,7 +78,7 @@ after a GOAWAY with an error.
 LINGER_NS: Final = 30 * NS_PER_SECOND
 """How long a client may take to read its last responses on a connection that is closing."""
 _KEEPALIVE_PING: Final = b"alive?  "
-_GOAWAY_PING: Final = b"farewell"
+_GOAWAY_PING: Final = b"goaway  "
 _NOT_REDIS: Final = b"-ERR this is raftcache's gRPC port; Redis clients connect to listen.redis\r\n"
 
 
@@ -375,7 +375,7 @@ class GrpcConnection(asyncio.Protocol):
         unsent = self.http2.sender.unsent
         return self.server.handlers.error_status(
             OutcomeUnknown(
-                f"{unsent} bytes of answers wait for this client to take them; the answer to this call was dropped"
+                f"this client has not read {unsent} bytes of responses; the response to this call was dropped"
             )
         )
 

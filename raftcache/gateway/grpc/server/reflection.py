@@ -63,7 +63,7 @@ class _ReflectionStream:
         try:
             responses = [self._service.respond(message) for message in messages]
         except DecodeError:
-            self._sink.finish(ErrorStatus(INVALID_ARGUMENT, "not a ServerReflectionRequest"))
+            self._sink.finish(ErrorStatus(INVALID_ARGUMENT, "the message is not a ServerReflectionRequest"))
             return
         self._unsent += len(responses)
         self._sink.send(responses)

@@ -23,7 +23,7 @@ def test_batches_are_answered_under_their_ids(client: Client) -> None:
     assert b"1" == client.received[0].results[1].get.entry.value
 
 
-def test_a_large_answer_keeps_its_id() -> None:
+def test_a_large_response_keeps_its_id() -> None:
     """An answer of over 2 MiB is put together from parts, and one of them is the id."""
     node, value = MemoryNode(), bytes(1_000_000)
     client = Client(node, gateway=node.gateway())
@@ -33,7 +33,7 @@ def test_a_large_answer_keeps_its_id() -> None:
     assert [value] * 3 == [result.get.entry.value for result in client.received[1].results]
 
 
-def test_answers_come_as_they_are_ready(client: Client) -> None:
+def test_responses_come_as_they_are_ready(client: Client) -> None:
     """A batch that waits does not hold up a later one on other keys."""
     client.node.hold = True
     client.request(1, put_item(b"a", b"1"), get_item(b"a"))
@@ -98,7 +98,7 @@ def test_a_client_that_does_not_read_is_not_read_from(client: Client) -> None:
     assert (True, 1) == (client.stream.reading, client.resumed)
 
 
-def test_large_answers_that_nobody_reads_fill_the_window(client: Client) -> None:
+def test_large_responses_that_nobody_reads_fill_the_window(client: Client) -> None:
     """A small request may have a large answer: a client that asks for much and reads nothing is not read from."""
     for number in range(3):
         client.request(number, put_item(b"k%d" % number, bytes(9_000)))
@@ -193,7 +193,7 @@ def test_nothing_is_sent_after_a_cancel(client: Client) -> None:
 
 
 @pytest.mark.parametrize("given_up", [False, True])
-def test_answers_of_unfinished_batches_close_the_window(given_up: bool) -> None:
+def test_responses_of_unfinished_batches_close_the_window(given_up: bool) -> None:
     """One operation that waits holds the answers to all others of its batch, and no more is read meanwhile."""
     node = MemoryNode()
     client = Client(node)

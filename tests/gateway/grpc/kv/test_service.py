@@ -84,7 +84,7 @@ def test_a_value_is_read_back_with_its_history(caller: Caller) -> None:
     assert found.entry.create_revision < found.entry.mod_revision
 
 
-def test_a_condition_that_does_not_hold_is_an_answer(caller: Caller) -> None:
+def test_a_condition_that_does_not_hold_is_a_response(caller: Caller) -> None:
     """A failed condition is `succeeded: false` with what is there, for each kind of condition."""
     absent = types_pb2.Condition(exists=False)
     assert caller.put(b"k", b"1", conditions=[absent]).succeeded
@@ -476,7 +476,7 @@ def test_the_shard_map_covers_all_slots(caller: Caller) -> None:
     assert (EPOCH, table.answered_by in addresses) == (table.epoch, True)
 
 
-def test_each_server_gets_the_answers_to_its_own_calls(caller: Caller) -> None:
+def test_each_server_gets_the_responses_to_its_own_calls(caller: Caller) -> None:
     """Two gRPC servers over one service do not see each other's answers, also when replies come late."""
     other = CollectingSink()
     service = KvService(caller.node.gateway())

@@ -270,7 +270,7 @@ async def test_a_port_that_stops_does_not_wait_for_an_idle_client_that_never_rea
 
 
 @pytest.mark.slow
-async def test_a_farewell_is_said_twice() -> None:
+async def test_goaway_is_sent_twice() -> None:
     """RFC 9113 §6.8: first with the highest id, so that calls under way are served, then with the last that was."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
@@ -297,7 +297,7 @@ async def test_a_farewell_is_said_twice() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pause", [0, 2.5])
-async def test_last_answers_reach_a_client_that_reads_slowly(pause: float) -> None:
+async def test_last_responses_reach_a_client_that_reads_slowly(pause: float) -> None:
     """A client goes on talking while it reads (windows, pings), or after a pause. Were our socket closed by then, TCP would drop what
     it has not read."""
     size, gets = 200 << 10, 30

@@ -11,7 +11,7 @@ from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.gateway.grpc.server import http2_connection
 from tests.framework.gateway.grpc_server import SETTINGS, ServerHarness, serving
 
-PATIENCE_SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 
 
 @pytest.fixture(params=TRANSPORTS)
@@ -28,7 +28,7 @@ def endpoint(bench: ServerHarness) -> str:
 @pytest.mark.slow
 async def test_calls_errors_and_streams_of_a_loop(bench: ServerHarness, transport: Transport) -> None:
     """Unary calls, a thousand at once; a condition that fails; a request that is refused; a pipeline."""
-    rc = AsyncClient(endpoint(bench), timeout=PATIENCE_SECONDS, sessions=False, routing="gateway", transport=transport)
+    rc = AsyncClient(endpoint(bench), timeout=TIMEOUT_SECONDS, sessions=False, routing="gateway", transport=transport)
     async with rc:
         assert (await rc.put("k", bytes(200_000))).revision > 0
         entry = await rc.get("k")
@@ -52,7 +52,7 @@ async def test_calls_errors_and_streams_of_threads(bench: ServerHarness, transpo
     """The same, from a thread."""
 
     def work() -> None:
-        options = {"timeout": PATIENCE_SECONDS, "sessions": False, "routing": "gateway", "transport": transport}
+        options = {"timeout": TIMEOUT_SECONDS, "sessions": False, "routing": "gateway", "transport": transport}
         with Client(endpoint(bench), **options) as rc:  # type: ignore[arg-type]
             assert rc.put("k", bytes(200_000)).revision > 0
             entry = rc.get("k")
@@ -70,7 +70,7 @@ async def test_calls_errors_and_streams_of_threads(bench: ServerHarness, transpo
 
 
 @pytest.mark.interpreted
-async def test_an_answer_that_was_dropped_is_not_told_as_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_response_that_was_dropped_is_not_told_as_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that does not take its answers loses some; what they would have told was done all the same."""
     bench = await serving()
     async with AsyncClient(endpoint(bench), sessions=False, routing="gateway") as rc:

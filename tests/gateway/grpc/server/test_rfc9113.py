@@ -319,7 +319,7 @@ def test_what_was_under_way_to_a_stream_that_we_reset(bench: Bench) -> None:
     assert (b"a", b"b") == event.headers.fields[-1]
 
 
-def test_what_was_under_way_when_we_said_goodbye(bench: Bench) -> None:
+def test_frames_in_flight_when_goaway_was_sent(bench: Bench) -> None:
     """§6.8: streams above the last one are ignored, with all that belongs to them; those below are finished."""
     bench.receive(OPEN_1)
     bench.server.send_final_goaway()
@@ -388,7 +388,7 @@ def test_pings_are_answered_with_what_they_hold(bench: Bench) -> None:
     assert [(frames.PING, frames.ACK, 0, b"12345678")] == bench.told()
 
 
-def test_a_stream_that_is_over_gets_no_more_room(bench: Bench) -> None:
+def test_a_finished_stream_gets_no_more_window(bench: Bench) -> None:
     """§5.1, §6.9: no WINDOW_UPDATE for a stream that either side has ended or reset, nor behind the last GOAWAY."""
     bench.receive(OPEN_1 + OPEN_5)
     first, fifth = bench.stream(1), bench.stream(5)
@@ -402,7 +402,7 @@ def test_a_stream_that_is_over_gets_no_more_room(bench: Bench) -> None:
     assert [] == bench.told()
 
 
-def test_an_answer_before_the_end_of_the_request_asks_for_no_more(bench: Bench) -> None:
+def test_a_response_before_the_end_of_the_request_asks_for_no_more(bench: Bench) -> None:
     """§8.1: RST_STREAM with NO_ERROR behind the whole answer; a request that is complete gets none."""
     bench.receive(OPEN_1 + F(frames.HEADERS, ALL, 3, BLOCK))
     bench.told()
