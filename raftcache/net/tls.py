@@ -279,6 +279,7 @@ def _load_certificates(path: Path, what: str) -> list[x509.Certificate]:
 
 
 def _read(path: Path, what: str) -> bytes:
+    """Returns the contents of a PEM file. Raises: `ConfigError`, in which `what` describes the file."""
     try:
         return path.read_bytes()
     except FileNotFoundError:
@@ -290,6 +291,9 @@ def _read(path: Path, what: str) -> bytes:
 
 
 def _configure(context: ssl.SSLContext, files: TlsFiles) -> None:
+    """Sets up a context for the peer port: TLS 1.3, this node's certificate, and a required certificate of the other
+    side. Raises: `ConfigError`.
+    """
     assert files.authority is not None, "nodes show each other certificates"
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     try:

@@ -171,12 +171,14 @@ class TlsServer:
             task.cancel()
 
     def _listen(self) -> None:
+        """Resumes accepting connections, unless the server is closed."""
         if not (self._listening or self._closed):
             self._listening = True
             for listening in self._sockets:
                 self._loop.add_reader(listening, self._accept, listening)
 
     def _pause(self) -> None:
+        """Stops accepting connections, which then wait in the kernel's queue."""
         if self._listening:
             self._listening = False
             for listening in self._sockets:
@@ -233,6 +235,7 @@ class TlsServer:
         return bool(candidates)
 
     def _drop(self, pending: _PendingConnection) -> None:
+        """Closes a connection that waits for its handshake, and resumes accepting."""
         self._waiting.remove(pending)
         self._loop.remove_reader(pending.connection.fileno())
         pending.connection.close()

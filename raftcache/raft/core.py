@@ -969,6 +969,7 @@ class Raft:
         self._drop_reads()
 
     def _draw_timeout(self) -> None:
+        """Draws a new randomized election timeout."""
         # Raft §5.2: randomised, so that split votes are rare and resolved soon. It counts from the end of the vote
         # embargo: all timeouts that ran out earlier would start their campaigns together.
         config = self.config
@@ -1078,6 +1079,9 @@ class Raft:
         self._record_vote(message.from_, granted=message.granted)
 
     def _record_vote(self, voter: ReplicaId, *, granted: bool) -> None:
+        """Counts one vote or pre-vote. If that decides the campaign, the replica becomes candidate, leader or
+        follower.
+        """
         # The first response counts: a voter does not change its mind, and a duplicate does not count twice.
         self._votes.setdefault(voter, granted)
         result = joint_vote(self.configuration.voters, self.configuration.voters_outgoing, self._votes)
@@ -1237,6 +1241,7 @@ class Raft:
                 self._send_appends(peer, progress)
 
     def _send_appends(self, peer: ReplicaId, progress: Progress) -> None:
+        """Sends one follower as many appends as it needs and its flow control allows."""
         last, commit = self.log.last_index, self.log.commit
         while True:
             if progress.is_paused():
@@ -1305,6 +1310,7 @@ class Raft:
             self._maybe_send_timeout_now()
 
     def _on_rejected(self, progress: Progress, message: AppendEntriesReply) -> None:
+        """Moves a follower's next index back after it rejected an append, and starts probing its log."""
         hint = message.hint_index
         if message.hint_term > 0:
             # The same skip on our side: nothing above can have the term that the follower's entry there has.
@@ -1318,6 +1324,7 @@ class Raft:
         self._replicate_due = True
 
     def _maybe_commit(self) -> None:
+        """Advances the leader's commit index to the highest entry of its term that a majority has acknowledged."""
         configuration, progress = self.configuration, self.progress
         incoming = [progress[voter].match for voter in configuration.voters]
         outgoing = [progress[voter].match for voter in configuration.voters_outgoing]
@@ -1329,6 +1336,9 @@ class Raft:
             self._on_leader_commit()
 
     def _on_leader_commit(self) -> None:
+        """Does what follows when the leader's commit index has advanced: releases the budget of uncommitted bytes,
+        leaves a committed joint configuration, or steps down if the leader was removed.
+        """
         commit = self.log.commit
         if self.config.push_commits:
             self._replicate_due = True
@@ -1414,6 +1424,7 @@ class Raft:
         return []
 
     def _append_received(self, entries: list[LogEntry]) -> None:
+        """Appends another replica's entries to the log, and puts the newest configuration among them in force."""
         self.log.append(entries)
         adopt = False
         for entry in entries:
@@ -1441,6 +1452,7 @@ class Raft:
         queue.append(AppendEntriesReply(self.leader, self.id, self.term, index))
 
     def _commit_to(self, index: Index) -> None:
+        """Advances a follower's commit index to `index`, if that is higher."""
         if index <= self.log.commit:
             return
         self.log.commit_to(index)
@@ -1582,6 +1594,7 @@ class Raft:
         self._output.messages.append(InstallSnapshot(peer, self.id, self.term, meta))
 
     def _clear_checkpoint_wanted(self, index: Index) -> None:
+        """Withdraws the leader's request for a new checkpoint if the one at `index` satisfies it."""
         if index >= self.checkpoint_wanted:
             self.checkpoint_wanted = Index(0)
 

@@ -333,6 +333,9 @@ class RaftLog:
         self._trim()
 
     def _installed(self, meta: SnapshotMeta) -> None:
+        """Records that the received snapshot `meta` is durable and is now the state machine's state, unless a newer one
+        has replaced it.
+        """
         if self._restoring is not meta:
             return  # a newer snapshot has taken its place meanwhile
         self._restoring = None

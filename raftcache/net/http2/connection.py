@@ -487,12 +487,16 @@ class Http2Connection:
         self._write_reset(violation.stream_id, violation.code)
 
     def _write_reset(self, stream_id: int, code: int) -> None:
+        """Queues an RST_STREAM, and remembers the stream so that frames still in flight on it are ignored."""
         self.sender.out.append(frames.rst_stream(stream_id, code))
         self._recently_reset[stream_id] = None
         if len(self._recently_reset) > self._recently_reset_max:
             del self._recently_reset[next(iter(self._recently_reset))]
 
     def _end(self, code: int, reason: str) -> None:
+        """Reports all open streams as reset and the connection as ended, and queues a GOAWAY with `code` and
+        `reason`.
+        """
         self._ended = True
         for stream in self.streams.values():
             self.sender.discard(stream)
@@ -502,6 +506,7 @@ class Http2Connection:
         self.sender.out.append(frames.goaway(self._last_peer_stream_id(), code, reason.encode()))
 
     def _refill_window(self) -> None:
+        """Queues a WINDOW_UPDATE that restores the connection's receive window to its full size."""
         self.sender.out.append(frames.window_update(0, self._window_full - self._window))
         self._window = self._window_full
 

@@ -330,6 +330,9 @@ class MessageReader:
         return message
 
     def _read_prefix(self) -> None:
+        """Reads the next message's length prefix if it has arrived. Raises: `WireError` if the message is too large or
+        its compression is not declared.
+        """
         if self._next_bytes > PREFIX_BYTES or len(self._buffer) < PREFIX_BYTES:
             return
         compressed, length = _PREFIX.unpack_from(self._buffer)

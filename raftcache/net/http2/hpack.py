@@ -185,6 +185,9 @@ class HpackDecoder:
         return headers
 
     def _entry(self, index: int) -> Field:
+        """Returns the header at an HPACK index, from the static or the dynamic table. Raises: `HpackError` if there is
+        none.
+        """
         if 0 < index <= _STATIC_COUNT:
             return STATIC_TABLE[index - 1]
         entries = self._table.entries
@@ -291,6 +294,9 @@ def _decode_string(block: bytes, position: int) -> tuple[bytes, int]:
 
 
 def _encode_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
+    """Encodes an HPACK integer with a prefix of `prefix_bits` bits. `pattern` holds the higher bits of the first byte
+    (RFC 7541 §5.1).
+    """
     full = (1 << prefix_bits) - 1
     if value < full:
         return bytes((pattern | value,))

@@ -277,6 +277,9 @@ class Http2Sender:
     # --- Round robin over the queues ----------------------------------------------------------------------------------
 
     def _schedule(self, stream: Http2Stream) -> None:
+        """Adds a stream with queued data to the round-robin list, unless it is there already or its window is
+        closed.
+        """
         if not stream.scheduled and stream.send_window > 0:
             stream.scheduled = True
             self._sendable.append(stream)
@@ -332,6 +335,7 @@ class Http2Sender:
             self._finish(stream)
 
     def _finish(self, stream: Http2Stream) -> None:
+        """Records that this end has sent the stream's last frame, and tells the connection."""
         stream.local_ended = True
         self.finished += 1
         self._on_end(stream)

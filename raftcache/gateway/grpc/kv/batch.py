@@ -144,6 +144,7 @@ class BatchRunner:
         self._advance([])
 
     def _resume(self) -> None:
+        """Continues with the queued operations in a later event-loop iteration, after the time budget was spent."""
         self._deferred = False
         self._advance([])
 

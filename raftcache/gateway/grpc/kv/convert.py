@@ -177,6 +177,7 @@ def _touch(message: kv_pb2.TouchRequest) -> Touch:
 
 
 def _transaction(message: kv_pb2.TransactionRequest) -> Transaction:
+    """Decodes a `TransactionRequest`. Its fencing token, if it has one, becomes the first condition."""
     transaction = Transaction(
         _conditions(message.conditions, b""),
         tuple([_transaction_operation(item, "then") for item in message.then]),
@@ -297,6 +298,9 @@ def _fill_write(
 
 
 def _fill_increment(message: kv_pb2.IncrementResponse, _: Increment, result: Result) -> None:
+    """Writes the new number into the response or, if a bound forbade the increment, `out_of_bounds` and the current
+    entry.
+    """
     if isinstance(result, IncrementResult):
         message.value = result.value
         return
@@ -451,6 +455,7 @@ def encode_response(operation: Operation, reply: Reply, hints: LeaderHints) -> b
 
 
 def _fill(converter: Converter, message: Any, operation: Operation, reply: Reply, hints: LeaderHints) -> None:
+    """Writes the header and the result of a successful reply into the operation's protobuf response."""
     result = reply.result
     assert not isinstance(result, (RaftCacheError, Failure)), f"{result} is a failure: ask failure_of first"
     fill_header(message.header, reply, result.revision, hints)

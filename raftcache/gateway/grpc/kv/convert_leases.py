@@ -37,6 +37,9 @@ def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: Lease
 def _fill_lock(
     message: lease_pb2.LockResponse | lease_pb2.ObserveLockResponse, _: Operation, result: LockResult
 ) -> None:
+    """Writes the caller's lease and the lock's holder into the response, and the fencing token if the caller is the
+    holder.
+    """
     message.lease = result.claim
     if result.holder:
         holder = message.holder

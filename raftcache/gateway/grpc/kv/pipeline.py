@@ -145,10 +145,14 @@ class PipelineStream:
             done.append(batch)
 
     def _deadline_of(self, timeout_ms: int, now_ns: int) -> int:
+        """Returns the deadline of a batch: the earlier of its own timeout and the stream's deadline, within the
+        gateway's limits. Raises: `DeadlineExpired`.
+        """
         own_ns = now_ns + timeout_ms * NS_PER_MS if timeout_ms else NO_DEADLINE
         return self._gateway.effective_deadline(min(own_ns, self._deadline_ns), now_ns)
 
     def _on_complete(self, batches: list[Batch]) -> None:
+        """Sends the responses of finished batches, and frees their part of the window."""
         if self._finished:
             return
         for batch in batches:
@@ -167,12 +171,14 @@ class PipelineStream:
         self._maybe_resume()
 
     def _maybe_resume(self) -> None:
+        """Tells the server to read again if the window was full and no longer is."""
         reading = self.reading
         if reading and not self._was_reading and not self._finished:
             self._sink.resume()
         self._was_reading = reading
 
     def _maybe_finish(self) -> None:
+        """Ends the stream if it is closing and every batch has its response."""
         if self._closing and not self._running_batches and not self._finished:
             self._finished = True
             self._sink.finish(None if self._final_error is None else error_status_of(self._final_error))

@@ -144,6 +144,7 @@ class PutBatch:
         ]
 
     def _request(self, shard: ShardId, positions: Sequence[int], puts: PutMany) -> Request:
+        """Returns the one request that sends `puts`, the batch's puts at `positions`, to `shard`."""
         stamp = self._puts.stamp(positions[0])
         # `local_only` keeps stamped puts on this node: they are forwarded one by one, each under its own stamp.
         return Request(

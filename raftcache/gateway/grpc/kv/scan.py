@@ -163,6 +163,7 @@ class ScanCall:
         return start_keys
 
     def _encode_page(self) -> bytes:
+        """Merges the shards' replies, and returns the serialised `ScanResponse` with the token of the next page."""
         request, response = self._request, kv_pb2.ScanResponse()
         pages: list[tuple[ShardId, ScanResult]] = []
         for reply in sorted(self._replies, key=_shard_of):
@@ -266,11 +267,13 @@ def _bad_token(why: str) -> RaftCacheError:
 
 
 def _bytes_of(reply: Reply) -> int:
+    """Returns the bytes of the keys and values in a shard's reply to a scan, or 0 if it failed."""
     result = reply.result
     return sum(len(entry.key) + len(entry.value) for entry in result.entries) if isinstance(result, ScanResult) else 0
 
 
 def _shard_of(reply: Reply) -> ShardId:
+    """Returns the shard that a scan's request was sent to, which is stored as its token."""
     assert isinstance(reply.token, int), f"the token of a scan came back as {reply.token!r}"
     return ShardId(reply.token)
 

@@ -227,6 +227,7 @@ class _UnaryHandler:
         FanoutCall(self._gateway, call, random_key(self._gateway, call), deadline_ns, self._respond).start()
 
     def _batch(self, call: GrpcCall, deadline_ns: int) -> None:
+        """Starts a `Batch` call: by the fast path if it holds only simple puts, and else by a `BatchRunner`."""
         gateway = self._gateway
         puts = try_put_batch(gateway, call, deadline_ns)
         if puts is not None:
@@ -280,6 +281,7 @@ class _UnaryHandler:
         self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard, traceparent=traceparent))
 
     def _shard_map(self, call: GrpcCall, deadline_ns: int) -> None:
+        """Responds to a `ShardMap` call from this node's routing table."""
         gateway = self._gateway
         parse(shard_map_pb2.ShardMapRequest.FromString, call.message)
         gateway.authorizer.authorize(call.peer, call.method, ())

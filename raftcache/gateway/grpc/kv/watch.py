@@ -164,6 +164,7 @@ class WatchStream:
                 self._send_deferred()
 
     def _send_deferred(self) -> None:
+        """Encodes and sends the queued responses, until none is left or the time budget is spent."""
         budget = self._gateway.budget
         while self._deferred:
             data = next(self._deferred[0], None)
@@ -208,6 +209,9 @@ class WatchStream:
                 watcher.sink.progressed(watcher.position())
 
     def _create(self, watch_id: int, create: watch_pb2.WatchCreate) -> None:
+        """Checks, authorizes and opens a new watcher. If that fails, the watcher gets the error as its only
+        response.
+        """
         gateway, sink = self._gateway, _ResponseSink(self, watch_id, create.previous)
         try:
             gateway.check_cluster(self._peer.cluster)
@@ -225,6 +229,7 @@ class WatchStream:
             sink.ended(error, "")
 
     def _finish(self, error: RaftCacheError | None) -> None:
+        """Ends the stream with `error`, or with OK for None, once the queued responses are sent."""
         if self._deferred:
             self._finish_when_sent = self._finish_when_sent or partial(self._finish, error)
         elif not self._finished:

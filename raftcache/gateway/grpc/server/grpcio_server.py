@@ -174,6 +174,7 @@ class GrpcioServer:
                 future.set_result(response)
 
     def _flush(self) -> None:
+        """Dispatches the queued unary calls, and schedules itself again if the time budget left some."""
         self._scheduled = self._queue.dispatch()
         if self._scheduled:
             asyncio.get_running_loop().call_soon(self._flush)
@@ -205,6 +206,9 @@ class GrpcioServer:
         return handle_call
 
     def _unary_handler(self, method: str, handle_call: AwaitedMethod) -> Callable[..., Any]:
+        """Returns the coroutine function that grpcio runs for each call of a unary method. It also records the call's
+        metrics.
+        """
         name, monotonic_ns, on_ended = (
             method.rpartition("/")[2],
             self._clients.clock.monotonic_ns,
@@ -265,6 +269,8 @@ class GrpcioServer:
     # --- Streams ------------------------------------------------------------------------------------------------------
 
     def _stream_handler(self, method: str, service: StreamService) -> Callable[..., Any]:
+        """Returns the async generator function that grpcio runs for each call of a streaming method."""
+
         async def handle(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
             if self._clients.in_flight >= self._clients.limits.in_flight_max:
                 await self._abort(context, self._overloaded())
@@ -315,6 +321,9 @@ class _UnsentBytes:
         self._bytes_max = bytes_max
 
     def charge(self, stream: "_GrpcioStream", difference: int) -> None:
+        """Adds `difference` to the unsent bytes of `stream`. If the total exceeds the limit, it ends the stream that
+        holds the most.
+        """
         self._bytes += difference
         self.by_stream[stream] = self.by_stream.get(stream, 0) + difference
         if not self.by_stream[stream]:

@@ -171,6 +171,7 @@ class RefusedCall(Http2Call):
         self._timer_started = False
 
     def on_data(self, data: bytes, ended: bool) -> None:
+        """Discards request bytes. The error is sent when the request ends, or after `REFUSAL_DELAY_SECONDS`."""
         if ended:
             self.expire()
         elif not self._timer_started:
@@ -186,6 +187,7 @@ class RefusedCall(Http2Call):
         self.stream.call = None
 
     def expire(self) -> None:
+        """Sends the call's error status, unless the call has already ended."""
         if not self.finished:
             self.on_reset()
             self.connection.send_error(self.stream, self._error_status)
@@ -294,6 +296,9 @@ class AwaitedCall(UnaryCall):
         self._task.add_done_callback(lambda _: call.release(self.connection.server.clients))
 
     async def _run(self, call: GrpcCall) -> None:
+        """Awaits the call's method and sends its response. An exception in the method is reported as a bug, and becomes
+        INTERNAL.
+        """
         server = self.connection.server
         assert self.route.awaited is not None, f"{call.method} is not awaited"
         try:

@@ -167,6 +167,9 @@ class GrpcConnection(asyncio.Protocol):
             self._parse(data)
 
     def _parse(self, data: bytes) -> None:
+        """Parses received bytes in slices and handles their events. If the time budget is spent, it pauses reading and
+        defers the rest.
+        """
         budget = self.server.budget
         for at in range(0, len(data), SLICE_BYTES):
             if budget.spent() and self._transport is not None:
@@ -236,6 +239,7 @@ class GrpcConnection(asyncio.Protocol):
             self._half_close(transport)
 
     def _half_close(self, transport: asyncio.Transport) -> None:
+        """Closes the sending side of the socket. Further input is discarded until the client closes too."""
         # If the socket were closed while the client still sends (a PING, a WINDOW_UPDATE), TCP would discard what the
         # client has not read yet: the last responses, or the GOAWAY. So input is read and dropped until the client
         # closes, or `check_timeouts` aborts. TLS has no half-close; there the GOAWAY must do.
@@ -356,9 +360,15 @@ class GrpcConnection(asyncio.Protocol):
             self._reserve(self._waiting_for_window.popleft(), missing)
 
     def _can_reserve(self, missing: int) -> bool:
+        """Returns whether `missing` more bytes can be reserved for a large request message. The first reservation
+        always can.
+        """
         return not self._reserved_bytes or self._reserved_bytes + missing <= RESERVED_BYTES_MAX
 
     def _reserve(self, call: Http2Call, missing: int) -> None:
+        """Reserves `missing` bytes for the call's large request message, and opens its flow-control window by that
+        much.
+        """
         call.reserved_bytes = missing
         self._reserved_bytes += missing
         self.http2.open_window(call.stream, missing + frames.PADDING_BYTES_MAX, at_once=True)
@@ -458,6 +468,7 @@ class GrpcConnection(asyncio.Protocol):
             self.flush()
 
     def _accept_no_more(self) -> None:
+        """Sends the final GOAWAY, after which new streams are ignored."""
         if self._accepting:
             self._accepting = False
             self.http2.send_final_goaway()
@@ -469,6 +480,7 @@ class GrpcConnection(asyncio.Protocol):
         self._end("this connection holds too much of the server's memory")
 
     def _end(self, why: str) -> None:
+        """Ends the connection and all its calls with a GOAWAY of ENHANCE_YOUR_CALM, which gives `why` as the reason."""
         self._unparsed = b""
         self._on_events(self.http2.end(ENHANCE_YOUR_CALM, why))
         self.flush()
