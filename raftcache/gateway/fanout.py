@@ -49,5 +49,5 @@ def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
 def page_of(reply: Reply) -> ScanResult:
     """Returns the `ScanResult` of a reply to a range read. The reply must not be a failure."""
     result = reply.result
-    assert isinstance(result, ScanResult), f"a read of a range was answered by {result}"
+    assert isinstance(result, ScanResult), f"a range read returned {result}"
     return result

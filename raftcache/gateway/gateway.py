@@ -217,7 +217,7 @@ def in_flight_limit_error(what: str, bytes_max: int) -> Overloaded:
     `bytes_max` bytes.
     """
     return Overloaded(
-        f"unfinished batches and scans hold limits.in_flight_bytes_max, {bytes_max} bytes: ask for this {what} again later",
+        f"unfinished batches and scans hold limits.in_flight_bytes_max, {bytes_max} bytes: retry this {what} later",
         metadata={"setting": "limits.in_flight_bytes_max", "limit": str(bytes_max)},
     )
 

@@ -222,7 +222,7 @@ class ClientLimiter:
         ):
             if count >= limit:
                 error = Unavailable(
-                    f"this node has no room for another connection ({setting}: {limit}): ask another node, or retry later",
+                    f"this node has too many connections ({setting}: {limit}): use another node, or retry later",
                     metadata={"setting": setting, "limit": str(limit)},
                 )
                 self.on_refused(connection.address, "", error.message)
@@ -332,7 +332,7 @@ class ClientListener:
         if self.connections:
             # An aborted transport reports its end in the next event-loop iteration.
             await self._all_closed.wait()
-        assert self._timer is not None, "a port that has started looks after its connections"
+        assert self._timer is not None, "a started listener has a timer"
         self._timer.cancel()
         self.limiter.listeners.remove(self)
 

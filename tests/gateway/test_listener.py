@@ -73,7 +73,7 @@ async def test_another_protocol_shares_the_limit_of_connections(bench: ServerHar
     assert b"A LINE\n" == await first.readline()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     async with asyncio.timeout(10):
-        assert b"no room for another connection (limits.connections_max: 2)" in await reader.read()
+        assert b"too many connections (limits.connections_max: 2)" in await reader.read()
     one.close()
     writer.close()
     await lines.stop(0)

@@ -110,7 +110,7 @@ class _RunningFlush:
             self._env.loop.call_later(self._pause_seconds, self._poll_shards)
 
     def _on_timeout(self) -> None:
-        self._fail(DeadlineExpired("the catalog or a shard did not answer; see `raftcache status`"))
+        self._fail(DeadlineExpired("the catalog or a shard did not respond; see `raftcache status`"))
 
     def _fail(self, error: RaftCacheError) -> None:
         """Replies with `error`, or with `OutcomeUnknown` if the flush may already have begun."""
@@ -180,7 +180,7 @@ class KeyCounts:
     def add(self, replies: list[Reply]) -> None:
         """Adds the shards' replies to `CountKeys` to these totals."""
         for reply in replies:
-            assert isinstance(reply.result, TransactionResult), f"a count was answered by {reply.result}"
+            assert isinstance(reply.result, TransactionResult), f"a count returned {reply.result}"
             numbers = [each.value for each in reply.result.results if isinstance(each, IncrementResult)]
             keys, expiring, used_bytes, expired, evicted = numbers
             self.keys += keys

@@ -68,7 +68,7 @@ def _ttl_operation(arguments: list[bytes]) -> KeyOperation | None:
 
 
 def _as_write_result(result: Result) -> WriteResult:
-    assert isinstance(result, WriteResult), f"a write was answered by {type(result).__name__}"
+    assert isinstance(result, WriteResult), f"a write returned {type(result).__name__}"
     return result
 
 
@@ -101,7 +101,7 @@ def _success_reply(operation: KeyOperation, result: Result) -> object:
 
 def _number_reply(operation: KeyOperation, result: Result) -> object:
     """Returns the number that an increment or an append has produced: the new value or the new length."""
-    assert isinstance(result, IncrementResult), f"{type(result).__name__} is no number"
+    assert isinstance(result, IncrementResult), f"{type(result).__name__} is not a number"
     return result.value
 
 

@@ -34,7 +34,7 @@ after a keyspace prefix.
 def _check_names(names: list[bytes]) -> None:
     """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`."""
     if max(map(len, names), default=0) > NAME_BYTES_MAX:
-        raise refusal(f"ERR a channel or pattern may have {NAME_BYTES_MAX} bytes")
+        raise refusal(f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes")
 
 
 # --- Subscribers ------------------------------------------------------------------------------------------------------
@@ -199,7 +199,7 @@ def _sum_subscribers(responses: list[bytes | RaftCacheError], reply: Callable[[d
         if isinstance(response, RaftCacheError):
             raise response
         if response == TOO_MANY:
-            raise refusal("ERR the names take more than limits.batch_reply_bytes_max")
+            raise refusal("ERR the channel names take more than limits.batch_reply_bytes_max")
         for page in unpack(response):
             parts = unpack(page)
             for name, count in zip(parts[::2], parts[1::2], strict=True):

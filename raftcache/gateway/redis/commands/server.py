@@ -268,39 +268,39 @@ def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
     return keys
 
 
-_ANY_TIME: Final = "loading stale"
-_NO_SCRIPT: Final = "noscript loading stale"
+_FLAGS: Final = "loading stale"
+_NOSCRIPT_FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("hello", -1, _NO_SCRIPT, check=_check_names, serve=_hello, in_multi="between"),
-    RedisCommand("auth", -2, _NO_SCRIPT, serve=_auth),
+    RedisCommand("hello", -1, _NOSCRIPT_FLAGS, check=_check_names, serve=_hello, in_multi="between"),
+    RedisCommand("auth", -2, _NOSCRIPT_FLAGS, serve=_auth),
     RedisCommand("ping", -1, "fast", run=_ping, serve=_ping_client),
     RedisCommand("echo", 2, "fast", run=_ping, serve=_ping),
-    RedisCommand("quit", -1, _NO_SCRIPT, serve=_quit, in_multi="now"),
-    RedisCommand("reset", 1, _NO_SCRIPT, serve=_reset, in_multi="now"),
-    RedisCommand("client|id", 2, _NO_SCRIPT, serve=lambda client, _: client.id),
-    RedisCommand("client|getname", 2, _NO_SCRIPT, serve=lambda client, _: client.name or None),
-    RedisCommand("client|setname", 3, _NO_SCRIPT, check=_check_names, serve=_set_name),
-    RedisCommand("client|setinfo", 4, _NO_SCRIPT, check=_check_names, serve=_set_info),
-    RedisCommand("client|no-evict", 3, _NO_SCRIPT, serve=_no_evict),
+    RedisCommand("quit", -1, _NOSCRIPT_FLAGS, serve=_quit, in_multi="now"),
+    RedisCommand("reset", 1, _NOSCRIPT_FLAGS, serve=_reset, in_multi="now"),
+    RedisCommand("client|id", 2, _NOSCRIPT_FLAGS, serve=lambda client, _: client.id),
+    RedisCommand("client|getname", 2, _NOSCRIPT_FLAGS, serve=lambda client, _: client.name or None),
+    RedisCommand("client|setname", 3, _NOSCRIPT_FLAGS, check=_check_names, serve=_set_name),
+    RedisCommand("client|setinfo", 4, _NOSCRIPT_FLAGS, check=_check_names, serve=_set_info),
+    RedisCommand("client|no-evict", 3, _NOSCRIPT_FLAGS, serve=_no_evict),
     RedisCommand(
-        "client|info", 2, _NO_SCRIPT, serve=lambda client, _: verbatim(_describe_client(client), client.protocol)
+        "client|info", 2, _NOSCRIPT_FLAGS, serve=lambda client, _: verbatim(_describe_client(client), client.protocol)
     ),
-    RedisCommand("client|list", -2, _NO_SCRIPT, serve=_client_list),
-    RedisCommand("config|get", -3, _NO_SCRIPT, serve=_config_get),
+    RedisCommand("client|list", -2, _NOSCRIPT_FLAGS, serve=_client_list),
+    RedisCommand("config|get", -3, _NOSCRIPT_FLAGS, serve=_config_get),
     RedisCommand(
         "time",
         1,
-        _ANY_TIME,
+        _FLAGS,
         run=lambda view, _: _time(view.now_ms),
         serve=lambda client, _: _time(client.env.gateway.clock.wall_ms()),
     ),
-    RedisCommand("role", 1, _NO_SCRIPT, serve=lambda client, _: [b"master", 0, []]),
+    RedisCommand("role", 1, _NOSCRIPT_FLAGS, serve=lambda client, _: [b"master", 0, []]),
     RedisCommand("wait", 3, "noscript", serve=_wait),
-    RedisCommand("command", -1, _ANY_TIME, serve=_command_info),
-    RedisCommand("command|info", -2, _ANY_TIME, serve=_command_info),
-    RedisCommand("command|count", 2, _ANY_TIME, serve=lambda client, _: len(client.table.commands)),
-    RedisCommand("command|list", 2, _ANY_TIME, serve=_command_list),
-    RedisCommand("command|docs", -2, _ANY_TIME, serve=lambda client, _: {}),
-    RedisCommand("command|getkeys", -4, _ANY_TIME, serve=_command_keys),
+    RedisCommand("command", -1, _FLAGS, serve=_command_info),
+    RedisCommand("command|info", -2, _FLAGS, serve=_command_info),
+    RedisCommand("command|count", 2, _FLAGS, serve=lambda client, _: len(client.table.commands)),
+    RedisCommand("command|list", 2, _FLAGS, serve=_command_list),
+    RedisCommand("command|docs", -2, _FLAGS, serve=lambda client, _: {}),
+    RedisCommand("command|getkeys", -4, _FLAGS, serve=_command_keys),
 ]

@@ -240,7 +240,7 @@ class RedisClient(ClientState):
         if command.serve is None and limiter.in_flight > limiter.limits.in_flight_max:
             raise limiter.overloaded_error()
         if command.serve is None and gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
-            raise Overloaded("unfinished requests hold limits.in_flight_bytes_max")
+            raise Overloaded("requests in flight have reached limits.in_flight_bytes_max")
         return call
 
     def _on_multi_slot_done(self, pending: PendingReply, multi_slot: MultiSlotRequest) -> None:

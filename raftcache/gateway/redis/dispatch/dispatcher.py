@@ -155,7 +155,9 @@ class Dispatcher:
                 self._send_attempt(slot_request, slot_request.session.shard)
                 continue
             if slot_request.timed_out:
-                self._fail(slot_request, DeadlineExpired("the deadline passed while it waited for other slots"))
+                self._fail(
+                    slot_request, DeadlineExpired("the deadline passed while the command waited for other slots")
+                )
                 continue
             shard, slot_request.operation = owners[slot_request.slot], None
             try:
@@ -340,8 +342,8 @@ class Dispatcher:
         if isinstance(result, (Failure, RaftCacheError)):
             self._on_error(slot_request, _error_of(reply))
             return
-        assert slot_request.native_op is not None, "only shortcuts go to the node"
-        assert slot_request.operation is not None, "only shortcuts go to the node"
+        assert slot_request.native_op is not None, "only native operations are submitted to the node"
+        assert slot_request.operation is not None, "only native operations are submitted to the node"
         if slot_request.writes and not slot_request.small_reply:
             self._record_reply_size(slot_request, result_bytes(result))
         self._env.stats.count_lookup(slot_request.operation, result)
@@ -366,7 +368,7 @@ class Dispatcher:
             return
         error = failure_of(reply)
         if error is None or error.metadata == RETRY_PUTS_SINGLY:
-            error = OutcomeUnknown("its result could not be had")
+            error = OutcomeUnknown("the result of the write is not available")
         for slot_request in slot_requests:
             self._on_error(slot_request, error)
 
@@ -378,14 +380,14 @@ class Dispatcher:
             return
         error = _error_of(reply)
         if not error.definite:
-            error = Unavailable(f"shard {queue.shard} did not answer")
+            error = Unavailable(f"shard {queue.shard} did not respond")
         while queue.waiting:
             self._on_error(queue.waiting.popleft(), error)
 
     def _on_call_lost(self, attempt: Attempt) -> None:
         """Treats a leader call as having an unknown outcome, because its leader has changed or is silent."""
         self._on_call_response(
-            attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not answer")
+            attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not respond")
         )
 
     def _on_call_response(self, attempt: Attempt, response: bytes | RaftCacheError) -> None:
@@ -393,7 +395,7 @@ class Dispatcher:
         scripts' messages, or handles the error. A response to an abandoned attempt is ignored.
         """
         slot_request = attempt.owner
-        assert isinstance(slot_request, SlotRequest), f"{type(slot_request).__name__} is no job"
+        assert isinstance(slot_request, SlotRequest), f"{type(slot_request).__name__} is not a slot request"
         if not self._attempts.end(attempt, answered=isinstance(response, bytes)):
             return
         self._env.schedule()
@@ -499,5 +501,5 @@ def _release_sequence(slot_request: SlotRequest) -> None:
 
 def _error_of(reply: Reply) -> RaftCacheError:
     error = failure_of(reply)
-    assert error is not None, f"{type(reply.result).__name__} is no error"
+    assert error is not None, f"{type(reply.result).__name__} is not an error"
     return error

@@ -166,6 +166,6 @@ def _merge_replies(command: RedisCommand[Any], pieces: list[bytes], errors: list
     if command.writes and len(errors) < len(pieces):
         first = errors[0][1:-2].decode("utf-8", "replace")
         return encode(
-            OutcomeUnknown(f"it is done for all but {len(errors)} of {len(pieces)} keys, which got: {first}"), 2
+            OutcomeUnknown(f"it succeeded for all but {len(errors)} of {len(pieces)} keys, which got: {first}"), 2
         )
     return next((error for error in dict.fromkeys(errors) if error.startswith(b"-UNCERTAIN")), errors[0])

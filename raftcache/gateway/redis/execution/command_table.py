@@ -152,7 +152,7 @@ class RedisCommand(Generic[AnyClient]):
         Raises: `CommandError`, `InvalidRequest`.
         """
         if len(arguments) > STEP_ARGUMENTS_MAX:
-            raise refusal(f"ERR '{self.name}' may have {STEP_ARGUMENTS_MAX} arguments: split it")
+            raise refusal(f"ERR '{self.name}' may have at most {STEP_ARGUMENTS_MAX} arguments: split it")
         keys = self.keys(arguments)
         for key in keys:
             check_key(key, limits)

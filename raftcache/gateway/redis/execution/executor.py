@@ -170,7 +170,7 @@ class LeaderExecutor:
         """Accepts an encoded `LeaderCall` from the relay. `done` later gets the encoded `LeaderResult`, or an error."""
         gateway = self._gateway
         if gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
-            done(Overloaded("unfinished requests hold limits.in_flight_bytes_max at the leader"))
+            done(Overloaded("requests in flight have reached limits.in_flight_bytes_max at the leader"))
             return
         call = decode_leader_call(message, gateway.clock.monotonic_ns())
         run = _RunningCall(call, done, CostMeter(gateway, commands_memory(call.commands) + CALL_OVERHEAD_BYTES))
@@ -234,9 +234,9 @@ class LeaderExecutor:
         """
         call, gateway = run.call, self._gateway
         if gateway.clock.monotonic_ns() >= call.deadline_ns:
-            raise DeadlineExpired(f"the deadline passed among the transactions of slot {call.slot}")
+            raise DeadlineExpired(f"the deadline passed before the commands had run at the leader of slot {call.slot}")
         if run.conflicts == CONFLICTS_MAX:
-            raise Overloaded("other clients keep changing the keys that it reads", metadata=CONTENDED)
+            raise Overloaded("other clients keep changing the keys that the command reads", metadata=CONTENDED)
         if run.conflicts and run.latch is None:
             run.latch = Latch(set(run.missing_keys), gateway.clock.monotonic_ns() + LATCH_NS)
             self._submit(run, _LATCH_TOKEN, DeleteOnlyCommit(call.slot, [], [], b"", call.namespace), None)

@@ -15,9 +15,9 @@ from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
 
-TOPIC: Final = b"redis.job"
+TOPIC: Final = b"redis.leader_call"
 """The relay topic under which leader calls are sent."""
-CONTENDED: Final = {"job": "contended"}
+CONTENDED: Final = {"redis": "contended"}
 """The metadata of the error for a call that gave up because other clients kept changing its keys."""
 
 CALL_HEAD_BYTES: Final = 512

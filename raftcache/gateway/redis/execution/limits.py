@@ -147,7 +147,7 @@ class RedisReplyLimit:
             self._size += len(part)
             return part
         reason = f"the whole reply exceeds limits.batch_reply_bytes_max, {self._bytes_max} bytes"
-        return encode(OutcomeUnknown(f"it was done, but {reason}") if wrote else BatchTooLarge(reason), 2)
+        return encode(OutcomeUnknown(f"the command ran, but {reason}") if wrote else BatchTooLarge(reason), 2)
 
 
 def check_reply_bytes(size: int, bytes_max: int) -> None:
@@ -156,7 +156,7 @@ def check_reply_bytes(size: int, bytes_max: int) -> None:
     """
     if size > bytes_max:
         raise BatchTooLarge(
-            f"it reads or returns {size} bytes or more; limits.batch_reply_bytes_max allows {bytes_max}"
+            f"the command reads or returns {size} bytes or more; limits.batch_reply_bytes_max allows {bytes_max}"
         )
 
 
@@ -165,9 +165,13 @@ def check_call_size(*, keys: int = 0, arguments: int = 0) -> None:
     arguments.
     """
     if keys > CALL_KEYS_MAX:
-        raise BatchTooLarge(f"a command, script or transaction may use {CALL_KEYS_MAX} keys of one slot: split it")
+        raise BatchTooLarge(
+            f"a command, script or transaction may use at most {CALL_KEYS_MAX} keys of one slot: split it"
+        )
     if arguments > CALL_ARGUMENTS_MAX:
-        raise BatchTooLarge(f"the commands on one slot may have {CALL_ARGUMENTS_MAX} arguments together: split them")
+        raise BatchTooLarge(
+            f"the commands on one slot may have at most {CALL_ARGUMENTS_MAX} arguments together: split them"
+        )
 
 
 def command_memory(arguments: list[bytes]) -> int:

@@ -128,7 +128,7 @@ class LuaInterpreter:
         if late and not self._begun:
             return DeadlineExpired("the deadline passed while other scripts ran")
         if now_ns >= script.deadline_ns + STUCK_NS:
-            raise DeadlineExpired("the process that runs scripts did not answer")
+            raise DeadlineExpired("the process that runs scripts did not respond")
         if self._child is None:
             self._child = LuaProcess(
                 cpu_ms=self._cpu_ms, memory_bytes=self._memory_bytes, message_bytes_max=self._message_bytes_max

@@ -21,5 +21,5 @@ def unpack(data: bytes) -> list[bytes]:
         parts.append(data[at : at + size])
         at += size
     if at != len(data):
-        raise ValueError(f"a list of {at} bytes came in {len(data)}")
+        raise ValueError(f"a packed list announces {at} bytes, but has {len(data)}")
     return parts

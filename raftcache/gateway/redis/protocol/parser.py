@@ -116,7 +116,7 @@ class RespParser:
             else:
                 return None
             if not _ends_line(self._buffer, end):
-                raise _protocol_error("a bulk string does not end where it was announced to")
+                raise _protocol_error("a bulk string does not have its announced length")
             self._at = end + 2
             self._size += self._length + ARGUMENT_OVERHEAD_BYTES
             self._missing -= 1

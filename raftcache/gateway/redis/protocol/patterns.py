@@ -19,7 +19,7 @@ _TOKEN: Final = re.compile(rb"\[(\^?)((?:\\.|[^\]]-.|[^\]])*)\]?|\\?.", re.DOTAL
 def check_pattern(glob: bytes) -> None:
     """Raises `InvalidRequest` if the glob pattern is longer than `PATTERN_BYTES_MAX` bytes."""
     if len(glob) > PATTERN_BYTES_MAX:
-        raise refusal(f"ERR a pattern may have {PATTERN_BYTES_MAX} bytes")
+        raise refusal(f"ERR a pattern may have at most {PATTERN_BYTES_MAX} bytes")
 
 
 class GlobPattern:

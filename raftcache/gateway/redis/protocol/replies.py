@@ -20,7 +20,7 @@ OK: Final = b"+OK\r\n"
 SYNTAX_ERROR: Final = "ERR syntax error"
 CROSSSLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
 
-_VERBATIM: Final = {"redis": "worded"}
+_VERBATIM: Final = {"redis": "verbatim"}
 """The metadata that marks an error whose message is the whole text of the reply, including the error code."""
 
 _HEAD_BYTES: Final = 12
@@ -76,7 +76,7 @@ def encode(value: object, protocol: int) -> bytes:
         return b"%" + b"%d\r\n" % len(value) + b"".join(parts) if protocol == 3 else array(parts)
     if isinstance(value, RaftCacheError):
         return b"-" + _line(error_text(value))
-    assert isinstance(value, CommandError), f"{type(value).__name__} is no reply"
+    assert isinstance(value, CommandError), f"{type(value).__name__} is not a reply"
     return b"-" + _line(str(value))
 
 

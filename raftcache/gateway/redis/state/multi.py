@@ -60,7 +60,7 @@ class MultiState:
         """
         size = self.held_bytes + command_memory(call.arguments)
         if size > QUEUED_BYTES_MAX:
-            raise CommandError(f"ERR the commands of a MULTI may take {QUEUED_BYTES_MAX} bytes: split it")
+            raise CommandError(f"ERR the commands of a MULTI may take at most {QUEUED_BYTES_MAX} bytes: split it")
         self.held_bytes = size
         if self.queued and self.queued[-1].command.in_multi == "between":
             self.divider = self.divider or self.queued[-1].command.name

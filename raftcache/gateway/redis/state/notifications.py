@@ -110,7 +110,7 @@ class KeyspaceNotifier:
         """
         env = self._env
         while self._waiting and self._waiting[0][0] <= env.gateway.clock.monotonic_ns():
-            self._waiting.popleft()[1](Unavailable("keyspace events begin only while every shard has a leader"))
+            self._waiting.popleft()[1](Unavailable("subscribing to keyspace events needs a leader for every shard"))
         self._active = bool(self._waiting or self._pubsub.keyspace_subscriptions)
         if self._watcher is not None and (self._ahead_of_metadata or not self._active):
             self._watcher[0].end(self._watcher[1])
@@ -208,6 +208,8 @@ class KeyspaceNotifier:
         self._position = ""
         for client in list(self._connected.values()):
             if any(name.startswith(KEYSPACE_PREFIX) for names in client.subscriptions.values() for name in names):
-                self._env.limiter.on_refused(client.connection.address, "", f"it has missed events: {error.message}")
+                self._env.limiter.on_refused(
+                    client.connection.address, "", f"the subscriber has missed keyspace events: {error.message}"
+                )
                 self._pubsub.unsubscribe_all(client)
                 client.connection.quit()

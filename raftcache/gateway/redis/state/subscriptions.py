@@ -173,9 +173,7 @@ class PubSub:
         Raises: `Overloaded` if too many messages wait at this node; `Unavailable` if it belongs to no cluster.
         """
         if self._queued_bytes > self._env.gateway.settings.in_flight_bytes_max // 4:
-            raise Overloaded(
-                "published messages wait for their delivery, and hold a quarter of limits.in_flight_bytes_max"
-            )
+            raise Overloaded("undelivered published messages hold a quarter of limits.in_flight_bytes_max")
         self._broadcast(messages, done)
 
     def publish_in_background(self, messages: list[bytes]) -> None:
@@ -193,7 +191,7 @@ class PubSub:
         queue is too large.
         """
         if self._queued_bytes > self._env.gateway.settings.in_flight_bytes_max // 2:
-            reason = "a published message is dropped: those that wait hold half of limits.in_flight_bytes_max"
+            reason = "a published message was dropped: undelivered messages hold half of limits.in_flight_bytes_max"
             self._env.limiter.on_refused("", "", reason)
             done(Overloaded(reason))
         else:
@@ -303,5 +301,5 @@ def _charge_subscription(client: ClientState, size: int) -> None:
 
 def _respond(done: RelayCallback, result: object) -> None:
     """Passes the result of paced work, which must be bytes or an error, to the relay callback `done`."""
-    assert isinstance(result, (bytes, RaftCacheError)), f"{result!r} is no answer to another node"
+    assert isinstance(result, (bytes, RaftCacheError)), f"{result!r} is not a response for another node"
     done(result)

@@ -80,7 +80,7 @@ class RedisTopology:
         """
         self._waiting: list[Callable[[], None]] = []
         self._poll = Broadcast(
-            env.gateway, env.relay, b"redis.census", sync_handler(self._describe_self), POLL_INTERVAL_MS
+            env.gateway, env.relay, b"redis.topology", sync_handler(self._describe_self), POLL_INTERVAL_MS
         )
 
     def advertise(self, address: str) -> None:

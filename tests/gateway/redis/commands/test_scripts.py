@@ -78,8 +78,8 @@ def test_scripts_count_once_when_their_leader_dies() -> None:
     wire, leader = fronts.connect(), next(node for node in fronts.nodes if node.leads())
     name = wire.call([b"SCRIPT", b"LOAD", COUNT.encode()]).decode()
     handlers, unsent = leader.host.relay.handlers, []
-    on_job = handlers[b"redis.job"]
-    handlers[b"redis.job"] = lambda message, _: on_job(message, unsent.append)
+    on_call = handlers[b"redis.leader_call"]
+    handlers[b"redis.leader_call"] = lambda message, _: on_call(message, unsent.append)
     wire.send(*[f"EVALSHA {name} 1 n"] * 20)
     fronts.until(lambda: any(isinstance(answer, bytes) for answer in unsent))
     leader.crash()

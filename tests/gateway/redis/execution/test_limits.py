@@ -85,9 +85,9 @@ def test_a_value_that_moves_from_key_to_key_is_charged_once() -> None:
 def test_too_many_arguments_or_keys_are_refused_without_effect() -> None:
     """The keys of another slot are not written either."""
     wire = RedisServers().connect()
-    assert f"may have {STEP_ARGUMENTS_MAX} arguments" in wire.call("CONFIG GET" + " x*" * STEP_ARGUMENTS_MAX)
+    assert f"may have at most {STEP_ARGUMENTS_MAX} arguments" in wire.call("CONFIG GET" + " x*" * STEP_ARGUMENTS_MAX)
     pairs = " ".join(f"{{t}}{number} 1" for number in range(CALL_KEYS_MAX + 1))
-    assert f"may use {CALL_KEYS_MAX} keys" in wire.call(f"MSET other 1 {pairs}")
+    assert f"may use at most {CALL_KEYS_MAX} keys" in wire.call(f"MSET other 1 {pairs}")
     assert 0 == wire.call("DBSIZE")
 
 
