@@ -2,7 +2,7 @@
 
 A command on keys is a function of a `SlotView`, and runs at the leader of its slot. Any other command is a function of
 a `RedisClient`, and runs on the client's node. A new command also needs its costliest arguments in
-`tests/costs/redis_commands.py`.
+`tests/framework/costs/redis_commands.py`.
 
 - `strings`: GET, SET, INCR and the other commands on values.
 - `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys.

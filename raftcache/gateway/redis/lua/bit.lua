@@ -1,4 +1,4 @@
--- The library `bit`: operations on signed numbers of 32 bits.
+-- The library `bit` that Redis offers to scripts: bitwise operations on signed 32-bit integers.
 
 local errors = ...
 local floor = math.floor
@@ -11,7 +11,7 @@ local function signed(x)
   return unsigned(x + 2 ^ 31) - 2 ^ 31
 end
 
--- An operation by its result where one of two bits is set, and where both are.
+-- Returns a bitwise operation whose result bit is `one` where exactly one input bit is set, and `both` where both are.
 local function bitwise(one, both)
   local results = { [0] = 0, one, both }
   return function(result, ...)
@@ -42,7 +42,7 @@ function bit.tohex(x, digits)
   return string.format(digits < 0 and "%08X" or "%08x", unsigned(x)):sub(math.max(1, 9 - math.abs(digits)))
 end
 
--- The functions above call each other, so the checks of arguments are put around copies.
+-- Scripts get wrappers that check the arguments. The functions above call each other without these checks.
 local SECOND_ARGUMENT = { lshift = true, rshift = true, arshift = true, rol = true, ror = true }
 local ANY_NUMBER = { band = true, bor = true, bxor = true }
 local checked = {}

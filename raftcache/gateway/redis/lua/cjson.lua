@@ -1,4 +1,4 @@
--- `cjson.encode`, `decode` and `null`, with the defaults that they have in Redis.
+-- The library `cjson` that Redis offers to scripts: `encode`, `decode` and `null`, with Redis' default settings.
 
 local errors = ...
 local DEPTH_MAX = 1000
@@ -9,7 +9,7 @@ local ESCAPED = { ["\127"] = "\\u007f" }
 for code = 0, 31 do ESCAPED[string.char(code)] = string.format("\\u%04x", code) end
 for letter, character in pairs(UNESCAPED) do ESCAPED[character] = "\\" .. letter end
 
--- 0 for a table that is an object.
+-- Returns the length of a table that is a JSON array, or 0 if it is a JSON object.
 local function array_length(value)
   local last, count = 0, 0
   for key in pairs(value) do
@@ -57,14 +57,14 @@ end
 
 local function utf8(code)
   if code < 0x80 then return string.char(code) end
-  local tail, room = "", 64
+  local tail, limit = "", 64
   repeat
-    tail, code, room = string.char(0x80 + code % 64) .. tail, math.floor(code / 64), room / 2
-  until code < room
-  return string.char(256 - 2 * room + code) .. tail
+    tail, code, limit = string.char(0x80 + code % 64) .. tail, math.floor(code / 64), limit / 2
+  until code < limit
+  return string.char(256 - 2 * limit + code) .. tail
 end
 
--- From here on each function gets where something begins, and returns it and what follows it.
+-- Each function below parses one item at a position in `text`, and returns the item and the position after it.
 local function escape(text, at)
   local plain = UNESCAPED[text:sub(at + 1, at + 1)]
   if plain then return plain, at + 2 end

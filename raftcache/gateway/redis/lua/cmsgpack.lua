@@ -1,18 +1,20 @@
--- `cmsgpack.pack` and `unpack`. As in Redis: no binary or extension types, and what is nested too deeply becomes nil.
+-- The library `cmsgpack` that Redis offers to scripts: `pack` and `unpack` for MessagePack.
+-- As in Redis, it has no binary or extension types, and a table that is nested too deeply is packed as nil.
 
 local errors = ...
 local char, floor = string.char, math.floor
 local DEPTH_MAX = 16
 
--- Big-endian; a negative number in two's complement.
+-- Returns the integer `n` as `size` big-endian bytes, in two's complement if it is negative.
 local function bytes_of(n, size)
   return size == 0 and "" or bytes_of(floor(n / 256), size - 1) .. char(n % 256)
 end
 
--- IEEE 754, by its size: bits of the fraction, bias of the exponent, and the fraction's share of the first two bytes.
+-- The IEEE 754 formats by their size in bytes: the bits of the fraction, the bias of the exponent, and the value of the
+-- exponent's lowest bit within the first two bytes.
 local FLOATS = { [4] = { 23, 127, 2 ^ 7 }, [8] = { 52, 1023, 2 ^ 4 } }
 
--- Nothing if the number does not fit exactly.
+-- Returns `n` as an IEEE 754 number of `size` bytes, or nil if that format cannot hold it exactly.
 local function float_bytes(n, size)
   local bits, bias, share = unpack(FLOATS[size])
   local exponent, fraction = 2 * bias + 1, n ~= n and 2 ^ (bits - 1) or 0
@@ -25,7 +27,8 @@ local function float_bytes(n, size)
   return bytes_of(head, 2) .. bytes_of(fraction, size - 2)
 end
 
--- `code` is for a number of `size` bytes, each following code for twice as many.
+-- Returns the type code and bytes of the shortest encoding of `n`. `code` stands for `size` bytes, and each following code for
+-- twice as many.
 local function shortest(n, code, size)
   if n >= 256 ^ size or n < -256 ^ size / 2 then return shortest(n, code + 1, size * 2) end
   return char(code) .. bytes_of(n, size)

@@ -1,20 +1,21 @@
--- Makes functions that are written in Lua here, and in C in Redis, raise the errors that they raise there.
+-- Gives the library functions of the sandbox the same error messages as in Redis, where they are written in C instead of Lua.
 --
 -- Such an error begins with the position of its caller. In `return f()`, Lua keeps the caller's stack frame only if `f` is written
--- in C. So `errors.line` stands in for a frame that is lost.
+-- in C. If that frame is lost, `errors.line` is used instead.
 
 local errors = {
-  line = 1, -- The line in which the script has last looked up a name of a library.
+  line = 1, -- The script's line that last looked up a library or one of its functions.
 }
 
--- Raises `text` at the position of the caller of the function that calls this one, or of the one `depth` calls further up.
+-- Raises `text` from a library function, prefixed with the position of that function's caller. `depth` skips further frames.
 function errors.raise(text, depth)
   local frame = debug.getinfo(3 + (depth or 0), "Sl")
   if frame and frame.what == "tail" then error("user_script:" .. errors.line .. ": " .. text, 0) end
   error(frame and frame.currentline > 0 and frame.short_src .. ":" .. frame.currentline .. ": " .. text or text, 0)
 end
 
--- Returns the text for an argument that is not of type `kind`; nil if it is, or Lua would convert it. `...` are all arguments.
+-- Checks argument number `place` of the function `name`, whose arguments are `...`. Returns nil if it has the type `kind` or Lua
+-- would convert it, and otherwise the error message.
 function errors.bad_argument(name, place, kind, ...)
   local value = (select(place, ...))
   local found = select("#", ...) < place and "no value" or type(value)
@@ -31,7 +32,7 @@ local function pass(...)
   return ...
 end
 
--- Returns `library` with each of its functions changed, so that what it raises gets the position of its caller.
+-- Wraps each function of `library` so that its errors begin with the position of its caller, and returns `library`.
 function errors.positioned(library)
   for name, each in pairs(library) do
     if type(each) == "function" then

@@ -1,10 +1,10 @@
--- Redis' conversions between replies and Lua's values.
+-- Converts RESP replies to Lua values and back, by the same rules as Redis.
 
 local find, format, sub = string.find, string.format, string.sub
 local DEPTH_MAX = 100 -- Clients parse replies by recursion.
 local resp = {}
 
--- The value of the reply that begins at `at`, and where the next one begins.
+-- Decodes the reply at position `at` of `data`. Returns its Lua value and the position after it.
 function resp.decode(data, at)
   local stop = find(data, "\r\n", at, true)
   local kind, line = sub(data, at, at), sub(data, at + 1, stop - 1)
@@ -37,7 +37,7 @@ local function field(value, name, kind)
   return type(found) == kind and found
 end
 
--- The reply for a table that stands for a single value, if it is one.
+-- Returns the encoded reply for a table that stands for a single value, such as `{ err = ... }`, or nil for any other table.
 local function tagged(value, resp3)
   if field(value, "err", "string") then return "-" .. line(value.err) .. "\r\n" end
   if field(value, "ok", "string") then return "+" .. line(value.ok) .. "\r\n" end
@@ -54,7 +54,7 @@ local function tagged(value, resp3)
   end
 end
 
--- Appends to `out`; false if the value is too deep. Calls no metamethod.
+-- Appends the encoding of `value` to the list `out`. Returns false if it is nested too deeply. It calls no metamethod.
 local function put(out, value, depth)
   local kind, place, resp3 = type(value), #out + 1, out.resp3
   if kind == "string" then
@@ -88,7 +88,8 @@ local function put(out, value, depth)
   return true
 end
 
--- `resp3`: the client speaks it. `booleans`: so does the script. Returns false if the value is too deep.
+-- Returns a script's result as an encoded reply, or false if it is nested too deeply. `resp3` says that the client speaks RESP3,
+-- and `booleans` that the script has chosen RESP3, so that its booleans stay booleans.
 function resp.encode(value, resp3, booleans)
   local out = { resp3 = resp3, booleans = booleans }
   return put(out, value, 1) and table.concat(out)

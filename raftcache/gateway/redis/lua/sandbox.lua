@@ -1,9 +1,10 @@
--- What a script sees, and the messages of `interpreter.py`. Returns the function that serves one script.
+-- The sandbox in which scripts run, and its side of the messages that `interpreter.py` describes. This chunk returns the function
+-- that serves one script.
 --
 -- Rules of this file:
--- - a script reaches only what `shared` lists;
--- - each table that it reaches is made for its run, so not even `rawset` leaves a trace for the next script;
--- - a message is read or written whole, or the process ends.
+-- - A script can access only the globals in `shared`.
+-- - Each table that it can access is created for its run, so not even `rawset` leaves a trace for the next script.
+-- - A message is read or written completely, or the process exits.
 
 local directory, first_seed = ...
 local function library(name, ...)
@@ -17,11 +18,11 @@ local errors = library("errors")
 local resp = library("resp")
 local EXIT_NO_MEMORY = 3
 local NO_MEMORY = "not enough memory"
-local KEPT_KIB_MAX = 4096 -- Compiled scripts and garbage: both count against the next script's memory.
+local KEPT_KIB_MAX = 4096 -- Memory kept between scripts (compiled code and garbage), which the next script cannot use.
 local UNPACKED_MAX = 7997 -- The 8,000 stack slots of a C function, less the arguments of `unpack`.
 local SOURCE = "@user_script"
 
-local globals, protocol, seeded -- Of the script that runs.
+local globals, protocol, seeded -- The state of the running script.
 
 -- Messages -----------------------------------------------------------------------------------------------------------
 
@@ -60,12 +61,14 @@ local function or_exit(ok, result)
   return result
 end
 
+-- Sends a request to the node, and returns its response. An empty response aborts the script.
 local function ask(parts)
   or_exit(pcall(send, parts))
   return or_exit(pcall(receive))[1] or error("this run is void")
 end
 
--- Refuses the script, whatever it catches: it has used something that Redis has and this sandbox lacks.
+-- Reports that the script has used a feature that Redis has and this sandbox lacks. The node then refuses the script, even if
+-- the script catches the error.
 local function missing(name)
   ask({ "missing", name })
 end
@@ -145,7 +148,7 @@ end
 -- Globals ------------------------------------------------------------------------------------------------------------
 
 local shared = { redis = redis }
-local IN_LUA = { redis = true } -- The libraries that Redis has in C.
+local IN_LUA = { redis = true } -- The libraries that are written in Lua here, and in C in Redis.
 for _, name in ipairs({ "cjson", "cmsgpack", "bit" }) do
   shared[name], IN_LUA[name] = errors.positioned(library(name, errors)), true
 end
@@ -167,11 +170,11 @@ randomseed(first_seed)
 function math.randomseed(...)
   local problem = errors.bad_argument("randomseed", 1, "number", ...)
   if problem then errors.raise(problem) end
-  seeded = seeded or math.random(2 ^ 30) -- The next script goes on from here.
+  seeded = seeded or math.random(2 ^ 30) -- The seed for the next script, which this one must not choose.
   randomseed(...)
 end
 
--- Lua does not verify bytecode, which begins with ESC. Behind a space that is a syntax error.
+-- Lua does not verify bytecode, which begins with ESC. The leading space turns bytecode into a syntax error.
 local function compile(text, name)
   return loadstring(" " .. text, name)
 end
@@ -185,7 +188,7 @@ function shared.loadstring(...)
   return chunk and setfenv(chunk, globals), problem
 end
 
--- Lua's own overflows an integer on a huge range (CVE-2025-46817).
+-- Lua's own `unpack` overflows an integer on a huge range (CVE-2025-46817).
 function shared.unpack(list, first, last)
   if type(list) ~= "table" then errors.raise(errors.bad_argument("unpack", 1, "table", list)) end
   first, last = tonumber(first) or 1, tonumber(last) or #list
@@ -195,7 +198,7 @@ function shared.unpack(list, first, last)
   return unpack(list, first, last)
 end
 
--- Redis has no limit on a script's memory, so a script must not catch this one and go on.
+-- Redis has no limit on a script's memory, so a script must not catch the out-of-memory error and continue.
 local function unless_out_of_memory(ok, ...)
   -- `coroutine.wrap` puts a position in front of the message.
   if not ok and type((...)) == "string" and (...):sub(-#NO_MEMORY) == NO_MEMORY then os.exit(EXIT_NO_MEMORY) end
@@ -221,7 +224,7 @@ function shared.pcall(...)
   return with_plain_error(unless_out_of_memory(pcall(...)))
 end
 
--- The other options would outlast the script.
+-- Only `collect` and `count` work, because the effect of the other options would outlast the script.
 function shared.collectgarbage(option)
   return (option == nil or option == "collect" or option == "count") and collectgarbage(option) or 0
 end
@@ -254,7 +257,7 @@ local on_first_use = {
 
 -- Running ------------------------------------------------------------------------------------------------------------
 
--- The text of an error, and the script's line.
+-- The error handler of a script. Returns a table with the error's `text` and the script's `line`.
 local function locate(problem)
   unless_out_of_memory(false, problem)
   local text = type(problem) ~= "table" and "ERR " .. tostring(problem) or rawget(problem, "err")
@@ -309,7 +312,7 @@ end
 
 return function()
   local reply = or_exit(pcall(serve_one))
-  -- Before the reply: if this takes too long, the script that made the garbage is blamed.
+  -- Collect before the reply, so that the time counts against the script that made the garbage.
   if gcinfo() > KEPT_KIB_MAX then
     compiled = {}
     collectgarbage()
