@@ -33,7 +33,7 @@ READ_AHEAD_BYTES_MAX: Final = 256 << 10
 TURN_BYTES_MAX: Final = 256 << 10
 """The maximum bytes of input that one connection parses in one event-loop iteration."""
 TURN_COMMANDS_MAX: Final = 256
-"""The maximum number of commands, empty ones included, that one connection parses in one event loop iteration."""
+"""The maximum number of commands, empty ones included, that one connection parses in one event-loop iteration."""
 KEEPALIVE_PROBES: Final = 4
 LAST_READS_MAX: Final = 128
 """The maximum number of reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed. That makes 32 MiB, the largest

@@ -83,9 +83,9 @@ class AttemptTracker:
             self._env.loop.call_later(CHECK_INTERVAL_NS / NS_PER_SECOND, self._check)
         return attempt
 
-    def end(self, attempt: Attempt, *, answered: bool) -> bool:
-        """Removes an attempt, and returns whether it was still in flight. `answered` says that its outcome came from the leader."""
-        if answered:
+    def end(self, attempt: Attempt, *, responded: bool) -> bool:
+        """Removes an attempt, and returns whether it was still in flight. `responded` says that its outcome came from the leader."""
+        if responded:
             self._responsive.add(attempt.leader)
         attempt.request = None
         if attempt not in self._in_flight:

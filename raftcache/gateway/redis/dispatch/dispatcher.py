@@ -110,7 +110,7 @@ class Dispatcher:
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Submits due retries and waiting writes to the node, once per event loop iteration. Writes beyond the time
+        """Submits due retries and waiting writes to the node, once per event-loop iteration. Writes beyond the time
         budget wait for the next iteration.
         """
         self._budget.restart()
@@ -185,7 +185,7 @@ class Dispatcher:
         Raises: `CommandError` or `RaftCacheError` if the command is invalid or too large.
         """
         if slot_request.native_op is None:
-            # Each command has at least one argument. This refuses a huge job before anything walks through it.
+            # Each command has at least one argument. This refuses a huge call before anything walks through it.
             check_call_size(arguments=len(slot_request.commands))
             return
         operation = slot_request.native_op.operation(slot_request.commands[0])
@@ -326,7 +326,7 @@ class Dispatcher:
         for reply in replies:
             attempt: Attempt = reply.token
             token, result = attempt.owner, reply.result
-            self._attempts.end(attempt, answered=not isinstance(result, RaftCacheError))
+            self._attempts.end(attempt, responded=not isinstance(result, RaftCacheError))
             if isinstance(token, _PutGroup):
                 self._on_puts_reply(token.slot_requests, reply)
             elif isinstance(token, WriteQueue):
@@ -396,7 +396,7 @@ class Dispatcher:
         """
         slot_request = attempt.owner
         assert isinstance(slot_request, SlotRequest), f"{type(slot_request).__name__} is not a slot request"
-        if not self._attempts.end(attempt, answered=isinstance(response, bytes)):
+        if not self._attempts.end(attempt, responded=isinstance(response, bytes)):
             return
         self._env.schedule()
         if not isinstance(response, bytes):

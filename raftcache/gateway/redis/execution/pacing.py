@@ -24,7 +24,7 @@ AT_ONCE_MAX: Final = 256
 
 
 class Pacer:
-    """Runs generators (`Steps`) step by step. All share one time budget per event loop iteration, and continue in later
+    """Runs generators (`Steps`) step by step. All share one time budget per event-loop iteration, and continue in later
     iterations when it is spent.
     """
 
@@ -39,7 +39,7 @@ class Pacer:
         self._on_bug = on_bug
 
     def run(self, steps: Steps, done: Callable[[object], None]) -> None:
-        """Runs the generator `steps` to its end, over several event loop iterations if necessary.
+        """Runs the generator `steps` to its end, over several event-loop iterations if necessary.
 
         It then calls `done` with the return value, or with the `CommandError` or `RaftCacheError` that the generator
         raised.
@@ -69,7 +69,7 @@ class Pacer:
         return DeferredReply(partial(self.run, steps))
 
     def call(self, step: Callable[[], None]) -> None:
-        """Calls the slow function `step` now if this event loop iteration has time left, and otherwise in a later
+        """Calls the slow function `step` now if this event-loop iteration has time left, and otherwise in a later
         one.
         """
         if self._budget.spent():

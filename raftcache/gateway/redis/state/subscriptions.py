@@ -184,7 +184,7 @@ class PubSub:
             self._broadcast(messages, lambda _: None)
 
     def _broadcast(self, messages: list[bytes], done: Callable[[int], None]) -> None:
-        self._messages.send(pack(messages), lambda answers: done(sum(map(int, answers.values()))))
+        self._messages.send(pack(messages), lambda responses: done(sum(map(int, responses.values()))))
 
     def _on_messages(self, messages: bytes, done: RelayCallback) -> None:
         """Queues the messages that a node has published for delivery to this node's subscribers. It drops them if the
