@@ -29,10 +29,10 @@ from tests.framework.processes.redis_ports import port_of
 QUICK = Sizes(
     arguments=2_001,
     step_arguments=500,
-    job_keys=250,
-    job_arguments=2_000,
+    call_keys=250,
+    call_arguments=2_000,
     value_bytes=16 << 10,
-    job_bytes=64 << 10,
+    call_bytes=64 << 10,
     argument_bytes=2 << 20,
     command_bytes=1 << 20,
     script_arguments=400,

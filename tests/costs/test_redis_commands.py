@@ -34,7 +34,7 @@ from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire
 
 SCALE = 128
 CALLS_MAX = 1_200_000 // SCALE
-"""In one step. The longest one commits a job with the most keys; `benchmarks/cpu/request_costs.py` measures its CPU time."""
+"""In one step. The longest one commits a call with the most keys; `benchmarks/cpu/request_costs.py` measures its CPU time."""
 TURN_NS = 2_000
 MEMORY_BYTES_MAX = (512 << 20) // SCALE
 SCRIPT_ARGUMENTS = 320
@@ -68,17 +68,17 @@ SIZES = Sizes(
     arguments=SCALED["ARGUMENTS_MAX"],
     step_arguments=10_000 // SCALE,
     script_arguments=SCRIPT_ARGUMENTS,
-    job_keys=SCALED["CALL_KEYS_MAX"],
-    job_arguments=SCALED["CALL_ARGUMENTS_MAX"],
+    call_keys=SCALED["CALL_KEYS_MAX"],
+    call_arguments=SCALED["CALL_ARGUMENTS_MAX"],
     name_bytes=48,
     value_bytes=(1 << 20) // SCALE,
-    job_bytes=(4 << 20) // SCALE,
+    call_bytes=(4 << 20) // SCALE,
     argument_bytes=SCALED["ARGUMENT_BYTES_MAX"],
     command_bytes=SCALED["COMMAND_BYTES_MAX"],
     repeats=10,
 )
 LIMITS = (
-    KvLimits(value_bytes_max=SIZES.value_bytes, transaction_bytes_max=SIZES.job_bytes),
+    KvLimits(value_bytes_max=SIZES.value_bytes, transaction_bytes_max=SIZES.call_bytes),
     GatewaySettings(batch_reply_bytes_max=(32 << 20) // SCALE, in_flight_bytes_max=(256 << 20) // SCALE),
 )
 
@@ -114,31 +114,31 @@ def scaled() -> Iterator[None]:
 
 
 def one_node(turn_ns: int) -> RedisServers:
-    fronts = RedisServers(1, settings=replace(PATIENT, turn_ns=turn_ns), limits=LIMITS)
-    fronts.fronts[fronts.nodes[1]].services.topology.advertise("127.0.0.1:7404")
-    return fronts
+    servers = RedisServers(1, settings=replace(PATIENT, turn_ns=turn_ns), limits=LIMITS)
+    servers.by_node[servers.nodes[1]].services.topology.advertise("127.0.0.1:7404")
+    return servers
 
 
 @pytest.fixture(scope="module")
-def fronts(scaled: None) -> RedisServers:
+def servers(scaled: None) -> RedisServers:
     return one_node(TURN_NS)
 
 
-def send(fronts: RedisServers, data: bytes, *, cluster_port: bool = False) -> Reader:
-    front = fronts.fronts[fronts.nodes[1]]
-    connect = front.connect_cluster if cluster_port else front.connect
-    reader = Reader(fronts, connect(ClientListener(front.env.limiter, connect)))
+def send(servers: RedisServers, data: bytes, *, cluster_port: bool = False) -> Reader:
+    server = servers.by_node[servers.nodes[1]]
+    connect = server.connect_cluster if cluster_port else server.connect
+    reader = Reader(servers, connect(ClientListener(server.env.limiter, connect)))
     reader.connection.data_received(data)
     return reader
 
 
-def cost_of(fronts: RedisServers, load: Load) -> Cost:
+def cost_of(servers: RedisServers, load: Load) -> Cost:
     """Runs a load to its end, and checks that the node gives back all that it has counted for it."""
-    others = [send(fronts, encoded(load.before))]
-    fronts.until(others[0].is_done)
-    others += [send(fronts, encoded_for_listener(commands)) for commands in load.listeners]
-    fronts.until(lambda: all(each.is_done() for each in others))
-    scheduler, clock, cost = fronts.nodes[1].scheduler, fronts.nodes[1].clock, Cost()
+    others = [send(servers, encoded(load.before))]
+    servers.until(others[0].is_done)
+    others += [send(servers, encoded_for_listener(commands)) for commands in load.listeners]
+    servers.until(lambda: all(each.is_done() for each in others))
+    scheduler, clock, cost = servers.nodes[1].scheduler, servers.nodes[1].clock, Cost()
     plain_step = scheduler.step
 
     def count(frame: object, event: str, argument: object) -> None:
@@ -153,29 +153,29 @@ def cost_of(fronts: RedisServers, load: Load) -> Cost:
             sys.setprofile(None)
             cost.calls = max(cost.calls, (clock.monotonic_ns() - began_ns) // 2)
 
-    reader = send(fronts, load.encoded(), cluster_port=load.cluster_port)
+    reader = send(servers, load.encoded(), cluster_port=load.cluster_port)
     scheduler.step = step
     tracemalloc.start()
     try:
-        fronts.until(reader.is_done)
+        servers.until(reader.is_done)
         for each in [reader, *others]:
             each.close()
-        fronts.nodes.run()
+        servers.nodes.run()
         cost.memory_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
         del scheduler.step
-    front = fronts.fronts[fronts.nodes[1]]
+    server = servers.by_node[servers.nodes[1]]
     assert (0, 0, 0) == (
-        front.env.limiter.in_flight,
-        front.env.limiter.held_bytes,
-        front.env.gateway.in_flight.bytes,
+        server.env.limiter.in_flight,
+        server.env.limiter.held_bytes,
+        server.env.gateway.in_flight.bytes,
     ), load.name
     return cost
 
 
-def too_costly(fronts: RedisServers, loads: Iterator[Load]) -> dict[str, Cost]:
-    costs = {load.name: cost_of(fronts, load) for load in loads}
+def too_costly(servers: RedisServers, loads: Iterator[Load]) -> dict[str, Cost]:
+    costs = {load.name: cost_of(servers, load) for load in loads}
     assert costs
     return {
         name: cost for name, cost in costs.items() if cost.calls > CALLS_MAX or cost.memory_bytes > MEMORY_BYTES_MAX
@@ -184,7 +184,7 @@ def too_costly(fronts: RedisServers, loads: Iterator[Load]) -> dict[str, Cost]:
 
 def test_every_command_has_a_template() -> None:
     """A new command or subcommand fails here until `TEMPLATES` has its worst arguments."""
-    commands = next(iter(RedisServers(1).fronts.values())).commands
+    commands = next(iter(RedisServers(1).by_node.values())).commands
     assert {command.name for command in commands} == TEMPLATES.keys()
     assert {command.name for command in commands if command.paced} == PACED
 
@@ -208,8 +208,10 @@ def test_the_full_sizes_are_the_real_limits() -> None:
 
 def test_every_template_is_a_valid_command() -> None:
     """A load that is refused for its syntax would cost nothing, and prove nothing."""
-    fronts, small = RedisServers(1), replace(SIZES, value_bytes=1)
-    replies = {name: fronts.connect(fronts.nodes[1]).call(command_of(name, small, "largest", 0)) for name in TEMPLATES}
+    servers, small = RedisServers(1), replace(SIZES, value_bytes=1)
+    replies = {
+        name: servers.connect(servers.nodes[1]).call(command_of(name, small, "largest", 0)) for name in TEMPLATES
+    }
     malformed = ("wrong number", "syntax error", "Syntax error", "unknown", "Unsupported", "Invalid", "invalid cursor")
     assert {} == {
         name: reply for name, reply in replies.items() if isinstance(reply, str) and any(map(reply.count, malformed))
@@ -219,16 +221,16 @@ def test_every_template_is_a_valid_command() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", TEMPLATES)
-def test_a_command_is_done_in_short_steps_and_little_memory(fronts: RedisServers, name: str) -> None:
+def test_a_command_is_done_in_short_steps_and_little_memory(servers: RedisServers, name: str) -> None:
     """It gets its worst arguments: alone, pipelined, in MULTI and in a script."""
-    assert {} == too_costly(fronts, loads_of(name, SIZES))
+    assert {} == too_costly(servers, loads_of(name, SIZES))
 
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-def test_commands_together_are_done_in_short_steps_and_little_memory(fronts: RedisServers) -> None:
+def test_commands_together_are_done_in_short_steps_and_little_memory(servers: RedisServers) -> None:
     """Their cost is a product, such as that of patterns and events."""
-    assert {} == too_costly(fronts, combined_loads(SIZES))
+    assert {} == too_costly(servers, combined_loads(SIZES))
 
 
 @pytest.mark.interpreted
@@ -240,8 +242,8 @@ def test_a_node_that_never_pauses_is_found() -> None:
 
 
 @pytest.mark.interpreted
-def test_a_reply_that_is_not_metered_is_found(fronts: RedisServers, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_reply_that_is_not_metered_is_found(servers: RedisServers, monkeypatch: pytest.MonkeyPatch) -> None:
     """This is the canary for the memory: no limit sees the size of a reply."""
     monkeypatch.setattr(costs, "encoded_bytes", lambda _: 0)
     load = next(load for load in loads_of("mget", SIZES) if load.name == "mget: the same argument in a script")
-    assert cost_of(fronts, load).memory_bytes > MEMORY_BYTES_MAX
+    assert cost_of(servers, load).memory_bytes > MEMORY_BYTES_MAX

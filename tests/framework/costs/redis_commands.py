@@ -146,13 +146,13 @@ class Sizes:
 
     arguments: int = 200_001
     step_arguments: int = 10_000
-    job_keys: int = 5_000
-    job_arguments: int = 50_000
+    call_keys: int = 5_000
+    call_arguments: int = 50_000
     key_bytes: int = 400
     name_bytes: int = 1024
     """Of a channel or pattern."""
     value_bytes: int = 1 << 20
-    job_bytes: int = 4 << 20
+    call_bytes: int = 4 << 20
     argument_bytes: int = 20 << 20
     command_bytes: int = 64 << 20
     script_arguments: int = 7_990
@@ -232,10 +232,10 @@ def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
     )
     if "[key" in TEMPLATES[name]:
         step = 2 if "[key value]" in TEMPLATES[name] else 1
-        yield load("keys of one slot", [command_of(name, sizes, "one slot", min(most, step * sizes.job_keys))])
+        yield load("keys of one slot", [command_of(name, sizes, "one slot", min(most, step * sizes.call_keys))])
         yield load(
             "keys of one slot in a script",
-            [_in_script(command_of(name, sizes, "one slot", min(sizes.script_arguments, step * sizes.job_keys)), 2)],
+            [_in_script(command_of(name, sizes, "one slot", min(sizes.script_arguments, step * sizes.call_keys)), 2)],
         )
 
 
@@ -246,7 +246,7 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     commands = range(sizes.command_bytes // 256)
     yield Load("MULTI: the most writes", _multi([[b"SET", b"%d" % number, b""] for number in commands]))
     yield Load("MULTI: the most commands without keys", _multi([[b"PING"] for _ in commands]))
-    yield Load("MULTI: the most reads of one slot", _multi([[b"GET", b"{t}s"]] * (sizes.job_arguments // 2)), stored)
+    yield Load("MULTI: the most reads of one slot", _multi([[b"GET", b"{t}s"]] * (sizes.call_arguments // 2)), stored)
     yield Load("MULTI: changes of one value", _multi([[b"SETRANGE", b"{t}", b"1", b"x"]] * len(many) * 2), stored)
     copies = [[[b"COPY", key, b"{t}%d" % number], [b"SETRANGE", b"{t}%d" % number, b"1", b"x"]] for number in many[::4]]
     yield Load("MULTI: copies of one value", _multi([command for pair in copies for command in pair]), stored)
@@ -271,7 +271,7 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     channels = [command_of("subscribe", sizes, "different", sizes.arguments // 4)]
     yield Load("PUBSUB: many channels", [[b"PUBSUB", b"CHANNELS"]], listeners=[channels])
     users = [[b"PSUBSCRIBE", b"__key*", *[b"__keyspace@0__:user:%d:*" % number for number in many[::5]]]]
-    events = [command_of("mset", sizes, "one slot", sizes.job_keys)]
+    events = [command_of("mset", sizes, "one slot", sizes.call_keys)]
     yield Load("keyspace events: many patterns and keys", events, listeners=[users])
 
 
@@ -316,7 +316,7 @@ def _argument(word: str, sizes: Sizes, shape: str, number: int) -> bytes:
         case "float":
             return b"9" * 2000 + b"e999"
         case "script":
-            return _SCRIPT.ljust(sizes.job_bytes // 2)
+            return _SCRIPT.ljust(sizes.call_bytes // 2)
         case "sha":
             return hashlib.sha1(_SCRIPT, usedforsecurity=False).hexdigest().encode()
     return word.encode()

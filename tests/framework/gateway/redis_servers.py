@@ -1,7 +1,7 @@
-"""Redis fronts on the nodes of `tests.framework.nodes.cluster`: production code from the bytes of a socket down, moved by hand.
+"""Runs Redis servers on in-process nodes: the production code from the bytes of a socket down, in simulated time.
 
-fronts = Fronts(shards=2)
-wire = fronts.connect(fronts.nodes[1])
+servers = RedisServers(shards=2)
+wire = servers.connect(servers.nodes[1])
 wire.call("SET k v")                      the reply; ticks pass only while it is awaited
 wire.send("INCR n", "GET n")              one read of the socket; `wire.replies(2)` awaits the replies
 """
@@ -28,15 +28,15 @@ LIMITS = KvLimits(), GatewaySettings()
 
 
 def packed(*commands: Words) -> bytes:
-    """As a client sends them."""
+    """Returns the commands encoded in RESP, as a client sends them."""
     return b"".join(hiredis.pack_command(tuple(each.split() if isinstance(each, str) else each)) for each in commands)
 
 
 class Wire:
-    """A client, and the transport of its connection. An error reply is a `str`."""
+    """A simulated Redis client, which is also the transport of its connection. It returns an error reply as a `str`."""
 
-    def __init__(self, fronts: "RedisServers", connection: RedisConnection) -> None:
-        self.fronts, self.connection = fronts, connection
+    def __init__(self, servers: "RedisServers", connection: RedisConnection) -> None:
+        self.servers, self.connection = servers, connection
         self.received = bytearray()
         self.closed = False
         self._reader = hiredis.Reader(replyError=str)
@@ -47,7 +47,7 @@ class Wire:
         self.connection.data_received(packed(*commands))
 
     def replies(self, count: int) -> list[object]:
-        self.fronts.until(lambda: len(self._replies) >= count)
+        self.servers.until(lambda: len(self._replies) >= count)
         taken, self._replies = self._replies[:count], self._replies[count:]
         return taken
 
@@ -88,7 +88,7 @@ class Wire:
 
 
 class RedisServers:
-    """See the module."""
+    """An in-process cluster with a `RedisServer` on each node, in simulated time."""
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ class RedisServers:
         self.limits = limits
         self.nodes = InProcessCluster(count, init=False, **engine_settings)
         self.settings = settings
-        self.fronts: dict[InProcessNode, RedisServer] = {}
+        self.by_node: dict[InProcessNode, RedisServer] = {}
         self._timers: list[tuple[InProcessNode, int, Callable[[], None]]] = []
         for node in self.nodes:
             node.clock.jump_wall_ms(1_700_000_000_000)
@@ -115,7 +115,7 @@ class RedisServers:
         first.close()
 
     def attach(self, node: InProcessNode) -> None:
-        """Gives a node that has started its front."""
+        """Creates the Redis server of a node that has started."""
         host, call_soon = node.host, node.scheduler.call_soon
         assert host is not None
 
@@ -130,12 +130,12 @@ class RedisServers:
             ClientLimits(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
         )
         loop = SimpleNamespace(call_soon=call_soon, call_later=call_later)
-        self.fronts[node] = RedisServer(gateway, host.relay, NamespaceUpdater(host), clients, self.settings, loop)
+        self.by_node[node] = RedisServer(gateway, host.relay, NamespaceUpdater(host), clients, self.settings, loop)
 
     def connect(self, node: InProcessNode | None = None) -> Wire:
-        """By default to a node that does not lead the first shard."""
-        front = self.fronts[node or next(each for each in self.nodes if not each.leads())]
-        return Wire(self, front.connect(ClientListener(front.env.limiter, front.connect)))
+        """Returns a client of `node`, by default of a node that does not lead the first shard."""
+        server = self.by_node[node or next(each for each in self.nodes if not each.leads())]
+        return Wire(self, server.connect(ClientListener(server.env.limiter, server.connect)))
 
     def tick(self) -> None:
         self.nodes.tick()

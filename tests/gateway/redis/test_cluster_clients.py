@@ -31,7 +31,7 @@ def port_of(node: Node) -> int:
     return int(str(node.settings["listen.redis_cluster"]).rpartition(":")[2])
 
 
-def test_redis_py_goes_on(cluster: Cluster) -> None:
+def test_redis_py_survives_the_loss_of_its_node(cluster: Cluster) -> None:
     """With its default retries no command fails, and the node gets its slots back when it returns."""
     victim = cluster.leader_of(1)
     with redis.RedisCluster("127.0.0.1", port_of(victim), socket_timeout=None) as client:
@@ -77,7 +77,7 @@ process.exit();
 
 
 @pytest.mark.skipif(not (WITH_IOREDIS / "node_modules").exists(), reason="NOT TESTED WITH IOREDIS: it is not installed")
-def test_ioredis_goes_on(cluster: Cluster) -> None:
+def test_ioredis_survives_the_loss_of_its_node(cluster: Cluster) -> None:
     """With its defaults: commands in flight are answered, and a subscriber hears messages afterwards."""
     victim = cluster.leader_of(1)
     command = ["node", "--input-type=module", "-e", IOREDIS, str(port_of(victim)), str(victim.process.pid)]

@@ -1,4 +1,4 @@
-"""Lost messages, full disks, crowds and hostile clients, on nodes that are moved by hand."""
+"""Lost messages, full disks, overload and hostile clients, in simulated time."""
 
 import random
 from collections import Counter
@@ -20,8 +20,8 @@ from tests.fuzz.on_resp import parsed
 
 
 def send_held(wire: Wire, *commands: Words) -> None:
-    """What the commands send to the leader stays in `nodes.held`."""
-    nodes = wire.fronts.nodes
+    """Sends commands, and holds back their requests to the leader in `nodes.held`."""
+    nodes = wire.servers.nodes
     nodes.hold_calls = lambda call: True
     wire.send(*commands)
     nodes.run()
@@ -29,12 +29,12 @@ def send_held(wire: Wire, *commands: Words) -> None:
     assert nodes.held
 
 
-def assert_nothing_is_held(fronts: RedisServers) -> None:
-    for front in fronts.fronts.values():
+def assert_nothing_is_held(servers: RedisServers) -> None:
+    for server in servers.by_node.values():
         assert (0, 0, 0) == (
-            front.env.limiter.in_flight,
-            front.env.limiter.held_bytes,
-            front.env.gateway.in_flight.bytes,
+            server.env.limiter.in_flight,
+            server.env.limiter.held_bytes,
+            server.env.gateway.in_flight.bytes,
         )
 
 
@@ -42,55 +42,55 @@ def assert_nothing_is_held(fronts: RedisServers) -> None:
 
 
 def test_a_read_sees_no_less_than_the_one_before_it() -> None:
-    """The first is delayed on its way."""
-    fronts = RedisServers()
-    wire = fronts.connect()
+    """The first read is delayed on its way to the leader."""
+    servers = RedisServers()
+    wire = servers.connect()
     send_held(wire, "GET k")
     wire.send("GET k")
-    fronts.nodes.run()
-    fronts.connect().call("SET k new")
+    servers.nodes.run()
+    servers.connect().call("SET k new")
     assert [b"new", b"new"] == wire.replies(2)
 
 
 @pytest.mark.parametrize(("strict", "seen"), [(False, b"1"), (True, None)])
 def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
     """Without it, a flag may be seen before its data."""
-    fronts = RedisServers(settings=replace(PATIENT, strict_order=strict))
-    wire = fronts.connect()
+    servers = RedisServers(settings=replace(PATIENT, strict_order=strict))
+    wire = servers.connect()
     wire.call("SET session opened")
     send_held(wire, "SET data 1")
     wire.send("SET flag 1")
-    fronts.nodes.run()
-    assert [None, seen] == fronts.connect().call("MGET data flag")
+    servers.nodes.run()
+    assert [None, seen] == servers.connect().call("MGET data flag")
     assert [b"OK", b"OK"] == wire.replies(2)
 
 
 def test_a_lost_write_gets_past_replies_that_fill_the_session() -> None:
     """It takes a new number, and its first attempt is refused when it arrives after all."""
-    fronts = RedisServers()
-    wire, other = fronts.connect(), fronts.connect()
+    servers = RedisServers()
+    wire, other = servers.connect(), servers.connect()
     other.call([b"GETSET", b"large", bytes(1 << 20)])
     send_held(wire, "INCRBYFLOAT n 1")
     other.call("GETDEL large")
     assert [b"1"] == wire.replies(1)
-    fronts.nodes.let_go(fronts.nodes.held[0])
-    fronts.nodes.run()
+    servers.nodes.let_go(servers.nodes.held[0])
+    servers.nodes.run()
     assert b"1" == wire.call("GET n")
 
 
 def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
-    """The next write opens one."""
-    fronts = RedisServers()
-    wire = fronts.connect()
+    """The write ends as UNCERTAIN, and the next write opens a new session."""
+    servers = RedisServers()
+    wire = servers.connect()
     wire.call("SET n 0")
-    fronts.nodes.lose_answers = lambda call: True
+    servers.nodes.lose_answers = lambda call: True
     wire.send("INCR n")
-    fronts.nodes.run()
-    fronts.nodes.lose_answers = lambda call: False
-    front = fronts.fronts[next(each for each in fronts.nodes if not each.leads())]
-    close = CloseSession(front.dispatcher._write_queues[SHARD, True].session.id)
-    deadline_ns = front.env.gateway.clock.monotonic_ns() + 10**9
-    front.env.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
+    servers.nodes.run()
+    servers.nodes.lose_answers = lambda call: False
+    server = servers.by_node[next(each for each in servers.nodes if not each.leads())]
+    close = CloseSession(server.dispatcher._write_queues[SHARD, True].session.id)
+    deadline_ns = server.env.gateway.clock.monotonic_ns() + 10**9
+    server.env.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
     assert wire.replies(1)[0].startswith("UNCERTAIN")
     assert 2 == wire.call("INCR n")
 
@@ -100,7 +100,7 @@ def test_puts_that_travel_together_keep_their_own_ttls_and_databases() -> None:
     wire = RedisServers().connect()
     wire.pipeline("SET a 1", "SET b 1 EX 900", "SET c 1 PX 500000", "SET d 1")
     assert [-1, 900, 500, -1] == wire.pipeline("TTL a", "TTL b", "TTL c", "TTL d")
-    other = wire.fronts.connect()
+    other = wire.servers.connect()
     other.pipeline("SELECT 1", "SET a 1")
     wire.send("SET a zero")
     other.call("SET a one")
@@ -108,19 +108,19 @@ def test_puts_that_travel_together_keep_their_own_ttls_and_databases() -> None:
 
 
 def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
-    """The first attempt of a later one may still find room."""
-    fronts = RedisServers()
-    nodes, (first, second, wire) = fronts.nodes, [fronts.connect() for _ in range(3)]
+    """The first attempt of a later write may still find space in the session."""
+    servers = RedisServers()
+    nodes, (first, second, wire) = servers.nodes, [servers.connect() for _ in range(3)]
     first.call([b"GETSET", b"large", bytes(1 << 20)])
     send_held(first, "INCRBYFLOAT slow1 1")
-    send_held(fronts.connect(), "GETDEL large")
+    send_held(servers.connect(), "GETDEL large")
     send_held(second, "INCRBYFLOAT slow2 1")
     send_held(wire, "INCRBYFLOAT n 1")
     late = nodes.held[-1]
     nodes.let_go(nodes.held[1])
     nodes.hold_calls = lambda call: b"slow" in call.payload
     for _ in range(15):
-        fronts.tick()
+        servers.tick()
     nodes.hold_calls = lambda call: b"slow2" in call.payload
     assert [b"1"] == wire.replies(1)
     nodes.let_go(late)
@@ -130,26 +130,26 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
 
 def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
     """The read among them had no effect, and says so."""
-    fronts = RedisServers(settings=RedisSettings(deadline_ms=300))
-    wire = fronts.connect()
-    fronts.nodes.lose_answers = lambda call: b"INCR" in call.payload
+    servers = RedisServers(settings=RedisSettings(deadline_ms=300))
+    wire = servers.connect()
+    servers.nodes.lose_answers = lambda call: b"INCR" in call.payload
     replies = wire.pipeline("SET n 0", "INCR n", "GET n")
     assert ([b"OK", "UNCERTAIN", "TRYAGAIN"], b"1") == ([each.split()[0] for each in replies], wire.call("GET n"))
 
 
-def test_reads_of_a_slot_in_several_rounds_see_one_moment() -> None:
+def test_reads_of_a_slot_in_several_rounds_see_one_snapshot() -> None:
     """An MSET falls between the rounds."""
-    fronts = RedisServers()
-    leader, wire = fronts.nodes.lead(), fronts.connect()
-    executor, rounds = fronts.fronts[leader]._executor, []
+    servers = RedisServers()
+    leader, wire = servers.nodes.lead(), servers.connect()
+    executor, rounds = servers.by_node[leader]._executor, []
     gateway = executor._gateway
     executor._gateway = replace(gateway, node=SimpleNamespace(submit=lambda *asked: rounds.append(asked)))
     wire.send("MGET " + " ".join(f"{{t}}{number}" for number in range(130)))
-    fronts.nodes.run()
+    servers.nodes.run()
     leader.host.submit(*rounds.pop())
-    fronts.nodes.run()
+    servers.nodes.run()
     executor._gateway = gateway
-    fronts.connect().call("MSET {t}0 new {t}129 new")
+    servers.connect().call("MSET {t}0 new {t}129 new")
     leader.host.submit(*rounds.pop())
     assert [b"new", b"new"] == wire.replies(1)[0][::129]
 
@@ -158,8 +158,8 @@ def test_reads_of_a_slot_in_several_rounds_see_one_moment() -> None:
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
 def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
     """Requests come late, answers never, and leaders are cut off; each reply is the true length."""
-    fronts, dice = RedisServers(shards=2, settings=RedisSettings()), random.Random(seed)
-    nodes, wires = fronts.nodes, [fronts.connect(node) for node in fronts.nodes]
+    servers, dice = RedisServers(shards=2, settings=RedisSettings()), random.Random(seed)
+    nodes, wires = servers.nodes, [servers.connect(node) for node in servers.nodes]
     sent: dict[Wire, list[tuple[str, bytes, int]]] = {wire: [] for wire in wires}
     nodes.hold_calls = nodes.lose_answers = lambda call: dice.random() < 0.15
     for number in range(200):
@@ -174,7 +174,7 @@ def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
             nodes.heal()
             nodes.isolate(dice.choice(list(nodes)))
         if dice.random() < 0.7:
-            fronts.tick()
+            servers.tick()
     nodes.hold_calls = nodes.lose_answers = lambda call: False
     nodes.heal()
     replies = {element: wire.replies(count)[-1] for wire in wires for _, element, count in sent[wire]}
@@ -192,17 +192,17 @@ def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
             length = reply if count == 1 else reply[0]
             assert (1, True, True) == (times, values[key][:length].endswith(element), length > lengths[key])
             lengths[key] = length
-    assert_nothing_is_held(fronts)
+    assert_nothing_is_held(servers)
 
 
 def test_a_command_on_many_slots_has_one_deadline() -> None:
     """A client that waits longer would time out, and send it again."""
-    fronts = RedisServers(settings=RedisSettings(deadline_ms=500))
-    wire = fronts.connect(fronts.nodes[1])
-    fronts.nodes.isolate(fronts.nodes[1])
-    began_ns = fronts.nodes[1].clock.monotonic_ns()
+    servers = RedisServers(settings=RedisSettings(deadline_ms=500))
+    wire = servers.connect(servers.nodes[1])
+    servers.nodes.isolate(servers.nodes[1])
+    began_ns = servers.nodes[1].clock.monotonic_ns()
     assert wire.call("DEL " + " ".join(map(str, range(600)))).startswith("TRYAGAIN")
-    assert fronts.nodes[1].clock.monotonic_ns() - began_ns < 10**9
+    assert servers.nodes[1].clock.monotonic_ns() - began_ns < 10**9
 
 
 # --- WATCH ------------------------------------------------------------------------------------------------------------
@@ -210,33 +210,33 @@ def test_a_command_on_many_slots_has_one_deadline() -> None:
 
 def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
     """Other keys do not count, nor what came before; a history that is too short does."""
-    fronts = RedisServers()
-    wire, other = fronts.connect(), fronts.connect()
+    servers = RedisServers()
+    wire, other = servers.connect(), servers.connect()
     for key, reply in (("lock", None), ("{lock}other", [0])):
         wire.call("WATCH lock")
         other.pipeline(f"SET {key} 1", f"DEL {key}")
         assert reply == wire.pipeline("WATCH lock", "MULTI", "DEL lock", "EXEC")[-1]
     wire.pipeline("WATCH lock", "SET lock 1", "DEL lock")
-    fronts.nodes.lead().engine.watches.histories.of(SHARD).drop_oldest()
+    servers.nodes.lead().engine.watches.histories.of(SHARD).drop_oldest()
     assert wire.pipeline("MULTI", "DEL lock", "EXEC")[-1] is None
 
 
 def test_watch_goes_by_expiry_and_not_by_removal() -> None:
     """A key that expires aborts (Redis #9068); one that had expired before does not."""
-    fronts = RedisServers()
-    wire = fronts.connect()
+    servers = RedisServers()
+    wire = servers.connect()
     for before, after, reply in (("WATCH k", "PING", None), ("PING", "WATCH k", [1])):
         wire.pipeline("SET k 5 PX 150", before)
-        fronts.nodes.tick(2)
+        servers.nodes.tick(2)
         wire.call(after)
-        fronts.nodes.tick(5)
+        servers.nodes.tick(5)
         assert reply == wire.pipeline("MULTI", "INCR k", "EXEC")[-1]
 
 
 def test_exec_aborts_after_a_watch_that_failed() -> None:
-    """Some clients do not wait for its reply."""
-    fronts = RedisServers(settings=RedisSettings(deadline_ms=200))
-    wire = fronts.connect()
+    """Some clients do not wait for the reply to WATCH."""
+    servers = RedisServers(settings=RedisSettings(deadline_ms=200))
+    wire = servers.connect()
     send_held(wire, "WATCH k")
     assert wire.replies(1)[0].startswith("TRYAGAIN")
     assert wire.pipeline("MULTI", "SET k 1", "EXEC")[-1] is None
@@ -244,9 +244,9 @@ def test_exec_aborts_after_a_watch_that_failed() -> None:
 
 def test_a_transaction_is_repeated_if_a_native_write_gets_in_between() -> None:
     """The write is proposed when the transaction has read."""
-    fronts = RedisServers()
-    leader = fronts.nodes.lead()
-    wire, executor = fronts.connect(), fronts.fronts[leader]._executor
+    servers = RedisServers()
+    leader = servers.nodes.lead()
+    wire, executor = servers.connect(), servers.by_node[leader]._executor
     wire.call("SET n 1")
     intruders = [Put(b"n", b"10", namespace=executor._gateway.routes.namespace("redis-0"))]
 
@@ -261,7 +261,7 @@ def test_a_transaction_is_repeated_if_a_native_write_gets_in_between() -> None:
 
 
 def test_an_old_connection_ends_only_between_transactions() -> None:
-    """A new one would know nothing of the WATCH."""
+    """A new connection would know nothing of the WATCH."""
     wire = RedisServers().connect()
     wire.call("WATCH k")
     wire.connection.close_gracefully(1)
@@ -273,11 +273,11 @@ def test_an_old_connection_ends_only_between_transactions() -> None:
 
 
 def test_a_full_shard_takes_transactions_that_add_nothing() -> None:
-    """They are the way out."""
-    fronts = RedisServers()
-    wire = fronts.connect()
+    """Clients need such transactions to free space."""
+    servers = RedisServers()
+    wire = servers.connect()
     wire.call("MSET {t}a 1 {t}b 1")
-    fronts.nodes.lead().replica().full = "the state is full"
+    servers.nodes.lead().replica().full = "the state is full"
     assert "OOM the state is full" == wire.call("MSET {t}a 2 {t}b 2")
     assert [b"1"] == wire.pipeline("MULTI", "GET {t}a", "EXEC")[-1]
     assert 2 == wire.call("DEL {t}a {t}b")
@@ -285,11 +285,11 @@ def test_a_full_shard_takes_transactions_that_add_nothing() -> None:
 
 def test_many_pipelines_are_slowed_and_not_refused() -> None:
     """Together they have more commands than may be in flight. The metrics count each."""
-    fronts = RedisServers()
-    clients, counted = fronts.fronts[fronts.nodes[1]].env.limiter, Counter[tuple[str, str]]()
+    servers = RedisServers()
+    clients, counted = servers.by_node[servers.nodes[1]].env.limiter, Counter[tuple[str, str]]()
     clients.limits = replace(clients.limits, in_flight_max=20)
     clients.on_ended = lambda method, code, took_ns, count=1: counted.update({(method, code): count})
-    wires = [fronts.connect(fronts.nodes[1]) for _ in range(10)]
+    wires = [servers.connect(servers.nodes[1]) for _ in range(10)]
     for wire in wires:
         wire.send("GET", *[f"GET {number}" for number in range(20)], "TTL k")
     assert [[*[None] * 20, -2]] * 10 == [wire.replies(22)[1:] for wire in wires]
@@ -298,44 +298,44 @@ def test_many_pipelines_are_slowed_and_not_refused() -> None:
 
 def test_what_a_client_leaves_behind_is_counted_until_it_ends() -> None:
     """Its whole commands take effect; half a command and an open MULTI do not."""
-    fronts = RedisServers()
-    wire, half, queued = fronts.connect(), fronts.connect(), fronts.connect()
+    servers = RedisServers()
+    wire, half, queued = servers.connect(), servers.connect(), servers.connect()
     unfinished = wire.connection.client.env.gateway.in_flight
     half.connection.data_received(packed("SET half 1")[:-1])
     queued.send("MULTI", "SET queued 1")
     send_held(wire, [b"MSET", b"a", bytes(50_000), b"b", b""])
     for each in (wire, half, queued):
         each.close()
-    fronts.nodes.run()
+    servers.nodes.run()
     assert unfinished.bytes > 50_000
-    fronts.until(lambda: not unfinished.bytes)
-    assert [2, 0] == fronts.connect().pipeline("EXISTS a b", "EXISTS half queued")
-    assert_nothing_is_held(fronts)
+    servers.until(lambda: not unfinished.bytes)
+    assert [2, 0] == servers.connect().pipeline("EXISTS a b", "EXISTS half queued")
+    assert_nothing_is_held(servers)
 
 
 def test_commands_that_arrived_before_a_close_are_run() -> None:
     """They include those behind a command that runs alone, those beyond one turn, and a transaction after WATCH."""
-    fronts = RedisServers()
-    wire, other = fronts.connect(), fronts.connect()
+    servers = RedisServers()
+    wire, other = servers.connect(), servers.connect()
     wire.send("PUBLISH c 1", *["INCR n"] * 300, "WATCH n", "MULTI", "INCR n", "EXEC", "SUBSCRIBE c", "PING")
     wire.close()
-    fronts.until(lambda: wire.connection.lost)
+    servers.until(lambda: wire.connection.lost)
     assert [b"301", 0] == other.pipeline("GET n", "PUBLISH c 2")
-    assert_nothing_is_held(fronts)
+    assert_nothing_is_held(servers)
 
 
 def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() -> None:
     """They are counted while they wait, and an eviction drops them."""
-    fronts = RedisServers()
-    wire = fronts.connect()
+    servers = RedisServers()
+    wire = servers.connect()
     send_held(wire, "DBSIZE", [b"SET", b"k", bytes(50_000)])
     wire.close()
-    fronts.nodes.run()
+    servers.nodes.run()
     assert wire.connection.client.env.limiter.held_bytes > 50_000
     wire.connection.evict()
-    fronts.until(wire.connection.client.is_idle)
-    assert 0 == fronts.connect().call("EXISTS k")
-    assert_nothing_is_held(fronts)
+    servers.until(wire.connection.client.is_idle)
+    assert 0 == servers.connect().call("EXISTS k")
+    assert_nothing_is_held(servers)
 
 
 def test_a_flood_of_empty_lines_takes_turns_with_others() -> None:
@@ -349,9 +349,9 @@ def test_a_flood_of_empty_lines_takes_turns_with_others() -> None:
 
 def test_large_replies_are_made_a_few_in_a_turn() -> None:
     """Each MGET makes 5 MB of one small value, so the node's limit on reads does not see it."""
-    fronts = RedisServers(1)
-    node = fronts.nodes[1]
-    wires = [fronts.connect(node) for _ in range(3)]
+    servers = RedisServers(1)
+    node = servers.nodes[1]
+    wires = [servers.connect(node) for _ in range(3)]
     wires[0].call([b"SET", b"k", bytes(50_000)])
     for wire in wires:
         wire.send("MGET" + " k" * 100)
@@ -369,7 +369,7 @@ def test_large_replies_are_made_a_few_in_a_turn() -> None:
         (b"*1000000\r\n", b"invalid multibulk length (at most 200001)"),
         (b"*1\r\n$8000000000\r\n", b"invalid bulk length (at most 20971520)"),
         (b"*1\r\n$-1\r\n", b"invalid bulk length"),
-        (b"*1\r\n$1\r\nab\r\n", b"does not end where"),
+        (b"*1\r\n$1\r\nab\r\n", b"does not have its announced length"),
         (b"*1\r\n" * 2000, b"expected '$', got '*'"),
         (b"*" + b"9" * 70_000, b"too big inline request"),
         (b'GET "a"b\r\n', b"unbalanced quotes"),
@@ -379,7 +379,7 @@ def test_large_replies_are_made_a_few_in_a_turn() -> None:
     ids=lambda data: data[:20].decode(),
 )
 def test_the_parser_says_what_is_wrong(data: bytes, said: bytes) -> None:
-    """It waits for no announced byte first."""
+    """The parser reports the error without waiting for the announced bytes."""
     (error,) = parsed(data, 4096)
     assert said in error
 
@@ -403,10 +403,10 @@ class Secretive:
 
 def test_every_way_to_a_key_passes_the_authorizer() -> None:
     """A refusal inside MULTI ends all of it."""
-    fronts = RedisServers()
-    for front in fronts.fronts.values():
-        front.env.gateway = replace(front.env.gateway, authorizer=Secretive())
-    wire = fronts.connect()
+    servers = RedisServers()
+    for server in servers.by_node.values():
+        server.env.gateway = replace(server.env.gateway, authorizer=Secretive())
+    wire = servers.connect()
     forms = "GET S,MGET a S,MSET a 1 F 1,RENAME {t}a F,COPY S {t}a,WATCH S,MEMORY USAGE S,GETEX F PERSIST,UNLINK a F"
     for form in forms.split(","):
         words = [{"S": "{t}secret", "F": "{t}fixed"}.get(word, word) for word in form.split()]
@@ -417,17 +417,17 @@ def test_every_way_to_a_key_passes_the_authorizer() -> None:
 
 @pytest.mark.parametrize("rounds", [2, pytest.param(60, marks=pytest.mark.long)])
 def test_any_arguments_to_any_command_get_a_reply(rounds: int) -> None:
-    """The harness raises what the front takes for a bug."""
-    fronts, dice = RedisServers(), random.Random(rounds)
+    """The harness raises every exception that the server reports as a bug."""
+    servers, dice = RedisServers(), random.Random(rounds)
     words = b"k k {k}2 0 0 1 1 2 -1 1e9999 nan 4294967296 9223372036854775807 -9223372036854775808 * [ \\ \xff".split()
     words += [b"", b"a\r\nb", b"9" * 5000, *b"EX PXAT NX GET GT COUNT MATCH TYPE DB AUTH SETNAME ID".split()]
-    for command in fronts.fronts[fronts.nodes[1]].commands * rounds:
+    for command in servers.by_node[servers.nodes[1]].commands * rounds:
         name = command.name.encode().split(b"|")
         count = abs(command.arity) - len(name) + (dice.randrange(4) if command.arity < 0 else 0)
-        arguments, wire = name + dice.choices(words, k=count), fronts.connect()
+        arguments, wire = name + dice.choices(words, k=count), servers.connect()
         wire.pipeline(
             *dice.choice([[arguments], [arguments], ["MULTI", arguments, "EXEC"]])[: 1 if b"quit" in name else 3]
         )
         wire.close()
-    fronts.nodes.run()
-    assert_nothing_is_held(fronts)
+    servers.nodes.run()
+    assert_nothing_is_held(servers)

@@ -1,4 +1,4 @@
-"""The same commands go to a real Redis and to the front; the replies must be the same bytes."""
+"""The same commands go to a real Redis and to raftcache; the replies must be the same bytes."""
 
 import random
 import re
@@ -166,7 +166,7 @@ return {loadstring('(', 'n')}
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("groups", [200, pytest.param(600, marks=pytest.mark.long)])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups: int) -> None:
-    """Alone a command takes its shortcut; in a pipeline or MULTI mostly its definition. Hits and misses count alike."""
+    """A lone command runs as a native operation, and one in a pipeline or MULTI mostly on a view. Both count hits alike."""
     draw, wire = random.Random(protocol), RedisServers(shards=2).connect()
 
     def both(*commands: object) -> tuple[bytes, bytes]:
@@ -192,8 +192,8 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups:
 
 def differences(redis: socket.socket, pipelines: list[list[Words]]) -> list[tuple[object, bytes, bytes]]:
     """Returns the pipelines that get other bytes than from Redis, with both answers. Each begins with the key `s` and a fresh state."""
-    fronts, differing = RedisServers(1), []
-    wire = fronts.connect(fronts.nodes[1])
+    servers, differing = RedisServers(1), []
+    wire = servers.connect(servers.nodes[1])
     wire.write = wire.received.extend
     for commands in pipelines:
         sent, expected = ["RESET", "SET s text", *commands, "RESET", "ECHO end"], b""
@@ -202,7 +202,7 @@ def differences(redis: socket.socket, pipelines: list[list[Words]]) -> list[tupl
             expected += redis.recv(1 << 16) or pytest.fail("Redis has gone")
         wire.received.clear()
         wire.send(*sent)
-        fronts.until(lambda: wire.received.endswith(b"end\r\n"))
+        servers.until(lambda: wire.received.endswith(b"end\r\n"))
         if expected != wire.received:
             differing.append((commands, expected, bytes(wire.received)))
     return differing
@@ -223,7 +223,7 @@ def test_errors_of_scripts_are_those_of_redis(redis: socket.socket) -> None:
 
 def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> None:
     """This decides whether a call that fails undoes the script: only if Redis would have run it."""
-    ours = {name.decode().lower(): each for name, each in RedisServers(1).fronts.popitem()[1].table.commands.items()}
+    ours = {name.decode().lower(): each for name, each in RedisServers(1).by_node.popitem()[1].table.commands.items()}
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
         theirs = real.command()
     assert set(theirs) - set(ours) == UNSUPPORTED
@@ -247,8 +247,8 @@ def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_subscribers_get_the_bytes_of_redis(redis: socket.socket, protocol: int) -> None:
     """Confirmations, what a subscriber may send, and the messages of a second connection."""
-    fronts = RedisServers()
-    wire = fronts.connect(fronts.nodes[3])
+    servers = RedisServers()
+    wire = servers.connect(servers.nodes[3])
     before = (
         "UNSUBSCRIBE,SUBSCRIBE a b a,PSUBSCRIBE [a-c]*,SSUBSCRIBE a,GET k,PING,CLIENT GETNAME,UNSUBSCRIBE b x,"
         "PUBSUB NUMSUB a x a,PUBSUB NUMSUB,PUBSUB NUMPAT,PUBSUB CHANNELS ?,PUBSUB SHARDCHANNELS,PUBSUB SHARDNUMSUB a"
@@ -261,7 +261,7 @@ def test_subscribers_get_the_bytes_of_redis(redis: socket.socket, protocol: int)
         while not expected.endswith(b"end\r\n"):
             expected += redis.recv(1 << 16) or pytest.fail("Redis has gone")
         wire.send(*commands.split(","), "PING end")
-        fronts.until(lambda: wire.received.endswith(b"end\r\n"))
+        servers.until(lambda: wire.received.endswith(b"end\r\n"))
         actual, wire.received = bytes(wire.received), bytearray()
         return expected, actual
 
@@ -270,6 +270,6 @@ def test_subscribers_get_the_bytes_of_redis(redis: socket.socket, protocol: int)
     assert expected == actual
     with socket.create_connection(redis.getpeername()) as other, other.makefile() as counts:
         other.sendall(packed(*published))
-        assert [int(counts.readline()[1:]) for _ in published] == fronts.connect(fronts.nodes[1]).pipeline(*published)
+        assert [int(counts.readline()[1:]) for _ in published] == servers.connect(servers.nodes[1]).pipeline(*published)
     expected, actual = both("UNSUBSCRIBE,PUNSUBSCRIBE,GET k,SUNSUBSCRIBE,GET k,SUBSCRIBE a,RESET,PUBLISH a 4,READONLY")
     assert expected == actual

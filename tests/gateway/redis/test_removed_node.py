@@ -1,4 +1,4 @@
-"""The fronts of a node that is removed from its cluster while it serves clients."""
+"""The Redis server of a node that is removed from its cluster while it serves clients."""
 
 from dataclasses import replace
 
@@ -13,52 +13,52 @@ from tests.framework.nodes.watch_stream import Stream
 
 
 @pytest.fixture
-def fronts() -> RedisServers:
+def servers() -> RedisServers:
     """One node with all replicas, and a second one without any."""
-    fronts = RedisServers(1)
-    extra = fronts.nodes.add()
-    fronts.attach(extra)
-    join(fronts.nodes, extra, fronts.nodes[1])
-    return fronts
+    servers = RedisServers(1)
+    extra = servers.nodes.add()
+    servers.attach(extra)
+    join(servers.nodes, extra, servers.nodes[1])
+    return servers
 
 
 def hear_of_removal(node: InProcessNode) -> None:
-    """The node adopts a directory without itself, as it does at any moment between two of its callbacks."""
+    """Makes the node adopt cluster metadata without itself, as it may between any two of its callbacks."""
     directory = node.engine.metadata
     node.engine.metadata_cache.adopt(replace(without_node(directory, node.node), epoch=directory.epoch + 1))
 
 
-def test_a_keyspace_event_after_the_removal_ends_only_the_subscriber(fronts: RedisServers) -> None:
+def test_a_keyspace_event_after_the_removal_ends_only_the_subscriber(servers: RedisServers) -> None:
     """The subscriber is disconnected, so that it goes to a node that has events for it."""
-    member, extra = fronts.nodes
-    subscriber, writer = fronts.connect(extra), fronts.connect(member)
+    member, extra = servers.nodes
+    subscriber, writer = servers.connect(extra), servers.connect(member)
     subscriber.call("PSUBSCRIBE __key*")
     writer.call("SET before v")
     subscriber.replies(2)
     hear_of_removal(extra)
     writer.call("SET after v")
-    fronts.until(lambda: subscriber.closed)
+    servers.until(lambda: subscriber.closed)
 
 
-def test_watchers_of_a_removed_node_are_told_to_go_elsewhere(fronts: RedisServers) -> None:
+def test_watchers_of_a_removed_node_are_told_to_go_elsewhere(servers: RedisServers) -> None:
     """The error may be retried, and comes with the position to resume from."""
-    member, extra = fronts.nodes
+    member, extra = servers.nodes
     stream = Stream(extra).watch(prefix=b"k")
-    administer(fronts.nodes, member.administration.node_remove(extra.node))
-    fronts.until(lambda: stream.last.ended)
+    administer(servers.nodes, member.administration.node_remove(extra.node))
+    servers.until(lambda: stream.last.ended)
     last = stream.last
     assert (Unavailable.reason, True, True) == (last.error.reason, "removed" in last.error.message, bool(last.position))
 
 
-def test_a_change_of_namespaces_is_answered_after_the_removal(fronts: RedisServers) -> None:
-    """Otherwise the front would wait for that answer for ever, also after the node has joined again."""
-    member, extra = fronts.nodes
-    fronts.nodes.isolate(extra)
-    administer(fronts.nodes, member.administration.node_remove(extra.node))
-    fronts.nodes.heal()
+def test_a_change_of_namespaces_is_answered_after_the_removal(servers: RedisServers) -> None:
+    """Otherwise the Redis server would wait for that response for ever, also after the node has joined again."""
+    member, extra = servers.nodes
+    servers.nodes.isolate(extra)
+    administer(servers.nodes, member.administration.node_remove(extra.node))
+    servers.nodes.heal()
     answers: list[RaftCacheError | None] = []
-    fronts.fronts[extra].services.databases.catalog.update(lambda listed: listed, answers.append)
-    fronts.until(lambda: bool(answers))
+    servers.by_node[extra].services.databases.catalog.update(lambda listed: listed, answers.append)
+    servers.until(lambda: bool(answers))
     assert extra.engine.registry.removed
 
 
@@ -93,9 +93,9 @@ class BrokenSink:
 
 
 @pytest.mark.parametrize("broken", ["accepts_events", "created", "changed", "progressed", "ended"])
-def test_an_error_in_a_front_ends_only_its_own_watcher(fronts: RedisServers, broken: str) -> None:
+def test_an_error_in_a_sink_ends_only_its_own_watcher(servers: RedisServers, broken: str) -> None:
     """It is reported as a bug, and the node and the other watchers go on."""
-    nodes, sink = fronts.nodes, BrokenSink(broken)
+    nodes, sink = servers.nodes, BrokenSink(broken)
     watches, other = nodes[1].engine.watches, Stream(nodes[1]).watch(prefix=b"k")
     watcher = watches.open(WatchFilter(b"", None), sink, progress_ms=100)
     nodes.tick()

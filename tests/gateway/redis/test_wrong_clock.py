@@ -9,12 +9,12 @@ HOUR_MS = 3_600_000
 
 def led_by_a_wrong_clock(wrong_ms: int) -> tuple[Wire, int]:
     """A client of a cluster whose leader's wall clock is off by `wrong_ms`, and the true time in seconds."""
-    fronts = RedisServers()
-    wire = fronts.connect()
-    now = fronts.nodes.lead().clock.wall_ms() // 1000
-    fronts.nodes.lead().clock.jump_wall_ms(wrong_ms)
+    servers = RedisServers()
+    wire = servers.connect()
+    now = servers.nodes.lead().clock.wall_ms() // 1000
+    servers.nodes.lead().clock.jump_wall_ms(wrong_ms)
     # The leader asks the voters for their clocks again after 10 s.
-    fronts.until(lambda: fronts.nodes.lead().clock.wall_ms() - wrong_ms > (now + 12) * 1000)
+    servers.until(lambda: servers.nodes.lead().clock.wall_ms() - wrong_ms > (now + 12) * 1000)
     return wire, now + 12
 
 

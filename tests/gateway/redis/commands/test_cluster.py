@@ -7,13 +7,13 @@ from tests.framework.gateway.redis_servers import RedisServers, Wire
 from tests.framework.nodes.cluster import InProcessNode
 
 
-def opened(fronts: RedisServers, *nodes: InProcessNode) -> list[Wire]:
-    """Opens their ports, and connects to each."""
-    chosen = [fronts.fronts[node] for node in nodes]
-    for number, front in enumerate(chosen):
-        front.services.topology.advertise(f"host:{7000 + number}")
+def opened(servers: RedisServers, *nodes: InProcessNode) -> list[Wire]:
+    """Opens the cluster port of each node, and returns a connection to each."""
+    chosen = [servers.by_node[node] for node in nodes]
+    for number, server in enumerate(chosen):
+        server.services.topology.advertise(f"host:{7000 + number}")
     wires = [
-        Wire(fronts, each.connect_cluster(ClientListener(each.env.limiter, each.connect_cluster))) for each in chosen
+        Wire(servers, each.connect_cluster(ClientListener(each.env.limiter, each.connect_cluster))) for each in chosen
     ]
     for wire in wires:
         assert b"cluster_state:ok" in wire.call("CLUSTER INFO")
@@ -21,56 +21,56 @@ def opened(fronts: RedisServers, *nodes: InProcessNode) -> list[Wire]:
 
 
 def ports(wire: Wire) -> list[list[int]]:
-    """For each range of slots, the master's first."""
+    """Returns the ports that CLUSTER SLOTS lists for each range of slots, the master's first."""
     return [[node[1] for node in row[2:]] for row in wire.call("CLUSTER SLOTS")]
 
 
 def test_clients_are_sent_to_the_leader() -> None:
     """After READONLY a follower serves reads."""
-    fronts = RedisServers()
-    fronts.nodes.make_leader(fronts.nodes[1])
-    leader, follower, _ = opened(fronts, *fronts.nodes)
+    servers = RedisServers()
+    servers.nodes.make_leader(servers.nodes[1])
+    leader, follower, _ = opened(servers, *servers.nodes)
     moved = "MOVED 15495 host:7000"
     assert [b"OK", CROSSSLOT] == leader.pipeline("SET a 1", "MGET a b")
     assert CROSSSLOT == leader.pipeline("MULTI", "GET a", "GET b", "EXEC")[-1]
     assert [moved, b"OK", moved] == follower.pipeline("GET a", "READONLY", "SET a 2")
-    fronts.until(lambda: follower.call("GET a") == b"1")
+    servers.until(lambda: follower.call("GET a") == b"1")
     assert [b"OK", moved] == follower.pipeline("READWRITE", "GET a")
     assert 2 == follower.call("CLUSTER NODES").count(b"slave " + leader.call("CLUSTER MYID"))
-    assert "ERR This instance has cluster support disabled" == fronts.connect().call("CLUSTER SLOTS")
+    assert "ERR This instance has cluster support disabled" == servers.connect().call("CLUSTER SLOTS")
 
 
-def test_a_master_is_nobodys_replica() -> None:
-    """Clients would leave it out when they ask all masters."""
-    fronts = RedisServers(shards=3)
-    for number, node in enumerate(fronts.nodes):
-        fronts.nodes.make_leader(node, ShardId(number + 1))
-    assert [[[7000], [7001], [7002]]] * 3 == [ports(wire) for wire in opened(fronts, *fronts.nodes)]
+def test_a_master_is_never_listed_as_a_replica() -> None:
+    """Clients would leave a node that is also a replica out when they ask all masters."""
+    servers = RedisServers(shards=3)
+    for number, node in enumerate(servers.nodes):
+        servers.nodes.make_leader(node, ShardId(number + 1))
+    assert [[[7000], [7001], [7002]]] * 3 == [ports(wire) for wire in opened(servers, *servers.nodes)]
 
 
-def test_nobody_is_sent_to_a_leader_that_is_cut_off() -> None:
+def test_no_client_is_redirected_to_a_leader_that_is_cut_off() -> None:
     """The others serve its slots, and it sends its own clients away."""
-    fronts = RedisServers()
-    fronts.nodes.make_leader(fronts.nodes[1])
-    old, wire, _ = opened(fronts, *fronts.nodes)
-    fronts.nodes.isolate(fronts.nodes[1])
+    servers = RedisServers()
+    servers.nodes.make_leader(servers.nodes[1])
+    old, wire, _ = opened(servers, *servers.nodes)
+    servers.nodes.isolate(servers.nodes[1])
     assert b"OK" == wire.call("SET a 1")
     assert [[7001, 7002]] == [sorted(row) for row in ports(wire)]
-    fronts.until(fronts.fronts[fronts.nodes[1]].services.topology.is_cut_off)
+    servers.until(servers.by_node[servers.nodes[1]].services.topology.is_cut_off)
     assert ["CLUSTERDOWN The cluster is down"] * 2 == old.pipeline("CLUSTER SLOTS", "GET a")
 
 
 def test_a_node_stands_in_for_a_leader_without_the_port() -> None:
-    """As while the port is opened node by node."""
-    fronts = RedisServers()
-    (wire,) = opened(fronts, next(node for node in fronts.nodes if not node.leads()))
+    """This happens while the cluster port is enabled node by node."""
+    servers = RedisServers()
+    (wire,) = opened(servers, next(node for node in servers.nodes if not node.leads()))
     assert [[7000]] == ports(wire)
     assert [b"OK", [b"a"], 1] == wire.pipeline("SET a 1", "KEYS *", "CLUSTER COUNTKEYSINSLOT 15495")
     assert [[b"a"], []] == wire.pipeline("CLUSTER GETKEYSINSLOT 15495 9", "CLUSTER GETKEYSINSLOT 15494 9")
 
 
 def test_each_key_is_counted_by_one_node() -> None:
-    """Clients add the nodes up."""
-    fronts = RedisServers()
-    fronts.connect().call("SET a 1")
-    assert [0, 0, 1] == sorted(wire.call("DBSIZE") for wire in opened(fronts, *fronts.nodes))
+    """Cluster clients add up the DBSIZE of all nodes."""
+    servers = RedisServers()
+    servers.connect().call("SET a 1")
+    assert [0, 0, 1] == sorted(wire.call("DBSIZE") for wire in opened(servers, *servers.nodes))

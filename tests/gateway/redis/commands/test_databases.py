@@ -16,15 +16,15 @@ def fill(wire: Wire, count: int, prefix: str = "k") -> list[bytes]:
     return keys
 
 
-def tables(fronts: RedisServers) -> list[KeyTable]:
-    replicas = [each for node in fronts.nodes for each in node.host.engine.replicas.values()]
+def tables(servers: RedisServers) -> list[KeyTable]:
+    replicas = [each for node in servers.nodes for each in node.host.engine.replicas.values()]
     return [each.machine.table for each in replicas if each.shard]
 
 
-def test_databases_are_apart_and_a_flush_frees_their_space() -> None:
-    """Nothing is left of the old numbers."""
-    fronts = RedisServers(shards=2)
-    wire = fronts.connect()
+def test_databases_are_separate_and_a_flush_frees_their_space() -> None:
+    """No key remains under the old namespace numbers."""
+    servers = RedisServers(shards=2)
+    wire = servers.connect()
     fill(wire, 20)
     assert [0, None] == wire.pipeline("SELECT 3", "DBSIZE", "RANDOMKEY")[1:]
     assert b"a" == wire.pipeline("SET a 1 EX 900", "RANDOMKEY")[1]
@@ -34,64 +34,64 @@ def test_databases_are_apart_and_a_flush_frees_their_space() -> None:
     assert [b"OK", 0, b"OK", 20, b"OK", 0] == wire.pipeline(
         "FLUSHDB", "DBSIZE", "SELECT 0", "DBSIZE", "FLUSHALL", "DBSIZE"
     )
-    fronts.until(lambda: not any(table.usage for table in tables(fronts)))
+    servers.until(lambda: not any(table.usage for table in tables(servers)))
 
 
 def test_a_database_evicts_also_after_a_flush() -> None:
     """No write is refused."""
-    fronts = RedisServers(settings=RedisSettings(database_bytes_max=10_000))
-    wire = fronts.connect()
+    servers = RedisServers(settings=RedisSettings(database_bytes_max=10_000))
+    wire = servers.connect()
     wire.call("FLUSHDB")
     assert [b"OK"] * 30 == [wire.call(f"SET {number} {'v' * 1000}") for number in range(30)]
-    fronts.until(lambda: 0 < wire.call("DBSIZE") < 10)
+    servers.until(lambda: 0 < wire.call("DBSIZE") < 10)
 
 
 @pytest.mark.parametrize(
     ("command", "reply"), [("GET k1", None), ("STRLEN k1", 0), ("MSET a 1 b 1", b"OK"), ("KEYS *", [])]
 )
 def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply: object) -> None:
-    """It was cut off, and still has the old number."""
-    fronts = RedisServers(4)
-    late = next(node for node in fronts.nodes if 0 not in node.host.engine.replicas)
-    wire = fronts.connect(next(node for node in fronts.nodes if node is not late))
+    """The node was cut off, and still has the old namespace number."""
+    servers = RedisServers(4)
+    late = next(node for node in servers.nodes if 0 not in node.host.engine.replicas)
+    wire = servers.connect(next(node for node in servers.nodes if node is not late))
     fill(wire, 5)
-    fronts.nodes.isolate(late)
+    servers.nodes.isolate(late)
     assert b"OK" == wire.call("FLUSHDB")
-    assert fronts.fronts[late].services.databases.existing() != wire.connection.client.services.databases.existing()
-    fronts.nodes.heal()
-    assert reply == fronts.connect(late).call(command)
+    assert servers.by_node[late].services.databases.existing() != wire.connection.client.services.databases.existing()
+    servers.nodes.heal()
+    assert reply == servers.connect(late).call(command)
     assert (2 if reply == b"OK" else 0) == wire.call("DBSIZE")
 
 
 def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
-    """The directory alone does not make it OK."""
-    fronts = RedisServers(shards=3, settings=RedisSettings())
-    assert len({fronts.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
-    fronts.nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
-    assert fronts.connect().call("FLUSHDB").startswith("UNCERTAIN")
+    """A change of the cluster metadata alone is not enough for the reply OK."""
+    servers = RedisServers(shards=3, settings=RedisSettings())
+    assert len({servers.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
+    servers.nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
+    assert servers.connect().call("FLUSHDB").startswith("UNCERTAIN")
 
 
 def test_without_a_majority_a_flush_is_refused_and_info_answered() -> None:
     """The refused flush does not happen later."""
-    fronts = RedisServers(settings=RedisSettings())
-    node = fronts.nodes.lead()
-    wire = fronts.connect(node)
+    servers = RedisServers(settings=RedisSettings())
+    node = servers.nodes.lead()
+    wire = servers.connect(node)
     fill(wire, 1)
-    fronts.nodes.isolate(node)
+    servers.nodes.isolate(node)
     assert b"loading:0" in wire.call("INFO")
     assert wire.call("FLUSHDB").startswith("TRYAGAIN")
-    fronts.nodes.heal()
+    servers.nodes.heal()
     for _ in range(30):
-        fronts.tick()
+        servers.tick()
     assert 1 == wire.call("DBSIZE")
 
 
 @pytest.mark.slow
 def test_a_scan_survives_other_nodes_writes_and_a_dead_leader() -> None:
     """Each key that stays comes exactly once. A shard has more keys than one read collects."""
-    fronts = RedisServers(shards=2)
-    leader = fronts.nodes.lead()
-    wires = [fronts.connect(node) for node in fronts.nodes if node is not leader]
+    servers = RedisServers(shards=2)
+    leader = servers.nodes.lead()
+    wires = [servers.connect(node) for node in servers.nodes if node is not leader]
     keys = fill(wires[0], 2200) + fill(wires[0], 200, "k{tag}")
     assert sorted(keys) == sorted(wires[0].call("KEYS k*"))
     cursor, found = b"0", []
@@ -110,7 +110,7 @@ def test_a_scan_survives_other_nodes_writes_and_a_dead_leader() -> None:
 
 
 def test_a_costly_pattern_gets_small_pages() -> None:
-    """A full page of long keys would take it most of a second."""
+    """Matching a full page of long keys would take most of a second."""
     wire = RedisServers().connect()
     fill(wire, 300)
     assert [b"0", []] == wire.call("SCAN 0 COUNT 1000 MATCH *x*")
@@ -118,12 +118,12 @@ def test_a_costly_pattern_gets_small_pages() -> None:
 
 
 def test_the_order_of_slots_follows_writes_and_is_freed() -> None:
-    """Only scans pay for it."""
-    fronts = RedisServers()
-    wire = fronts.connect()
+    """The index in slot order exists only while a database is scanned."""
+    servers = RedisServers()
+    wire = servers.connect()
     assert [b"0", [b"b"]] == wire.pipeline("SET a 1", "SCAN 0", "SET b 1", "DEL a", "SCAN 0")[-1]
-    (table,) = [table for table in tables(fronts) if table.slot_indexes]
+    (table,) = [table for table in tables(servers) if table.slot_indexes]
     for _ in range(slot_index.IDLE_TICKS_MAX):
         table.forget_unused()
-    fronts.tick()
+    servers.tick()
     assert {} == table.slot_indexes

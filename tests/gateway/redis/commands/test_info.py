@@ -38,19 +38,19 @@ def test_info_counts_what_the_clients_of_this_node_did() -> None:
 
 def test_expiries_and_evictions_are_counted_and_outlast_a_flush() -> None:
     """A monitor would take a counter that falls for a restart."""
-    fronts = RedisServers(shards=2, settings=RedisSettings(deadline_ms=20_000, database_bytes_max=100_000))
-    wire = fronts.connect()
+    servers = RedisServers(shards=2, settings=RedisSettings(deadline_ms=20_000, database_bytes_max=100_000))
+    wire = servers.connect()
     wire.call("SET short 1 PX 1")
-    fronts.until(lambda: info(wire)["expired_keys"] == "1")
+    servers.until(lambda: info(wire)["expired_keys"] == "1")
     for number in range(30):
         wire.call([b"SET", b"%d" % number, bytes(5_000)])
-    fronts.until(lambda: int(info(wire)["used_memory"]) <= 100_000)
+    servers.until(lambda: int(info(wire)["used_memory"]) <= 100_000)
     for _ in range(20):
-        fronts.tick()
+        servers.tick()
     evicted = 30 - wire.call("DBSIZE")
     assert 0 < evicted == int(info(wire, "stats")["evicted_keys"])
     wire.pipeline("FLUSHDB", "SET short 1 PX 1")
-    fronts.until(lambda: info(wire)["expired_keys"] == "2")
+    servers.until(lambda: info(wire)["expired_keys"] == "2")
     assert evicted == int(info(wire)["evicted_keys"])
 
 

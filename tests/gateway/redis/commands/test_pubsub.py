@@ -10,16 +10,16 @@ from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire
 
 
 def rest(subscriber: Wire) -> list[object]:
-    """Channel and text of the messages that it has got so far."""
-    subscriber.fronts.nodes.run()
+    """Returns the channel and text of the messages that the subscriber has received so far."""
+    subscriber.servers.nodes.run()
     subscriber.send("PING")
     return [message[-2:] for message in iter(lambda: subscriber.replies(1)[0], [b"pong", b""])]
 
 
 def test_messages_reach_all_nodes_and_are_counted() -> None:
     """Shard channels are apart from the others, and a closed connection counts no longer."""
-    fronts = RedisServers()
-    first, second, publisher = (fronts.connect(node) for node in fronts.nodes)
+    servers = RedisServers()
+    first, second, publisher = (servers.connect(node) for node in servers.nodes)
     first.pipeline("SUBSCRIBE news", "PSUBSCRIBE n*")
     second.pipeline("SSUBSCRIBE news", "PSUBSCRIBE n*")
     assert [3, 1, 0] == publisher.pipeline("PUBLISH news 1", "SPUBLISH news 2", "PUBLISH other 3")
@@ -27,24 +27,24 @@ def test_messages_reach_all_nodes_and_are_counted() -> None:
     assert [[b"news", b"1"], [b"news", b"2"]] == rest(second)
     assert [[b"news"], [b"news", 1], 1] == publisher.pipeline("PUBSUB CHANNELS", "PUBSUB NUMSUB news", "PUBSUB NUMPAT")
     first.close()
-    fronts.nodes.run()
+    servers.nodes.run()
     assert [1, []] == publisher.pipeline("PUBLISH news 4", "PUBSUB CHANNELS")
 
 
 def test_a_silent_node_delays_one_message() -> None:
-    """When it answers again, its subscribers count again."""
-    fronts = RedisServers()
-    here, silent = fronts.nodes[3], fronts.nodes[1]
-    publisher = fronts.connect(here)
-    fronts.connect(silent).call("SUBSCRIBE c")
-    fronts.nodes.lose_answers = lambda call: call.target == silent.node
+    """When the node responds again, its subscribers are counted again."""
+    servers = RedisServers()
+    here, silent = servers.nodes[3], servers.nodes[1]
+    publisher = servers.connect(here)
+    servers.connect(silent).call("SUBSCRIBE c")
+    servers.nodes.lose_answers = lambda call: call.target == silent.node
     publisher.call("PUBLISH c 1")
     before_ns = here.clock.monotonic_ns()
     assert (0, before_ns) == (publisher.call("PUBLISH c 2"), here.clock.monotonic_ns())
-    fronts.nodes.lose_answers = lambda call: False
+    servers.nodes.lose_answers = lambda call: False
     publisher.call("PUBLISH c 3")
     assert 1 == publisher.call("PUBLISH c 4")
-    assert set() == fronts.fronts[here].services.pubsub._messages._silent
+    assert set() == servers.by_node[here].services.pubsub._messages._silent
 
 
 @pytest.mark.parametrize(
@@ -53,11 +53,11 @@ def test_a_silent_node_delays_one_message() -> None:
 )
 def test_a_transaction_publishes_once_after_its_commit(commands: list[str]) -> None:
     """Its leader dies before it answers, so it runs again."""
-    fronts = RedisServers()
-    wire, subscriber, leader = fronts.connect(), fronts.connect(), fronts.nodes.lead()
+    servers = RedisServers()
+    wire, subscriber, leader = servers.connect(), servers.connect(), servers.nodes.lead()
     subscriber.call("SUBSCRIBE c")
     wire.call("GETSET n 1")  # Opens the session of transactions.
-    fronts.nodes.lose_answers = lambda call: call.target == leader.node
+    servers.nodes.lose_answers = lambda call: call.target == leader.node
     wire.send(*commands)
     assert [] == rest(subscriber)
     leader.crash()
@@ -67,8 +67,8 @@ def test_a_transaction_publishes_once_after_its_commit(commands: list[str]) -> N
 
 def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
     """The others go on. Subscriptions are no backlog."""
-    fronts = RedisServers()
-    slow, quick, publisher = (fronts.connect() for _ in range(3))
+    servers = RedisServers()
+    slow, quick, publisher = (servers.connect() for _ in range(3))
     slow.pipeline("SUBSCRIBE c", *[f"SUBSCRIBE {number}" for number in range(30)])
     quick.call("SUBSCRIBE c")
     slow.get_write_buffer_size = lambda: BACKLOG_BYTES_MAX - 10_000 + len(slow.received)
@@ -78,8 +78,8 @@ def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
 
 def test_keyspace_events_name_database_and_cause() -> None:
     """Also of a database that is created or flushed later. The watcher ends with the last subscription."""
-    fronts = RedisServers()
-    subscriber, wire = fronts.connect(fronts.nodes[1]), fronts.connect(fronts.nodes[2])
+    servers = RedisServers()
+    subscriber, wire = servers.connect(servers.nodes[1]), servers.connect(servers.nodes[2])
     subscriber.call("PSUBSCRIBE __key*")
     wire.call("SET k v")
     assert [[b"__keyspace@0__:k", b"set"], [b"__keyevent@0__:set", b"k"]] == [m[2:] for m in subscriber.replies(2)]
@@ -88,34 +88,34 @@ def test_keyspace_events_name_database_and_cause() -> None:
     wire.pipeline("SET flushed v", "FLUSHDB", "SET b v PX 300")
     assert [b"__keyevent@3__:expired", b"b"] == subscriber.replies(1)[0][2:]
     subscriber.call("RESET")
-    fronts.until(lambda: not fronts.nodes[1].engine.watches.watchers)
+    servers.until(lambda: not servers.nodes[1].engine.watches.watchers)
 
 
 def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
     """The subscriber's node leads, and is cut off while keys are written, in a database that it does not know."""
-    fronts = RedisServers()
-    node = fronts.nodes.lead()
-    subscriber, wire, watches = fronts.connect(node), fronts.connect(), node.engine.watches
+    servers = RedisServers()
+    node = servers.nodes.lead()
+    subscriber, wire, watches = servers.connect(node), servers.connect(), node.engine.watches
     subscriber.call("PSUBSCRIBE __keyevent@*")
     (watcher,) = watches.watchers
     wire.call("SET a v")
-    fronts.nodes.isolate(node)
+    servers.nodes.isolate(node)
     wire.pipeline("SET b v", "SELECT 1", "SET c v")
-    fronts.until(lambda: watcher.ended)
-    fronts.nodes.heal()
+    servers.until(lambda: watcher.ended)
+    servers.nodes.heal()
     wire.call("SET d v")
     assert [b"a", b"b", b"c", b"d"] == [message[-1] for message in subscriber.replies(4)]
     watches.end(next(iter(watches.watchers)), Compacted("the history is gone"))
-    fronts.until(lambda: subscriber.closed)
+    servers.until(lambda: subscriber.closed)
 
 
 @pytest.mark.parametrize("commands", [["PSUBSCRIBE a* __key*"], ["PSUBSCRIBE a*", "PSUBSCRIBE __key*"]])
 def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
-    """A long one uses up the time budget."""
-    fronts = RedisServers(settings=replace(PATIENT, turn_ns=0))
-    node = fronts.nodes[1]
-    wire = fronts.connect(node)
-    fronts.connect(node).call("PSUBSCRIBE __key*")
+    """A long pattern uses up the time budget of an event-loop iteration."""
+    servers = RedisServers(settings=replace(PATIENT, turn_ns=0))
+    node = servers.nodes[1]
+    wire = servers.connect(node)
+    servers.connect(node).call("PSUBSCRIBE __key*")
     wire.send(*commands)
     while not wire.connection.client.subscriptions:
         assert node.scheduler.step()
@@ -124,12 +124,12 @@ def test_a_turn_compiles_one_pattern(commands: list[str]) -> None:
     assert 2 == wire.connection.client.services.pubsub.keyspace_subscriptions
 
 
-def test_a_star_gets_no_keyspace_events() -> None:
-    """It was not authorized to learn the keys."""
-    fronts = RedisServers()
-    star, subscriber = fronts.connect(), fronts.connect()
+def test_the_pattern_star_gets_no_keyspace_events() -> None:
+    """Its subscriber was not authorized to learn the keys."""
+    servers = RedisServers()
+    star, subscriber = servers.connect(), servers.connect()
     star.call("PSUBSCRIBE *")
     subscriber.call("PSUBSCRIBE __key*")
-    fronts.connect().call("SET k v")
+    servers.connect().call("SET k v")
     subscriber.replies(2)
     assert [] == rest(star)

@@ -66,7 +66,7 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None
             expected += redis.recv(1 << 16) or pytest.fail("Redis has gone")
         wire.received.clear()
         wire.send(*commands, "ECHO end")
-        wire.fronts.until(lambda: wire.received.endswith(b"end\r\n"))
+        wire.servers.until(lambda: wire.received.endswith(b"end\r\n"))
         if expected != wire.received and commands is not pipelines[0]:
             differing.append((expected, bytes(wire.received)))
     assert [] == differing
@@ -74,14 +74,14 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None
 
 def test_scripts_count_once_when_their_leader_dies() -> None:
     """It dies when it has applied the first of them; the next leader never saw the text."""
-    fronts = RedisServers()
-    wire, leader = fronts.connect(), next(node for node in fronts.nodes if node.leads())
+    servers = RedisServers()
+    wire, leader = servers.connect(), next(node for node in servers.nodes if node.leads())
     name = wire.call([b"SCRIPT", b"LOAD", COUNT.encode()]).decode()
     handlers, unsent = leader.host.relay.handlers, []
     on_call = handlers[b"redis.leader_call"]
     handlers[b"redis.leader_call"] = lambda message, _: on_call(message, unsent.append)
     wire.send(*[f"EVALSHA {name} 1 n"] * 20)
-    fronts.until(lambda: any(isinstance(answer, bytes) for answer in unsent))
+    servers.until(lambda: any(isinstance(answer, bytes) for answer in unsent))
     leader.crash()
     assert list(range(1, 21)) == wire.replies(20)
 
@@ -98,8 +98,8 @@ def test_undeclared_keys_must_share_the_slot() -> None:
 
 def test_a_script_is_loaded_and_flushed_on_all_nodes() -> None:
     """After NOSCRIPT redis-py loads it and tries once more, on whichever connection of its pool."""
-    fronts = RedisServers()
-    first, second, third = (fronts.connect(node) for node in fronts.nodes)
+    servers = RedisServers()
+    first, second, third = (servers.connect(node) for node in servers.nodes)
     name = first.call("SCRIPT LOAD return(7)").decode()
     assert 7 == second.call(f"EVALSHA {name} 0")
     third.call("SCRIPT FLUSH")

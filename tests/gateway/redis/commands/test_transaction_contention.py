@@ -13,7 +13,7 @@ PAIR = (b"{t}a", b"{t}b")
 
 
 def keep_writing(writer: Wire, command: str, other: Wire, sent: list[str]) -> None:
-    """Answers each reply with the next command, until `other` has the replies of its EXEC."""
+    """Sends the next command after each reply, until `other` has the replies of its EXEC."""
 
     def again(_: bytes) -> None:
         if b"*" not in other.received and len(sent) < WRITES_MAX:
@@ -25,18 +25,18 @@ def keep_writing(writer: Wire, command: str, other: Wire, sent: list[str]) -> No
 
 
 def race(command: str) -> tuple[int, object]:
-    """The plain writes until a transaction got through, and the key's value."""
-    fronts, sent = RedisServers(), []
-    wire = fronts.connect()
+    """Returns the number of plain writes until a transaction committed, and the key's value."""
+    servers, sent = RedisServers(), []
+    wire = servers.connect()
     wire.call("SET n 0")
-    for node in [*fronts.nodes] * 2:
-        keep_writing(fronts.connect(node), command, wire, sent)
+    for node in [*servers.nodes] * 2:
+        keep_writing(servers.connect(node), command, wire, sent)
     assert 2 == len(wire.pipeline("MULTI", "GET n", "INCRBY n 1000", "EXEC")[-1])
     return len(sent), wire.call("GET n")
 
 
 @pytest.mark.parametrize("command", ["INCR n", "SET n 5"])
-def test_a_transaction_gets_through_ceaseless_writes(command: str) -> None:
+def test_a_transaction_commits_despite_constant_writes(command: str) -> None:
     """The writes that waited for it are not lost."""
     count, value = race(command)
     assert count < WRITES_MAX
@@ -44,16 +44,16 @@ def test_a_transaction_gets_through_ceaseless_writes(command: str) -> None:
 
 
 @pytest.mark.interpreted
-def test_without_holds_it_starves(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The canary: the race is one that a transaction loses."""
+def test_without_latches_a_transaction_starves(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This is the canary: without latches, the transaction loses the race."""
     monkeypatch.setattr(executor, "LATCH_NS", 0)
     assert WRITES_MAX == race("INCR n")[0]
 
 
-def test_a_hold_that_nobody_ends_runs_out() -> None:
-    """Until then it stops writes to its slot, but no read, and no write that comes before them."""
-    fronts = RedisServers()
-    wire, leader, slot = fronts.connect(), next(node for node in fronts.nodes if node.leads()), slot_of(b"n")
+def test_a_latch_that_is_not_released_expires() -> None:
+    """Until it expires, the latch delays writes to its slot, but no read and no earlier write."""
+    servers = RedisServers()
+    wire, leader, slot = servers.connect(), next(node for node in servers.nodes if node.leads()), slot_of(b"n")
     wire.call("SET n 0")
     ends_ns = leader.clock.monotonic_ns() + executor.LATCH_NS
     request = Request(
@@ -70,10 +70,10 @@ def test_a_hold_that_nobody_ends_runs_out() -> None:
 @pytest.mark.parametrize("read", [b"GET", b"TTL"])
 def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: bytes) -> None:
     """A read-only EXEC reads over several turns, while a costly log entry changes its first and its last key together."""
-    fronts = RedisServers(1)
-    node = fronts.nodes.lead()
-    wire, large = fronts.connect(node), [b"{t}%d" % number for number in range(25)]
-    namespace = fronts.fronts[node].env.gateway.routes.namespace(wire.connection.client.namespace)
+    servers = RedisServers(1)
+    node = servers.nodes.lead()
+    wire, large = servers.connect(node), [b"{t}%d" % number for number in range(25)]
+    namespace = servers.by_node[node].env.gateway.routes.namespace(wire.connection.client.namespace)
     wire.pipeline(*[[b"SET", key, b"old"] for key in PAIR])
     for key in large:
         wire.call([b"SET", key, bytes(1_000_000)])
@@ -88,7 +88,7 @@ def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: 
     commit = Request(None, OptimisticCommit(slot_of(PAIR[0]), [], changes, b"", namespace), slot_of(PAIR[0]), 1 << 62)
     node.host.submit([commit], CallbackSink(lambda _: None))
     for _ in range(50):
-        fronts.nodes.ask(node, Append(large[0], b"x", namespace=namespace), run=False)
+        servers.nodes.ask(node, Append(large[0], b"x", namespace=namespace), run=False)
     while node.scheduler.step():
         node.scheduler.wait()  # A quick disk: the entry is committed before the reads have ended.
     replies = wire.replies(len(large) + 4)[-1]

@@ -1,4 +1,4 @@
-"""Order, atomicity and exactly-once, also on bad days."""
+"""Order, atomicity and exactly-once, also when leaders fail."""
 
 import pytest
 
@@ -19,13 +19,13 @@ from tests.framework.gateway.redis_servers import RedisServers
 )
 def test_a_write_whose_leader_dies_before_it_answers_counts_once(commands: list[str], reply: object) -> None:
     """The retry gets the first attempt's reply, and leaves a later write alone."""
-    fronts = RedisServers()
-    wire, leader = fronts.connect(), fronts.nodes.lead()
+    servers = RedisServers()
+    wire, leader = servers.connect(), servers.nodes.lead()
     wire.pipeline("SET n 1", "GETSET n 1")  # Opens both sessions.
-    fronts.nodes.lose_answers = lambda call: call.target == leader.node
+    servers.nodes.lose_answers = lambda call: call.target == leader.node
     wire.send(*commands)
-    fronts.nodes.run()
-    assert b"1" != fronts.connect(leader).call("GETSET n later")
+    servers.nodes.run()
+    assert b"1" != servers.connect(leader).call("GETSET n later")
     leader.crash()
     assert reply == wire.replies(len(commands))[-1]
     assert b"later" == wire.call("GET n")
@@ -33,33 +33,33 @@ def test_a_write_whose_leader_dies_before_it_answers_counts_once(commands: list[
 
 def test_pipelines_keep_their_order_across_a_failover() -> None:
     """Three clients count one key up while its leader is cut off."""
-    fronts = RedisServers()
-    wires = [fronts.connect(node) for node in fronts.nodes]
+    servers = RedisServers()
+    wires = [servers.connect(node) for node in servers.nodes]
     for wire in wires:
         wire.call("SET n 0")
-    fronts.nodes.isolate(fronts.nodes.lead())
+    servers.nodes.isolate(servers.nodes.lead())
     for wire in wires:
         wire.send(*["INCR n"] * 300)
     for _ in range(40):
-        fronts.tick()
-    fronts.nodes.heal()
+        servers.tick()
+    servers.nodes.heal()
     counts = [wire.replies(300) for wire in wires]
     assert [sorted(each) for each in counts] == counts
     assert list(range(1, 901)) == sorted(count for each in counts for count in each)
-    for front in fronts.fronts.values():
+    for server in servers.by_node.values():
         assert (0, 0, 0) == (
-            front.env.limiter.in_flight,
-            front.env.limiter.held_bytes,
-            front.env.gateway.in_flight.bytes,
+            server.env.limiter.in_flight,
+            server.env.limiter.held_bytes,
+            server.env.gateway.in_flight.bytes,
         )
 
 
 def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
     """The connection stays open."""
-    fronts = RedisServers(settings=RedisSettings())
-    wire = fronts.connect(fronts.nodes.lead())
+    servers = RedisServers(settings=RedisSettings())
+    wire = servers.connect(servers.nodes.lead())
     wire.call("SET n 1")
-    fronts.nodes.isolate(fronts.nodes.lead())
+    servers.nodes.isolate(servers.nodes.lead())
     assert ["UNCERTAIN", "TRYAGAIN", "TRYAGAIN"] == [
         wire.call(each).split()[0] for each in ("INCR n", "GET n", "INCR n")
     ]
@@ -70,23 +70,23 @@ def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
     ("between", "reply"), [("GET k", [2]), ("SET k 1", None), ("EXPIRE k 9", None), ("DEL k", None)]
 )
 def test_watch_notices_a_change(between: str, reply: object) -> None:
-    """Also one of the TTL alone, which has no revision."""
-    fronts = RedisServers()
-    wire = fronts.connect()
+    """That includes a change of the TTL alone, which gets no new revision."""
+    servers = RedisServers()
+    wire = servers.connect()
     wire.pipeline("SET k 1", "WATCH k")
-    fronts.connect().call(between)
+    servers.connect().call(between)
     assert reply == wire.pipeline("MULTI", "INCR k", "EXEC")[-1]
     assert (reply is not None) == (b"2" == wire.call("GET k"))
 
 
 def test_watch_notices_a_key_that_the_client_saw_come_and_go() -> None:
-    """Its mark is the old one again."""
+    """The key is absent again, as it was at WATCH."""
     wire = RedisServers().connect()
     assert wire.pipeline("WATCH k", "SET k 1", "GET k", "DEL k", "MULTI", "INCR k", "EXEC")[-1] is None
 
 
 def test_what_must_be_atomic_is_refused_over_slots() -> None:
-    """With the strict switch that includes MULTI."""
+    """With `redis.strict_multi` that includes MULTI."""
     wire = RedisServers(settings=RedisSettings(strict_multi=True)).connect()
     assert [CROSSSLOT] * 3 == wire.pipeline("RENAME a b", "MSETNX a 1 b 1", "WATCH a b", "UNWATCH")[:3]
     assert [CROSSSLOT, 0] == wire.pipeline("MULTI", "SET a 1", "SET b 1", "EXEC", "EXISTS a b")[-2:]
@@ -94,7 +94,7 @@ def test_what_must_be_atomic_is_refused_over_slots() -> None:
 
 @pytest.mark.slow
 def test_long_transactions_and_limits() -> None:
-    """Bytes count, not commands; an error names the limit."""
+    """The limit is on bytes and not on commands, and the error names it."""
     wire = RedisServers(4, shards=2).connect()
     for tag in ("", "{t}"):
         assert [1] * 1500 == wire.pipeline("MULTI", *[f"INCR {tag}{n}" for n in range(1500)], "EXEC")[-1]

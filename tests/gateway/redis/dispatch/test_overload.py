@@ -9,14 +9,14 @@ from tests.framework.nodes.cluster import RecordedRpc
 MIB = bytes(1 << 20)
 
 
-def warm(fronts: RedisServers) -> Wire:
+def warm(servers: RedisServers) -> Wire:
     """Returns a client at a follower whose sessions are open."""
-    wire = fronts.connect()
+    wire = servers.connect()
     wire.pipeline("SET warm 1", "GETSET warm 1")
     return wire
 
 
-def record(fronts: RedisServers, word: bytes, *, hold: bool) -> list[RecordedRpc]:
+def record(servers: RedisServers, word: bytes, *, hold: bool) -> list[RecordedRpc]:
     """Returns a list that receives each request between nodes that contains `word`."""
     calls: list[RecordedRpc] = []
 
@@ -25,51 +25,51 @@ def record(fronts: RedisServers, word: bytes, *, hold: bool) -> list[RecordedRpc
             calls.append(call)
         return hold and word in call.payload
 
-    fronts.nodes.hold_calls = hold_call
+    servers.nodes.hold_calls = hold_call
     return calls
 
 
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> None:
     """The leader answers other commands for three seconds before it gets to this one."""
-    fronts = RedisServers(settings=RedisSettings())
-    wire, other = warm(fronts), fronts.connect()
-    calls = record(fronts, b"queued", hold=True)
+    servers = RedisServers(settings=RedisSettings())
+    wire, other = warm(servers), servers.connect()
+    calls = record(servers, b"queued", hold=True)
     wire.send(command)
-    fronts.nodes.run()
+    servers.nodes.run()
     for _ in range(30):
         other.call("GET warm")
-        fronts.tick()
+        servers.tick()
     (call,) = calls
-    fronts.nodes.let_go(call)
+    servers.nodes.let_go(call)
     assert wire.replies(1)[0] in (b"OK", b"1")
 
 
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
     """The write does not wait until the old leader counts as silent."""
-    fronts = RedisServers(settings=RedisSettings())
-    wire, here = warm(fronts), next(node for node in fronts.nodes if not node.leads())
-    calls = record(fronts, b"queued", hold=True)
+    servers = RedisServers(settings=RedisSettings())
+    wire, here = warm(servers), next(node for node in servers.nodes if not node.leads())
+    calls = record(servers, b"queued", hold=True)
     wire.send(command)
-    fronts.nodes.run()
+    servers.nodes.run()
     began_ns = here.clock.monotonic_ns()
-    fronts.nodes.make_leader(here)
+    servers.nodes.make_leader(here)
     assert wire.replies(1)[0] in (b"OK", b"1")
     assert (1, True) == (len(calls), here.clock.monotonic_ns() - began_ns < 10**9)
 
 
 def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> None:
     """The node leads, so nothing can be lost on the way, although it answers nothing for three seconds."""
-    fronts = RedisServers(1, settings=RedisSettings(), sync_inline_below_ns=-1)
-    node = fronts.nodes[1]
-    wire = fronts.connect(node)
+    servers = RedisServers(1, settings=RedisSettings(), sync_inline_below_ns=-1)
+    node = servers.nodes[1]
+    wire = servers.connect(node)
     wire.call("SET warm 1")
     before = node.replica().commands_applied
     node.scheduler.hold = True
     wire.send("SET queued 1")
     for _ in range(30):
-        fronts.tick()
+        servers.tick()
     assert before == node.replica().commands_applied
     node.scheduler.hold = False
     assert ([b"OK"], before + 1) == (wire.replies(1), node.replica().commands_applied)
@@ -77,9 +77,9 @@ def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> N
 
 def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
     """Only the writes that fill the window to a silent leader end as UNCERTAIN."""
-    fronts = RedisServers(settings=RedisSettings(deadline_ms=800))
-    wires = [warm(fronts) for _ in range(7)]
-    record(fronts, b"queued", hold=True)
+    servers = RedisServers(settings=RedisSettings(deadline_ms=800))
+    wires = [warm(servers) for _ in range(7)]
+    record(servers, b"queued", hold=True)
     for number, wire in enumerate(wires):
         wire.send([b"SET", b"queued%d" % number, MIB])
     assert ["UNCERTAIN"] * 4 + ["TRYAGAIN"] * 3 == [wire.replies(1)[0].split()[0] for wire in wires]
@@ -87,22 +87,22 @@ def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
 
 def test_an_overloaded_leader_is_asked_once() -> None:
     """The client gets TRYAGAIN at once."""
-    fronts = RedisServers()
-    wire, gateway = warm(fronts), fronts.fronts[fronts.nodes.lead()].env.gateway
-    calls = record(fronts, b"queued", hold=False)
+    servers = RedisServers()
+    wire, gateway = warm(servers), servers.by_node[servers.nodes.lead()].env.gateway
+    calls = record(servers, b"queued", hold=False)
     gateway.in_flight.bytes += 2 * gateway.settings.in_flight_bytes_max
     assert ("TRYAGAIN", 1) == (wire.call("INCRBYFLOAT queued 1").split()[0], len(calls))
 
 
 def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
     """No tick passes, so no write has waited for a retry; and after the first large reply each value is sent once."""
-    fronts = RedisServers()
-    wires, counter = [fronts.connect() for _ in range(6)], warm(fronts)
+    servers = RedisServers()
+    wires, counter = [servers.connect() for _ in range(6)], warm(servers)
     for number, wire in enumerate(wires):
         wire.call([b"SET", b"page%d" % number, MIB])
     wires[0].call([b"GETSET", b"page0", MIB])
     clock = counter.connection.client.env.gateway.clock
-    began_ns, calls = clock.monotonic_ns(), record(fronts, b"page", hold=False)
+    began_ns, calls = clock.monotonic_ns(), record(servers, b"page", hold=False)
     for number, wire in enumerate(wires):
         wire.send([b"GETSET", b"page%d" % number, MIB])
     assert 1 == counter.call("INCR visits")
@@ -112,8 +112,8 @@ def test_large_replies_take_turns_and_delay_no_plain_write() -> None:
 
 def test_writes_that_a_full_session_refuses_are_all_done() -> None:
     """The first large replies come as a surprise, and the session refuses the writes behind them."""
-    fronts = RedisServers()
-    wire = warm(fronts)
+    servers = RedisServers()
+    wire = warm(servers)
     wire.pipeline(*[[b"SET", b"page%d" % number, MIB] for number in range(5)])
     clock = wire.connection.client.env.gateway.clock
     began_ns = clock.monotonic_ns()

@@ -22,7 +22,7 @@ SMALL = (
     GatewaySettings(batch_reply_bytes_max=100_000, in_flight_bytes_max=200_000),
 )
 PAUSING = replace(PATIENT, turn_ns=0)
-"""The front pauses after every step."""
+"""The Redis server pauses after every step."""
 
 
 def script(text: str, *keys: str) -> Words:
@@ -61,16 +61,16 @@ def test_the_replies_of_one_slot_are_limited_together() -> None:
 
 def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
     """It has no effect, and it is sent to a leader only once."""
-    fronts, jobs = RedisServers(), []
-    wire = fronts.connect()
+    servers, calls = RedisServers(), []
+    wire = servers.connect()
     wire.call([b"GETSET", b"bitmap", bytes(1 << 20)])
-    fronts.nodes.hold_calls = lambda call: b"SETRANGE" in call.payload and bool(jobs.append(call))
+    servers.nodes.hold_calls = lambda call: b"SETRANGE" in call.payload and bool(calls.append(call))
     reply = wire.pipeline("MULTI", *["SETRANGE bitmap 0 x"] * 1100, "EXEC")[-1]
-    assert (True, 1) == (reply.startswith("ERR the commands on one slot copy more"), len(jobs))
+    assert (True, 1) == (reply.startswith("ERR the commands on one slot copy more"), len(calls))
     assert b"\0" == wire.call("GETRANGE bitmap 0 0")
 
 
-def test_a_job_that_runs_again_is_charged_once() -> None:
+def test_a_call_that_runs_again_is_charged_once() -> None:
     """The script writes 30,000 of 50,000 allowed bytes, and starts over because it reads a key that it has not declared."""
     text = "redis.call('set', KEYS[1], ('x'):rep(30000)) return redis.call('strlen', '{t}page')"
     assert len(PAGE) == small_limits().call(script(text, "{t}large"))
@@ -100,16 +100,16 @@ def test_a_reply_over_several_slots_is_limited() -> None:
     assert (9, 3) == (replies.count(PAGE), sum(str(each).startswith("UNCERTAIN") for each in replies))
 
 
-def test_large_jobs_leave_memory_for_small_ones() -> None:
-    """While others hold half of the leader's limit, only a large job is refused."""
+def test_large_calls_leave_memory_for_small_ones() -> None:
+    """While others hold half of the leader's limit, only a large call is refused."""
     wire = small_limits()
-    unfinished = wire.fronts.fronts[wire.fronts.nodes.lead()].env.gateway.in_flight
+    unfinished = wire.servers.by_node[wire.servers.nodes.lead()].env.gateway.in_flight
     unfinished.bytes += 110_000
     assert wire.call("MGET" + " {t}page" * 6).startswith("TRYAGAIN")
     assert ([PAGE] * 2, 110_000) == (wire.call("MGET {t}page {t}page"), unfinished.bytes)
 
 
-def test_commands_keep_their_order_when_the_front_pauses() -> None:
+def test_commands_keep_their_order_when_the_server_pauses() -> None:
     """The commands behind a long one wait for it, and a transaction stays atomic."""
     wire = RedisServers(settings=PAUSING).connect()
     pairs = " ".join(f"{{t}}{number} old" for number in range(200))
@@ -119,16 +119,16 @@ def test_commands_keep_their_order_when_the_front_pauses() -> None:
 
 def test_the_cluster_port_sees_all_slots_of_a_long_command() -> None:
     """The command is checked in parts, each of which has one slot."""
-    fronts = RedisServers(1)
-    front = fronts.fronts[fronts.nodes[1]]
-    wire = Wire(fronts, front.connect_cluster(ClientListener(front.env.limiter, front.connect_cluster)))
+    servers = RedisServers(1)
+    server = servers.by_node[servers.nodes[1]]
+    wire = Wire(servers, server.connect_cluster(ClientListener(server.env.limiter, server.connect_cluster)))
     assert wire.call("MGET" + " a" * 256 + " b").startswith("CROSSSLOT")
 
 
 def test_the_scripts_of_two_connections_take_turns() -> None:
     """A script does not wait for the whole pipeline of another client."""
-    fronts = RedisServers(1)
-    first, second, listener = (fronts.connect(fronts.nodes[1]) for _ in range(3))
+    servers = RedisServers(1)
+    first, second, listener = (servers.connect(servers.nodes[1]) for _ in range(3))
     listener.call("SUBSCRIBE order")
     text = "redis.call('publish', 'order', KEYS[1])"
     first.send(*[script(text, f"first{number}") for number in range(10)])
@@ -139,17 +139,17 @@ def test_the_scripts_of_two_connections_take_turns() -> None:
 @pytest.mark.parametrize("leave", ["UNSUBSCRIBE", "RESET"])
 def test_a_subscription_that_ends_in_steps_can_be_renewed(leave: str) -> None:
     """The cleanup of the old subscription does not remove the new one."""
-    fronts = RedisServers(settings=PAUSING)
-    wire = fronts.connect()
+    servers = RedisServers(settings=PAUSING)
+    wire = servers.connect()
     wire.send("SUBSCRIBE " + " ".join(map(str, range(50))), leave, "SUBSCRIBE 49")
-    fronts.nodes.run()
-    assert [0, 1] == fronts.connect().pipeline("PUBLISH 48 m", "PUBLISH 49 m")
+    servers.nodes.run()
+    assert [0, 1] == servers.connect().pipeline("PUBLISH 48 m", "PUBLISH 49 m")
 
 
 def test_publishers_are_refused_while_the_queue_is_long() -> None:
     """The accepted messages all arrive, in order."""
-    fronts = RedisServers(1, settings=PAUSING, limits=SMALL)
-    listener, *wires = (fronts.connect(fronts.nodes[1]) for _ in range(11))
+    servers = RedisServers(1, settings=PAUSING, limits=SMALL)
+    listener, *wires = (servers.connect(servers.nodes[1]) for _ in range(11))
     listener.send("PSUBSCRIBE * " + " ".join(f"*{number}x" for number in range(100)))
     listener.replies(101)
     for number, wire in enumerate(wires):
@@ -160,8 +160,8 @@ def test_publishers_are_refused_while_the_queue_is_long() -> None:
 
 def test_pipelines_slow_down_before_connections_are_evicted() -> None:
     """While the connections hold a quarter of their limit, each runs one command at a time."""
-    fronts = RedisServers()
-    wire = fronts.connect()
+    servers = RedisServers()
+    wire = servers.connect()
     clients = wire.connection.client.env.limiter
     clients.held_bytes += clients.limits.held_bytes_max // 4
     wire.send("GET a", "GET b", "GET c")

@@ -8,14 +8,14 @@ LARGE, HALF = bytes((1 << 20) + 1), bytes(600_000)
 
 
 @pytest.fixture(scope="module")
-def fronts() -> RedisServers:
+def servers() -> RedisServers:
     return RedisServers(shards=2)
 
 
 @pytest.fixture
-def wire(fronts: RedisServers) -> Wire:
+def wire(servers: RedisServers) -> Wire:
     """A new connection to an empty database."""
-    wire = fronts.connect()
+    wire = servers.connect()
     wire.call("FLUSHALL")
     return wire
 
@@ -94,12 +94,12 @@ def test_a_refusal_that_depends_on_stored_data_undoes_its_slot(wire: Wire) -> No
 @pytest.mark.parametrize(("stored", "reply"), [(b"", [600_000]), (HALF, "ERR")], ids=["committed", "refused"])
 def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: bytes, reply: object) -> None:
     """The first answer is lost, and the second APPEND is too large in either case."""
-    fronts = RedisServers()
-    wire, leader = fronts.connect(), fronts.nodes.lead()
+    servers = RedisServers()
+    wire, leader = servers.connect(), servers.nodes.lead()
     wire.call([b"SET", b"k", stored])
-    fronts.nodes.lose_answers = lambda call: call.target == leader.node
+    servers.nodes.lose_answers = lambda call: call.target == leader.node
     wire.send("MULTI", [b"APPEND", b"k", HALF], "PING", "STRLEN k", "EXEC")
-    fronts.nodes.run()
+    servers.nodes.run()
     leader.crash()
     executed = wire.replies(5)[-1]
     assert reply == (executed[:1] if isinstance(executed, list) else executed.split()[0])

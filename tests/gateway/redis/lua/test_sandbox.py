@@ -61,15 +61,15 @@ def test_a_script_beyond_a_limit_has_no_effect(wire: Wire, source: str, why: str
 
 
 def test_a_stopped_script_takes_its_transaction_with_it_but_not_its_pipeline(wire: Wire) -> None:
-    """Both travel to the leader as one job."""
+    """In both cases the commands go to the leader as one call."""
     greedy = script("local s = 'x' while true do s = s .. s end", "n")
     assert "no effect" in wire.pipeline("MULTI", "INCR n", greedy, "EXEC")[-1]
     first, second, stopped, third = wire.pipeline("INCR n", "INCR n", greedy, "INCR n")
     assert (1, 2, True, 3) == (first, second, "no effect" in stopped, third)
 
 
-def test_nothing_leads_out(wire: Wire) -> None:
-    """Neither by name, nor through compiled text, nor by bytecode."""
+def test_a_script_cannot_escape_the_sandbox(wire: Wire) -> None:
+    """No global name, compiled text or bytecode gives access to anything outside."""
     names = "python os io debug package require module dofile loadfile getfenv setfenv newproxy print"
     for name in names.split():
         assert "nonexistent global" in wire.call(script(f"return {name}"))
@@ -96,8 +96,8 @@ def test_a_script_leaves_nothing_for_the_next(wire: Wire) -> None:
     assert wire.pipeline(seed, draw) != wire.pipeline(seed, draw)
 
 
-def test_processes_that_start_together_draw_other_numbers() -> None:
-    """Scripts make tokens of them."""
+def test_processes_that_start_together_draw_different_random_numbers() -> None:
+    """Scripts make tokens from random numbers."""
     replies = set()
     for child in [LuaProcess(cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20) for _ in range(2)]:
         child.send([b"return math.random(2^30)", b"2", b"0"])
@@ -109,8 +109,8 @@ def test_processes_that_start_together_draw_other_numbers() -> None:
 def test_a_process_that_was_killed_is_replaced(wire: Wire) -> None:
     """The client does not notice."""
     wire.call(script(COUNT, "killed"))
-    front = next(front for node, front in wire.fronts.fronts.items() if node.leads())
-    os.kill(front._interpreter._child._process.pid, signal.SIGKILL)
+    server = next(server for node, server in wire.servers.by_node.items() if node.leads())
+    os.kill(server._interpreter._child._process.pid, signal.SIGKILL)
     assert 2 == wire.call(script(COUNT, "killed"))
 
 
@@ -185,7 +185,7 @@ def test_random_scripts_get_one_reply_and_change_no_other(wire: Wire, scripts: i
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 def test_the_process_has_no_secrets_and_opens_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is left against an exploit of Lua itself."""
+    """This is the last defence against an exploit of Lua itself."""
     monkeypatch.setenv("CANARY", "1")
     child = LuaProcess(cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20)
     child.send([b""])
@@ -197,9 +197,9 @@ def test_the_process_has_no_secrets_and_opens_nothing(monkeypatch: pytest.Monkey
 
 
 def test_only_a_node_that_runs_scripts_has_a_process(wire: Wire) -> None:
-    """The others pay nothing."""
+    """The other nodes start no Lua process."""
     wire.call(script("return 1"))
-    assert 1 == sum(front._interpreter._child is not None for front in wire.fronts.fronts.values())
+    assert 1 == sum(server._interpreter._child is not None for server in wire.servers.by_node.values())
 
 
 def test_without_lupa_only_scripts_fail(monkeypatch: pytest.MonkeyPatch) -> None:
