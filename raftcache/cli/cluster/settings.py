@@ -28,13 +28,13 @@ def set_(name: str, value: str, target: Target, output: str) -> None:
     return an old value when it resumes.
 
     \b
-    heal                  on    rebuild dead nodes' replicas elsewhere
-    heal.after            10m   a node that is down this long counts as dead
-    heal.limit            40%   do not heal while more nodes are down
-    balance               on    spread replicas evenly
-    balance.leaders       on    spread leaders evenly; relieve slow nodes
-    balance.after         1m    delay after a node joined or an operator acted
-    balance.pin           24h   do not move shards that were moved by hand
+    heal                   on    rebuild dead nodes' replicas elsewhere
+    heal.after             10m   a node that is down this long counts as dead
+    heal.limit             40%   do not heal while more nodes are down
+    balance                on    spread replicas evenly
+    balance.leaders        on    spread leaders evenly; relieve slow nodes
+    balance.after          1m    delay after a node joined or an operator acted
+    balance.pin            24h   do not move shards that were moved by hand
     jobs.moves-max         8     replicas that move at once; 0 pauses
     jobs.bytes-per-second  0     limit of their snapshots; 0: none
 

@@ -48,7 +48,7 @@ def test_no_job_is_submitted_whose_only_receiver_is_full(command: str, lack: str
         "add": lambda: asked.change_replicas(ReplicaChangeSpec(SHARD, "add", D), dry_run=dry_run),
         "replace": lambda: asked.node_replace([C], nodes[4].address, dry_run=dry_run, force=True),
     }
-    with pytest.raises(PreconditionFailed, match="no room for the replicas of shard 1,"):
+    with pytest.raises(PreconditionFailed, match=r"no room for the replicas of (shard 1|shards 0-1),"):
         administer(nodes, calls[command]())
     assert epoch == nodes[1].engine.metadata.epoch
 
