@@ -54,9 +54,9 @@ class Network(Protocol):
         `pace` returns the current limit in bytes per second, or 0 for none.
         """
 
-    def request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None: ...
+    def request(self, node: NodeId, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None: ...
     def request_address(
-        self, address: tuple[str, int], kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int
+        self, address: tuple[str, int], rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int
     ) -> None: ...
     def connected(self, node: NodeId) -> bool:
         """Returns whether this node has a working connection to `node`."""

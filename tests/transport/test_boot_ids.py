@@ -37,7 +37,7 @@ async def end(net: Rig, node: Node) -> None:
 
 
 async def test_restored_data_directory_ends_itself_before_it_says_anything() -> None:
-    """A copy lacks the life that came after it: the node hears so when it dials, and no Raft message of it arrives."""
+    """A copy lacks the boot id of the start after it: the node learns that when it dials, and no Raft message of it arrives."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         copy = two.disk.survivor()
@@ -75,7 +75,7 @@ async def test_restored_data_directory_is_left_by_those_who_dial_it() -> None:
 
 @pytest.mark.parametrize(("log", "votes", "known"), [(499, 7, False), (500, 6, False), (500, 7, True), (900, 9, True)])
 async def test_copy_of_the_boot_that_was_seen_is_known_by_its_log(log: int, votes: int, known: bool) -> None:
-    """An image of a running disk has the life; but the node went on, and said how far."""
+    """An image of a running disk has the boot id, but the node went on and reported a later position."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         await meet(one, two)
@@ -181,7 +181,7 @@ async def test_copy_of_an_earlier_start_hears_what_it_is() -> None:
 
 
 async def test_machine_that_was_set_back_with_its_memory_is_known() -> None:
-    """A snapshot of a virtual machine may hold the running process: it goes on in the same life, and has forgotten all the same."""
+    """A snapshot of a virtual machine may hold the running process: it goes on with the same boot id, and has forgotten all the same."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         await meet(one, two)
@@ -224,7 +224,7 @@ async def test_how_far_a_disk_is_never_goes_back() -> None:
 
 
 async def test_node_is_taken_for_a_duplicate_only_if_it_is_kept_out_all_the_time() -> None:
-    """Refused for a moment now and then, each time until its last life is forgotten, it must not end itself."""
+    """Refused for a moment now and then, each time until its previous process is forgotten, it must not end itself."""
     refuses = [True, False, True, True]
 
     async def play(peer: ManualPeer) -> None:

@@ -77,7 +77,7 @@ def test_newer_heartbeat_replaces_one_that_still_waits() -> None:
 
 
 def test_full_bulk_lane_drops_appends_and_nothing_else() -> None:
-    """The bound holds for appends; heartbeats and votes still find room."""
+    """The bound holds for appends; heartbeats and votes still find space."""
     outbox = Outbox(bulk_bytes_max=4 * MIB)
     taken = [outbox.add_message(ShardId(1), append(index, MIB)) for index in range(1, 10)]
     assert taken == [True] * 3 + [False] * 6

@@ -299,7 +299,7 @@ async def test_large_frame_before_the_handshake_is_refused() -> None:
         assert "at most 4096 are allowed here" in one.reported("peer_refused")[0]
 
 
-# --- Life ---------------------------------------------------------------------------------------------------------------
+# --- Lifecycle ------------------------------------------------------------------------------------------------------------
 
 
 async def test_close_ends_a_dial_in_progress() -> None:

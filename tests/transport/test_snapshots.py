@@ -201,7 +201,7 @@ async def test_connection_may_break_in_any_turn_of_the_loop(monkeypatch: pytest.
 
 
 async def test_receiver_that_stops_reading_is_a_failure() -> None:
-    """The sender has patience, and then no more."""
+    """The sender waits until its timeout, and then fails."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.accept(2)

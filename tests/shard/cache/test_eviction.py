@@ -92,7 +92,7 @@ def test_a_new_leader_knows_what_was_read(policy: str) -> None:
 @pytest.mark.interpreted
 @by_use
 def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each node applies the old writes again, and then copies a ranking, page by page."""
+    """Each node applies the old writes again, and then copies an eviction order, page by page."""
     monkeypatch.setattr(eviction_warmup, "STEP_KEYS", 7)
     cache = full_cache(policy)
     cache.read(HOT)
@@ -125,7 +125,7 @@ def test_a_replica_copies_the_eviction_order_after_a_snapshot() -> None:
 @by_use
 @pytest.mark.parametrize("answers", [True, False])
 def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, answers: bool) -> None:
-    """Nobody has a ranking to copy, or nobody answers."""
+    """Nobody has an eviction order to copy, or nobody answers."""
     cache, keys = Cache(InProcessCluster(3), "none"), named("k", 600)
     cache.nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number and not answers
     cache.put(keys[::-1])

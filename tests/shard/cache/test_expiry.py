@@ -224,7 +224,7 @@ def test_removal_keeps_up_with_clients(nodes: InProcessCluster) -> None:
 
 
 def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_space(nodes: InProcessCluster) -> None:
-    """The last room is for elections."""
+    """The last free space is reserved for elections."""
     put(nodes, 5)
     room = nodes[1].engine.space_guard
     room.write_refusal, room.refuses_deletes = "full", True
@@ -385,7 +385,7 @@ def test_puts_of_one_entry_keep_their_own_ttls(nodes: InProcessCluster) -> None:
 
 
 def test_nothing_is_removed_where_the_log_has_no_space(nodes: InProcessCluster) -> None:
-    """The last room is for elections."""
+    """The last free space is reserved for elections."""
     put(nodes, 5)
     room = nodes[1].engine.space_guard
     room.write_refusal, room.refuses_deletes = "full", True

@@ -137,7 +137,7 @@ def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace
 
 @pytest.mark.slow
 def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
-    """The catalog changes its leader meanwhile. A delete then makes room in any shard."""
+    """The catalog changes its leader meanwhile. A delete then makes space in any shard."""
     cluster = Cluster(keys_max=60)
     for node in list(cluster.nodes) * 5:
         assert cluster.fill(70).count("") <= 60
@@ -151,7 +151,7 @@ def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
 
 
 def test_a_write_larger_than_any_share_gets_space() -> None:
-    """The room is kept until its client tries again."""
+    """The quota is kept until its client tries again."""
     cluster = Cluster(bytes_max=100_000)
     assert FULL == cluster.call("Put", key=b"k", value=bytes(80_000), namespace="ours")
     cluster.nodes.tick(40)
@@ -162,7 +162,7 @@ def test_a_write_larger_than_any_share_gets_space() -> None:
 @pytest.mark.parametrize("eviction", [Eviction.NONE, Eviction.LRU, Eviction.LFU])
 @pytest.mark.parametrize("limit", [{"keys_max": 3}, {"bytes_max": 70_000}])
 def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Eviction, limit: dict[str, int]) -> None:
-    """A share may be too small for one key. The second attempt finds room."""
+    """A share may be too small for one key. The second attempt finds space."""
     cluster = Cluster(InProcessCluster(1, shards=8), eviction=eviction, **limit)
     by_shard = {cluster.node.engine.owner(slot_of(b"%d" % number)): b"%d" % number for number in range(99)}
     for count, place in enumerate((3, 4, 6), 1):
@@ -283,7 +283,7 @@ def test_the_list_is_bounded_and_keeps_the_default_namespace() -> None:
 
 
 def test_no_share_moves_while_an_allotment_may_still_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its room would be given out twice."""
+    """Its quota would be given out twice."""
     cluster = Cluster(InProcessCluster(1, shards=3), keys_max=60)
     cluster.nodes.tick(4)
     allotting, cold = cluster.node.engine.quota_allocator, cluster.hot % 3 + 1

@@ -333,7 +333,7 @@ def test_change_whose_node_never_comes_is_cancelled_by_removing_it() -> None:
 
 @pytest.mark.slow
 def test_cancelling_before_anything_was_done_leaves_no_trace() -> None:
-    """The shard had no leader to take the first step: the directory is as before, and the id is not used again."""
+    """The shard had no leader to take the first step: the metadata is as before, and the id is not used again."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
@@ -403,7 +403,7 @@ def test_leader_with_old_metadata_begins_nothing() -> None:
 
 @pytest.mark.slow
 def test_voter_that_the_group_does_not_have_is_replaced() -> None:
-    """The directory lists three and two vote, after a change by an old directory: a new replica comes on the same node."""
+    """The metadata lists three and two vote, after a change by old metadata: a new replica comes on the same node."""
     nodes = InProcessCluster(3)
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
@@ -478,7 +478,7 @@ def test_response_that_all_is_done_is_not_given_from_old_metadata() -> None:
 
 
 def test_member_that_the_metadata_no_longer_lists_is_removed_from_the_group() -> None:
-    """A leader with an old directory added a learner after the change was given up: the next look takes it out again."""
+    """A leader with old metadata added a learner after the change was given up: the next look takes it out again."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
     directory = leader.engine.metadata
@@ -585,11 +585,11 @@ def test_node_with_replicas_is_not_removed() -> None:
         administer(nodes, nodes[1].administration.node_remove(NodeId(3)))
 
 
-# --- The directory on its way ------------------------------------------------------------------------------------
+# --- The metadata on its way ------------------------------------------------------------------------------------
 
 
 def test_node_that_missed_many_epochs_gets_the_newest_metadata() -> None:
-    """It was away while the directory changed a dozen times; two seconds after its return it has the last one."""
+    """It was away while the metadata changed a dozen times; two seconds after its return it has the last one."""
     nodes = four()
     nodes.make_leader(nodes[1], CATALOG)
     nodes.isolate(nodes[4])
@@ -607,7 +607,7 @@ def test_node_that_missed_many_epochs_gets_the_newest_metadata() -> None:
 
 
 def test_lost_push_is_made_up_for_by_asking() -> None:
-    """No push arrives anywhere: every node has the directory within a few seconds all the same."""
+    """No push arrives anywhere: every node has the metadata within a few seconds all the same."""
     nodes = four()
     nodes.hold_calls = lambda call: call.kind == PUSH_METADATA.number
     leader = nodes.make_leader(nodes[1], CATALOG)
@@ -619,7 +619,7 @@ def test_lost_push_is_made_up_for_by_asking() -> None:
 
 
 def test_metadata_of_another_cluster_or_nonsense_is_not_adopted() -> None:
-    """Whatever another node sends as a directory: it is refused, reported, and ends nothing."""
+    """Whatever another node sends as metadata: it is refused, reported, and ends nothing."""
     nodes = InProcessCluster(3)
     node = nodes.lead()
     assert node.host is not None
@@ -672,7 +672,7 @@ def test_change_of_the_metadata_with_a_lost_response_is_made_once() -> None:
 
 
 def test_change_of_the_metadata_in_a_newer_format_is_an_error_and_no_crash() -> None:
-    """A newer release wrote the directory: this one says so, to whoever wants to change it."""
+    """A newer release wrote the metadata: this one says so, to whoever wants to change it."""
     nodes = InProcessCluster(1)
     node = nodes.lead(CATALOG)
     nodes.lead()
@@ -705,7 +705,7 @@ def test_change_that_is_cleared_twice_is_cleared_once() -> None:
 
 @pytest.mark.slow
 def test_node_that_was_restarted_on_other_ports_corrects_its_entry() -> None:
-    """Its addresses in the directory follow by themselves, and all others learn them."""
+    """Its addresses in the metadata follow by themselves, and all others learn them."""
     nodes = InProcessCluster(3)
     nodes.lead(CATALOG)
     moved = nodes[2]
@@ -783,7 +783,7 @@ def test_leadership_that_cannot_go_home_is_left_alone_for_a_while(monkeypatch: p
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", ["draining", "disk"])
 def test_leadership_does_not_return_to_a_node_that_sheds_it(reason: str) -> None:
-    """A node that is leaving or has no room is left in peace: no shard goes back and forth between two nodes."""
+    """A node that is leaving or has no space is left in peace: no shard goes back and forth between two nodes."""
     nodes = InProcessCluster(3)
     home = preferred(nodes)
     away = others(nodes, home)[0]

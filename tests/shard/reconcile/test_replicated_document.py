@@ -1,4 +1,4 @@
-"""Any document of the catalog is changed and spread as the directory is; here one that counts."""
+"""Any document of the catalog is changed and spread as the metadata is; here one that counts."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -49,7 +49,7 @@ class CountCopy:
 
 
 def share(node: InProcessNode) -> tuple[ReplicatedDocument[Count], CountCopy]:
-    """As `Engine` does it for the directory."""
+    """As `Engine` does it for the metadata."""
     engine, copy = node.engine, CountCopy()
     assert node.host is not None
     document = ReplicatedDocument(KIND, copy, node.host.env, engine.registry, engine.submit)

@@ -1,4 +1,4 @@
-"""Replicas whose states differ at the same index notice it, and the one that is wrong is mended or stops."""
+"""Replicas whose states differ at the same index notice it, and the one that is wrong is repaired or stops."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_tables_beside_the_records_are_compared(part: str) -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A defect, and no damage: a new state does not help. Damage long after the first is mended like the first."""
+    """A defect, and no damage: a new state does not help. Damage long after the first is repaired like the first."""
     nodes, leader, followers = written()
     wrong = followers[1]
     apply, broken = StateMachine.apply, True

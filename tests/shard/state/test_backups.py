@@ -152,7 +152,7 @@ def test_clients_are_refused_until_a_restore_is_complete(nodes: InProcessCluster
 
 
 def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: InProcessCluster) -> None:
-    """The shard itself refuses it, whatever the directory of a node says."""
+    """The shard itself refuses it, whatever the metadata of a node says."""
     restore(nodes, SavedKey(b"k", b"old"))
     nodes.put(nodes.lead(), b"k", b"new")
     with pytest.raises(PreconditionFailed):

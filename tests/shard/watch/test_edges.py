@@ -1,4 +1,4 @@
-"""Watchers at the edges: of the history, of a namespace's life, and of their stream."""
+"""Watchers at the edges: of the history, of a namespace's lifetime, and of their stream."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -7,13 +7,14 @@ import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.node.admin.namespaces import NamespaceAdmin
+from raftcache.shard.rpc.messages import FETCH_HISTORY, HistoryPiece
 from raftcache.shard.watch.history import CHUNK_BYTES, PAGE_BYTES, HistoryPage
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.statemachine.operations import Put
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 from raftcache.v1.watch_pb2 import WatchCreate
-from tests.framework.nodes.cluster import InProcessCluster, administer
+from tests.framework.nodes.cluster import InProcessCluster, RecordedRpc, administer
 from tests.framework.nodes.watch_cluster import LEADER, WITHOUT_REPLICA, cluster, put_many, watching
 from tests.framework.nodes.watch_stream import GATEWAY, Stream
 
@@ -102,3 +103,26 @@ def test_a_page_is_cut_between_revisions() -> None:
     """The second half of a revision would count as seen."""
     changes = [Change(ChangeKind.PUT, 0, b"k", revision, None, bytes(PAGE_BYTES)) for revision in (1, 1, 3)]
     assert [HistoryPage(0, 1, changes[:2]), HistoryPage(1, 4, changes[2:])] == HistoryPage(0, 4, changes).split()
+
+
+@pytest.mark.parametrize("data", [b"", b"\xff" * 5, b"\xff" * 50])
+def test_a_malformed_page_is_fetched_again_from_another_node(data: bytes) -> None:
+    """Whether it is empty, no list of changes, or longer than announced, the watcher misses nothing."""
+    nodes = cluster()
+    targets: list[int] = []
+
+    def spoil_the_first(call: RecordedRpc) -> bool:
+        if call.kind != FETCH_HISTORY.number:
+            return False
+        targets.append(call.target)
+        if len(targets) == 1:
+            piece = FETCH_HISTORY.response.encode(HistoryPiece(through=99, age_ns=0, page_bytes=5, data=data))
+            call.origin.scheduler.call_soon(lambda: call.answer(piece))
+        return len(targets) == 1
+
+    nodes.hold_calls = spoil_the_first
+    stream = watching(nodes[WITHOUT_REPLICA])
+    keys = put_many(nodes, 2, 10)
+    nodes.tick(2)
+    assert keys == stream.keys()
+    assert targets[0] != targets[1]

@@ -186,7 +186,7 @@ def test_watchers_that_share_fragments_each_get_all_of_them() -> None:
 
 
 def test_a_watcher_goes_on_if_the_transport_takes_a_large_response_at_once() -> None:
-    """A front may report a response as taken while the stream is still sending it."""
+    """A gRPC server may report a response as taken while the stream is still sending it."""
 
     class Prompt(Stream):
         def send(self, messages: list[bytes]) -> None:
