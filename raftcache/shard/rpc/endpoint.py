@@ -12,6 +12,8 @@ Rules of this file:
       the response is malformed                              OutcomeUnknown, and an event
 """
 
+from __future__ import annotations
+
 import struct
 from collections.abc import Callable, Iterable
 from functools import partial
