@@ -415,7 +415,7 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     nodes.until(lambda: bool(leader.engine.reconciler.disagreements), "the leader to notice")
     assert leader.host is not None
     info = administer(nodes, leader.administration.cluster())
-    assert any("other members than the directory lists" in problem for problem in info.problems), info.problems
+    assert any("other members than the cluster metadata lists" in problem for problem in info.problems), info.problems
     nodes.until(lambda: done(nodes) and {1, 2, 3} == voters(nodes.lead()), "the replacement")
     assert nodes[3].replica().replica_id > lost
     assert [] == administer(nodes, leader.administration.cluster()).problems

@@ -58,7 +58,7 @@ class Handshakes:
             clock=owner.clock,
             random=owner.random,
             incarnations=self._handler.book.incarnations,
-            last_seen=self._handler.book.met,
+            last_seen=self._handler.book.last_seen,
         )
 
     def begin_life(
