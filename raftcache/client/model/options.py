@@ -25,9 +25,9 @@ Consistency = Literal["linearizable", "stale"]
 serve a `stale` read from its own data; `Entry.age` says how old that may be.
 """
 
-Transport = Literal["http2", "grpcio", "fast"]
+Transport = Literal["http2", "grpcio"]
 """The library that carries a client's calls: `http2` is this project's own gRPC over HTTP/2 in Python, and `grpcio` is
-gRPC's library. `fast` is an old name of `http2`.
+gRPC's library.
 """
 TRANSPORTS: tuple[Transport, ...] = ("http2", "grpcio")
 
@@ -102,8 +102,6 @@ class ClientOptions:
     def __post_init__(self) -> None:
         if str(self.namespace) != self.namespace or not self.namespace.isascii():
             raise ConfigError(f"namespace must be a name such as 'sessions', not {self.namespace!r}")
-        if self.transport == "fast":
-            object.__setattr__(self, "transport", "http2")
         if self.transport not in TRANSPORTS:
             raise ConfigError(f"transport must be {' or '.join(TRANSPORTS)}, not {self.transport!r}")
         if self.routing not in get_args(Routing):
