@@ -7,7 +7,7 @@ import pytest
 
 from raftcache.client import AsyncClient, Client
 from raftcache.client.model.options import TRANSPORTS, Transport
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS, SHARDS
+from tests.framework.client.shared_cluster import SHARDS, TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, running
 
 
@@ -27,7 +27,7 @@ def transport(request: pytest.FixtureRequest) -> Transport:
 @pytest.fixture
 def client(cluster: Cluster, transport: Transport) -> Iterator[Client]:
     """A client of the shared cluster, with a long timeout."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as found:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as found:
         yield found
 
 
@@ -54,8 +54,8 @@ class Awaited:
 async def rc(request: pytest.FixtureRequest, cluster: Cluster, transport: Transport) -> AsyncIterator[Any]:
     """Runs the test once with `AsyncClient`, and once with `Client` behind the same interface."""
     if request.param == "threads":
-        with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as client:
+        with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as client:
             yield Awaited(client)
     else:
-        async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as client_of_loop:
+        async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as client_of_loop:
             yield client_of_loop

@@ -13,7 +13,7 @@ from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed,
 from raftcache.client.model.options import Transport
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.errors import CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS, SHARDS
+from tests.framework.client.shared_cluster import SHARDS, TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 
@@ -64,8 +64,8 @@ async def test_conditions_guard_a_write(rc: Any, name: str) -> None:
     await rc.put(name, b"3", if_version=0)
 
 
-async def test_compare_and_swap_answers_and_does_not_raise(rc: Any, name: str) -> None:
-    """A lost race is an answer."""
+async def test_compare_and_swap_returns_a_result_and_does_not_raise(rc: Any, name: str) -> None:
+    """A lost race is a response."""
     assert await rc.cas(name, None, b"1")
     result = await rc.cas(name, b"0", b"2")
     assert not result
@@ -157,7 +157,7 @@ async def test_stale_reads_tell_their_age(rc: Any, name: str) -> None:
         entry = await rc.get(name, consistency="stale")
         if entry is not None:
             ages.append(entry.age)
-    assert all(0 <= age < PATIENCE_SECONDS for age in ages)
+    assert all(0 <= age < TIMEOUT_SECONDS for age in ages)
 
 
 async def test_the_cluster_tells_its_layout(rc: Any, cluster: Cluster) -> None:
@@ -179,7 +179,7 @@ def test_a_client_may_go_through_one_endpoint(
 ) -> None:
     """A load balancer's address is enough, with and without sessions."""
     with Client(
-        cluster.nodes[0].address, routing="gateway", sessions=sessions, timeout=PATIENCE_SECONDS, transport=transport
+        cluster.nodes[0].address, routing="gateway", sessions=sessions, timeout=TIMEOUT_SECONDS, transport=transport
     ) as rc:
         keys = [f"{name}{i}" for i in range(50)]
         assert [1] * 50 == rc.batch([ops.incr(key) for key in keys])
@@ -203,14 +203,14 @@ def test_threads_share_a_client(client: Client, name: str) -> None:
 
 
 async def test_tasks_share_a_client(cluster: Cluster, name: str, transport: Transport) -> None:
-    """More writes at once than a session's window has room for."""
+    """More writes at once than a session's window allows."""
     async with (
-        AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc,
+        AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc,
         asyncio.TaskGroup() as group,
     ):
         for number in range(1_200):
             group.create_task(rc.incr(name), name=f"incr-{number}")
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         entry = await rc.get(name)
         assert entry is not None
         assert b"1200" == entry.value
@@ -218,7 +218,7 @@ async def test_tasks_share_a_client(cluster: Cluster, name: str, transport: Tran
 
 async def test_a_cancelled_task_leaves_the_client_usable(cluster: Cluster, name: str, transport: Transport) -> None:
     """Its number is given back, and others go on."""
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         await rc.put(name, b"v")
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(rc.incr(name + str(i)), name=f"incr-{i}") for i in range(20)]
@@ -246,15 +246,15 @@ async def test_a_closed_client_says_so(rc: Any, name: str) -> None:
             pass
 
 
-def test_closing_says_goodbye_to_the_shards(cluster: Cluster, name: str, transport: Transport) -> None:
+def test_closing_the_client_closes_its_sessions(cluster: Cluster, name: str, transport: Transport) -> None:
     """Sessions are few; who comes and goes must not leave them behind."""
-    rc = Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport)
+    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
     rc.put(name, b"v")
     sessions = rc._driver.core.sessions
     assert sessions is not None
     (session,) = sessions.idle()
     rc.close()
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as other:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as other:
         theirs = other._driver.core.sessions
         assert theirs is not None
         assert theirs.take(session.shard) is None
@@ -265,7 +265,7 @@ def test_closing_says_goodbye_to_the_shards(cluster: Cluster, name: str, transpo
 
 def test_a_client_closed_under_its_calls_ends_them(cluster: Cluster, name: str, transport: Transport) -> None:
     """Reads are told that it is closed, writes that nobody knows."""
-    rc = Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport)
+    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
     started = threading.Barrier(9)
 
     def work(number: int) -> BaseException | None:
@@ -282,7 +282,7 @@ def test_a_client_closed_under_its_calls_ends_them(cluster: Cluster, name: str, 
         rc.close()
         for number, one in enumerate(running):
             assert isinstance(
-                one.result(PATIENCE_SECONDS), ClientClosed if number % 2 else ClientClosed | AmbiguousResult
+                one.result(TIMEOUT_SECONDS), ClientClosed if number % 2 else ClientClosed | AmbiguousResult
             )
 
 
@@ -290,7 +290,7 @@ async def test_an_async_client_closed_under_its_calls_ends_them(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
     """As with threads; and no task is cancelled that nobody cancelled."""
-    rc = AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport)
+    rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
 
     async def work(number: int) -> None:
         with pytest.raises(ClientClosed if number % 2 else (ClientClosed, AmbiguousResult)):
@@ -307,7 +307,7 @@ async def test_an_async_client_closed_under_its_calls_ends_them(
 
 def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str, transport: Transport) -> None:
     """A read had no effect; of a write nobody knows, unless nothing was sent."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         rc.put(name, b"v")
         with pytest.raises(DeadlineExceeded):
             for _ in range(1_000):  # grpcio's deadlines come with its timers: an answer may be faster than those
@@ -324,5 +324,5 @@ def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str, tra
 
 def test_an_async_client_serves_one_loop_after_another(cluster: Cluster, name: str, transport: Transport) -> None:
     """As a global of a program that calls `asyncio.run` more than once."""
-    rc = AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport)
+    rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
     assert [1, 2] == [asyncio.run(rc.incr(name)) for _ in range(2)]

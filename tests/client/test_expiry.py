@@ -13,7 +13,7 @@ from raftcache import ops
 from raftcache.client import Client, ConditionFailed, Entry, PutResult
 from raftcache.client.model.ops import Operation
 from raftcache.errors import InvalidRequest
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 HOUR = 3600
@@ -95,13 +95,13 @@ def same_commands(key: str, seconds: int) -> list[tuple[str, Operation[Any]]]:
 
 
 @pytest.mark.slow
-def test_redis_answers_the_same(cluster: Cluster, redis_cli: list[str]) -> None:
+def test_redis_gives_the_same_results(cluster: Cluster, redis_cli: list[str]) -> None:
     """300 random commands on one key, and its TTL after each."""
     dice, key = random.Random(15), str(uuid.uuid4())
     script = [dice.choice(same_commands(key, dice.randint(1, 9) * HOUR)) for _ in range(300)]
     typed = "".join(f"{command}\nTTL {key}\n" for command, _ in script)
     theirs = subprocess.run(redis_cli, input=typed, capture_output=True, text=True, check=True).stdout.splitlines()
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as client:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:
         ours: list[Any] = client.batch([each for _, operation in script for each in (operation, ops.ttl(key))])
 
     def said(result: Any) -> str:

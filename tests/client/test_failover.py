@@ -16,7 +16,7 @@ from raftcache import ops
 from raftcache.client import AmbiguousResult, AsyncClient, Client
 from raftcache.client.model.options import TRANSPORTS, Transport
 from raftcache.errors import RaftCacheError, Unavailable
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 
 TOP = Path(__file__).parents[2]
@@ -81,7 +81,7 @@ class Storm:
                 # A pipeline that ended by a mistake is not waited for: what it raised is raised below.
                 ended = running[-1].done
                 wait_until(lambda: ended() or any(one.done() for one in self.futures), "an answer in the pipeline")
-                # It answers no more, and dies with all that the pipeline has room for.
+                # It stops responding, and dies with a full window of operations.
                 leader.pause()
                 wait_until(lambda: ended() or self.pipeline_stays_full(), "the pipeline to be full")
                 leader.kill()
@@ -89,17 +89,17 @@ class Storm:
             finally:
                 self.stopping = True
             for one in running:
-                one.result(PATIENCE_SECONDS)
+                one.result(TIMEOUT_SECONDS)
             for tally in self.tallies:
                 tally.stored = rc.incr(tally.key, 0)
 
     def pipeline_stays_full(self) -> bool:
-        """Whether ten looks in a row found it full of the same requests. At first, answers may still be on their way."""
+        """Whether ten looks in a row found it full of the same requests. At first, responses may still be on their way."""
         self._looks.append(len(self.futures) if self.pipeline_is_full() else 0)
         return len(self._looks) >= 10 and 0 < min(self._looks[-10:]) == max(self._looks[-10:])
 
     def client(self, endpoints: str, **options: Any) -> Client:
-        return Client(endpoints, timeout=PATIENCE_SECONDS, transport=self.transport, **options)
+        return Client(endpoints, timeout=TIMEOUT_SECONDS, transport=self.transport, **options)
 
     def leader(self) -> Node:
         with self.client(self.cluster.endpoints) as rc:
@@ -143,7 +143,7 @@ class Storm:
                     await rc.incr(key)
                     self.tasks.add()
 
-        rc = AsyncClient(self.cluster.endpoints, timeout=PATIENCE_SECONDS, transport=self.transport)
+        rc = AsyncClient(self.cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=self.transport)
         async with rc, asyncio.TaskGroup() as group:
             for number in range(WORKERS):
                 group.create_task(work(rc, batches=number % 3 == 0), name=f"worker-{number}")
@@ -161,7 +161,7 @@ class Storm:
             except Unavailable:
                 pass
         for future in futures:
-            error = future.exception(PATIENCE_SECONDS)
+            error = future.exception(TIMEOUT_SECONDS)
             if error is None:
                 tally.add()
             elif isinstance(error, AmbiguousResult):
@@ -199,7 +199,7 @@ def test_without_sessions_doubt_is_told(storm: Storm) -> None:
 
 
 def test_a_pipeline_whose_node_is_killed_is_ambiguous_where_it_must_be(storm: Storm) -> None:
-    """What was answered counts, what was not may; what was refused does not."""
+    """What was acknowledged counts, what was not may; what was refused does not."""
     tally = storm.pipeline
     assert tally.done > 0
     assert tally.ambiguous > 0, "nothing was under way"
@@ -223,7 +223,7 @@ def name() -> str:
 def test_a_program_may_fork(cluster: Cluster, name: str, transport: Transport) -> None:
     """With a client of its own in use before, and in children and grandchildren; both clients."""
     program = [sys.executable, "-m", "tests.framework.client.fork_main", cluster.endpoints, name, transport]
-    run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=PATIENCE_SECONDS)
+    run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=TIMEOUT_SECONDS)
     assert 0 == run.returncode, run.stdout + run.stderr
     counted = ["5", "10", "15", "20", "21", "22", "27", "28", "29"]
     assert (counted if transport == "grpcio" else [*counted, "30", "31"]) == run.stdout.split()
@@ -240,7 +240,7 @@ def test_the_examples_run(cluster: Cluster, program: str) -> None:
         capture_output=True,
         text=True,
         check=False,
-        timeout=PATIENCE_SECONDS,
+        timeout=TIMEOUT_SECONDS,
     )
     assert 0 == run.returncode, run.stdout + run.stderr
     assert run.stdout

@@ -272,7 +272,7 @@ def test_an_odd_timeout_is_refused_at_once_wherever_it_is_given(timeout: Any) ->
     ],
 )
 def test_what_a_call_cannot_use_is_refused_by_name(name: str, call: Callable[[Any], object]) -> None:
-    """Not by an error of a library further down, nor by an answer that misleads."""
+    """Not by an error of a library further down, nor by a response that misleads."""
     with Client("127.0.0.1:1") as rc, pytest.raises((InvalidRequest, TypeError), match=rf"^{name} must be a"):
         call(rc)
 

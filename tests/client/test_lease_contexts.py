@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftcache import AsyncClient, Client, InvalidRequest, LockHeld, LockLost, ops
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 LONG = 600
@@ -28,20 +28,20 @@ def name() -> str:
 @pytest.fixture
 def client(cluster: Cluster) -> Iterator[Client]:
     """A blocking client."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as found:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as found:
         yield found
 
 
 @pytest.fixture
 async def rc(cluster: Cluster) -> AsyncIterator[AsyncClient]:
     """An asyncio client."""
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS) as found:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as found:
         yield found
 
 
 def exclusive(client: Any, kind: str, name: str) -> Any:
     """A lock or a campaign, which admit one holder each."""
-    options = {"ttl": LONG, "wait": PATIENCE_SECONDS}
+    options = {"ttl": LONG, "wait": TIMEOUT_SECONDS}
     return client.lock(name, **options) if kind == "lock" else client.election(name).campaign("me", **options)
 
 
@@ -92,7 +92,7 @@ async def test_tasks_that_share_an_object_take_turns(rc: AsyncClient, name: str,
 
 def test_a_coroutine_function_is_decorated_before_its_loop_runs(cluster: Cluster, name: str) -> None:
     """Decorators run at import time."""
-    rc = AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS)
+    rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS)
     holder = rc.lock(name, value="me")(rc.lock_holder)
 
     async def main() -> bytes:
@@ -119,7 +119,7 @@ def test_blocks_that_end_out_of_order_revoke_their_own_leases(client: Client, na
 
 def test_exit_stacks_of_several_threads_revoke_their_own_leases(client: Client, name: str) -> None:
     """An `ExitStack` enters and leaves from different stack frames."""
-    shared, all_inside = client.lease(name, ttl=LONG), Barrier(CALLERS, timeout=PATIENCE_SECONDS)
+    shared, all_inside = client.lease(name, ttl=LONG), Barrier(CALLERS, timeout=TIMEOUT_SECONDS)
 
     def block(_: int) -> object:
         with ExitStack() as stack:
@@ -161,7 +161,7 @@ def test_a_thread_does_not_wait_for_its_own_lock(client: Client, name: str, kind
     """It is refused at once and keeps the lock, and other names stay available to it."""
     shared = exclusive(client, kind, name)
     with shared as outer, client.lock(name + "2"), client.lease(name):
-        for again in (shared, client.lock(name, wait=PATIENCE_SECONDS)):
+        for again in (shared, client.lock(name, wait=TIMEOUT_SECONDS)):
             with pytest.raises(LockHeld, match="not reentrant") as refused, again:
                 pytest.fail("two holders")
             assert outer.token == refused.value.holder.token == client.lock_holder(name).token

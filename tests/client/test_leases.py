@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from raftcache import AsyncClient, Client, CrossSlot, Fenced, InvalidRequest, LeaseExpired, LockHeld, LockLost, ops
 from raftcache.cli.main import main
 from raftcache.cli.toolkit.exits import ExitCode
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 LONG = 600
@@ -32,14 +32,14 @@ def name() -> str:
 @pytest.fixture
 def client(cluster: Cluster) -> Iterator[Client]:
     """Through any node."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, routing="gateway") as found:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, routing="gateway") as found:
         yield found
 
 
 @pytest.fixture
 async def rc(cluster: Cluster) -> AsyncIterator[AsyncClient]:
     """Straight to the leaders."""
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS) as found:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as found:
         yield found
 
 
@@ -107,9 +107,9 @@ def test_an_old_holder_is_fenced_in_any_slot(client: Client, name: str) -> None:
 
 
 @pytest.mark.parametrize("wait", [0, 0.05])
-def test_who_gives_up_leaves_the_queue(cluster: Cluster, client: Client, name: str, wait: float) -> None:
+def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster, client: Client, name: str, wait: float) -> None:
     """And learns who holds the lock."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as other, other.lock(name, ttl=LONG, value="first"):
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as other, other.lock(name, ttl=LONG, value="first"):
         with pytest.raises(LockHeld) as refused, client.lock(name, ttl=LONG, wait=wait):
             pytest.fail("two holders")
         assert (b"first", 0) == (refused.value.holder.value, client.lock_holder(name).waiting)
@@ -213,7 +213,7 @@ def test_signals_strand_neither_a_claim_nor_a_program(cluster: Cluster, client: 
 async def test_a_task_that_is_cancelled_while_it_claims_leaves_the_lock_free(
     rc: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The cluster has granted it, and the answer is on its way."""
+    """The cluster has granted it, and the response is on its way."""
     transport = rc._current_driver().transport
     call = transport.call
 

@@ -11,7 +11,7 @@ from raftcache import ops, when
 from raftcache.client import AmbiguousResult, AsyncClient, Client, ClientClosed, ConditionFailed
 from raftcache.client.model.options import Transport
 from raftcache.errors import RaftCacheError, Unavailable
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 
@@ -45,7 +45,7 @@ async def test_operations_on_a_key_take_effect_in_order_with_asyncio(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
     """As with threads."""
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         async with rc.pipeline(window=200) as pipeline:
             futures = [await pipeline.incr(f"{name}{number % 20}") for number in range(2_000)]
             read = await pipeline.get(f"{name}7")
@@ -65,7 +65,7 @@ def test_every_operation_has_its_own_outcome(client: Client, name: str) -> None:
         cas = pipeline.cas(key, b"1", b"3")
         txn = pipeline.txn([when.value(key) == b"3"], [ops.get(key)])
         deleted = pipeline.delete(key)
-        assert pipeline.incr(f"{name}n", 5).result(PATIENCE_SECONDS) == 5, "answers come while it is open"
+        assert pipeline.incr(f"{name}n", 5).result(TIMEOUT_SECONDS) == 5, "answers come while it is open"
     assert absent.result() is None
     assert put.result().revision > 0
     assert isinstance(refused.exception(), ConditionFailed)
@@ -83,7 +83,7 @@ async def test_every_operation_has_its_own_outcome_with_asyncio(
 ) -> None:
     """As with threads."""
     key = f"{{{name}}}"
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         async with rc.pipeline() as pipeline:
             put = await pipeline.put(key, b"1")
             refused = await pipeline.put(key, b"2", if_absent=True)
@@ -99,7 +99,7 @@ async def test_every_operation_has_its_own_outcome_with_asyncio(
 
 
 def test_threads_share_a_pipeline(client: Client, name: str) -> None:
-    """And wait for one another's answers where the window is full."""
+    """And wait for one another's responses where the window is full."""
     with client.pipeline(window=10) as pipeline:
         threads = [threading.Thread(target=lambda: [pipeline.incr(name) for _ in range(100)]) for _ in range(4)]
         for thread in threads:
@@ -110,20 +110,20 @@ def test_threads_share_a_pipeline(client: Client, name: str) -> None:
 
 
 def test_an_exception_leaves_without_waiting(client: Client, name: str) -> None:
-    """It comes out as it is; what has no answer is ambiguous or was never sent."""
+    """It comes out as it is; what has no response is ambiguous or was never sent."""
     with pytest.raises(ZeroDivisionError):
         with client.pipeline() as pipeline:
             futures = [pipeline.incr(name) for _ in range(50)]
             raise ZeroDivisionError
     for future in futures:
-        assert isinstance(future.exception(PATIENCE_SECONDS), AmbiguousResult | Unavailable | None)
+        assert isinstance(future.exception(TIMEOUT_SECONDS), AmbiguousResult | Unavailable | None)
 
 
 async def test_an_exception_leaves_without_waiting_with_asyncio(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
     """As with threads: it is not wrapped in a group."""
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         with pytest.raises(ZeroDivisionError):
             async with rc.pipeline() as pipeline:
                 futures = [await pipeline.incr(name) for _ in range(50)]
@@ -136,11 +136,11 @@ def test_a_client_closed_under_a_pipeline_leaves_it_ambiguous(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
     """The stream is cut: a definite error would be a guess."""
-    rc = Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport)
+    rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
     with rc.pipeline() as pipeline:
         futures = [pipeline.incr(name) for _ in range(500)]
         rc.close()
-        errors = [future.exception(PATIENCE_SECONDS) for future in futures]
+        errors = [future.exception(TIMEOUT_SECONDS) for future in futures]
         assert {type(error) for error in errors} <= {AmbiguousResult, Unavailable, type(None)}
         with pytest.raises(Unavailable):
             while True:
@@ -156,7 +156,7 @@ async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str, t
             begun.set()
             await asyncio.Event().wait()
 
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         begun = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             task = group.create_task(work(rc, begun), name="work")
@@ -170,7 +170,7 @@ async def test_what_is_meant_for_another_cluster_is_not_taken(
     cluster: Cluster, name: str, transport: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Single requests and pipelines say which one they mean, by both clients and either transport."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         rc.put(name, b"before")
         routes = rc._current_driver().core.routes
         own, routes.cluster = routes.cluster, "8"
@@ -186,7 +186,7 @@ async def test_what_is_meant_for_another_cluster_is_not_taken(
         )
         with rc.pipeline() as pipeline:
             pipeline.get(name).result()
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc_of_loop:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc_of_loop:
         found_of_loop = rc_of_loop._current_driver().transport
         open_async = found_of_loop.open_stream
         monkeypatch.setattr(
@@ -210,7 +210,7 @@ def test_an_open_pipeline_is_not_entered_again(client: Client, name: str) -> Non
 
 async def test_an_open_pipeline_is_not_entered_again_with_asyncio(cluster: Cluster, name: str) -> None:
     """A second task is refused even while the first one is still connecting."""
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         pipeline = rc.pipeline()
 
         async def increment() -> int:

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 from raftcache import AmbiguousResult, Client, InvalidRequest, cached, ops
 from raftcache.cli.data.ranges import delete_range
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS, SHARDS
+from tests.framework.client.shared_cluster import SHARDS, TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.ports import free_port
 
@@ -34,11 +34,11 @@ async def test_a_prefix_is_deleted_with_progress(rc: Any) -> None:
 
 def test_a_range_delete_that_stops_halfway_says_so(cluster: Cluster) -> None:
     """It has had an effect, so its error is not definite. Another one deletes the rest."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as client:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:
         client.batch([ops.put(f"half:{n}", b"") for n in range(40)])
         with pytest.raises(AmbiguousResult, match="repeat it"):
             client.delete_range(prefix="half:", progress=lambda _: client.close())
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as client:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:
         assert 0 < client.count(prefix="half:") < 40
         client.delete_range(prefix="half:")
         assert 0 == client.count(prefix="half:")
@@ -48,7 +48,7 @@ def test_a_range_delete_that_stops_halfway_says_so(cluster: Cluster) -> None:
 def test_a_range_delete_outlasts_a_leader_and_is_watched(cluster: Cluster) -> None:
     """Each key is told as deleted once, a lease loses its key, and a key that is created meanwhile stays."""
     keys, victim = sorted(b"swept:%d" % n for n in range(40)), cluster.leader_of(SHARDS)
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as client:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:
         client.batch([ops.put(key, b"") for key in keys])
         lease = client.grant_lease(keys[0], 3600)
         client.put(keys[0], b"", lease=lease)
@@ -79,8 +79,8 @@ def test_ranges_and_cached_results_stay_in_their_namespace(cluster: Cluster) -> 
 
     command("namespace", "create", "swept")
     with (
-        Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as outside,
-        Client(cluster.endpoints, timeout=PATIENCE_SECONDS, namespace="swept") as inside,
+        Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as outside,
+        Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, namespace="swept") as inside,
     ):
         outside.put("spared", b"")
         runs = iter(range(9))
@@ -100,7 +100,7 @@ def test_ranges_end_where_those_of_etcd_do(cluster: Cluster, tmp_path: Path) -> 
     serve = ["etcd", f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer}"]
 
     def etcd(method: str, **fields: bytes) -> Any:
-        """Through its JSON gateway; None while it does not answer."""
+        """Through its JSON gateway; None while it does not respond."""
         body = json.dumps({name: b64encode(value).decode() for name, value in fields.items()})
         with suppress(OSError), closing(HTTPConnection(url.removeprefix("http://"))) as connection:
             connection.request("POST", f"/v3/kv/{method}", body)
@@ -109,7 +109,7 @@ def test_ranges_end_where_those_of_etcd_do(cluster: Cluster, tmp_path: Path) -> 
         return None
 
     with (
-        Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as client,
+        Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client,
         subprocess.Popen(serve, cwd=tmp_path, stderr=subprocess.DEVNULL) as server,
     ):
         try:

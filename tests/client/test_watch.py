@@ -12,7 +12,7 @@ import pytest
 from raftcache import AsyncClient, Client, ClientClosed, InvalidRequest, ops
 from raftcache.client.model.options import Transport
 from raftcache.client.transport.http2.blocking_transport import BlockingStream
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, wait_until
 
 
@@ -61,7 +61,7 @@ def unread(stream: Any) -> list[bytes]:
 async def test_a_wait_that_is_cancelled_loses_nothing(cluster: Cluster, transport: Transport, name: str) -> None:
     """Programs put timeouts around their waits."""
     keys = {f"{name}{number}".encode() for number in range(10)}
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS, transport=transport) as rc:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         async with rc.watch(prefix=name) as watch, asyncio.TaskGroup() as tasks:
             for key in keys:
                 tasks.create_task(rc.put(key, b""))
@@ -117,7 +117,7 @@ def test_mistakes_are_named(client: Client) -> None:
 
 def test_a_watch_outlives_its_node(cluster: Cluster, name: str) -> None:
     """After kill -9 it goes on elsewhere with the writes that were made meanwhile, each once."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc, rc.watch(name) as watch:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc, rc.watch(name) as watch:
         rc.incr(name)
         assert b"1" == next(watch).value
         node = next(node for node in cluster.nodes if node.address == watch._stream._endpoint)

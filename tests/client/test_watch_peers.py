@@ -11,7 +11,7 @@ import pytest
 from benchmarks.load.messages import ETCD_TXN, etcd_put, field, fields
 from benchmarks.measure.systems import etcd_cluster, etcd_installed
 from raftcache import Client, ops
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, running
 
 LO, HI, LAST = b"{peers}1", b"{peers}5", b"last"
@@ -37,7 +37,7 @@ def since_first(told: Told) -> Told:
 
 def told_by(cluster: Cluster) -> Told:
     told: Told = []
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc, rc.watch(start=LO, end=HI, previous=True) as watch:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc, rc.watch(start=LO, end=HI, previous=True) as watch:
         for writes in TRANSACTIONS:
             rc.txn([], then=[ops.delete(key) if value is None else ops.put(key, value) for key, value in writes])
         while not told or told[-1][2] != LAST:
@@ -66,13 +66,13 @@ def test_etcd_tells_the_same(ours: Told, tmp_path: Path) -> None:
     told: Told = []
     with etcd_cluster(tmp_path / "etcd") as etcd, grpc.insecure_channel(etcd.leader()) as channel:
         create = field(1, field(1, LO) + field(2, HI) + b"\x30\x01")  # key, range_end, prev_kv
-        stream = channel.stream_stream("/etcdserverpb.Watch/Watch")(iter([create]), timeout=PATIENCE_SECONDS)
+        stream = channel.stream_stream("/etcdserverpb.Watch/Watch")(iter([create]), timeout=TIMEOUT_SECONDS)
         next(stream)
         for writes in TRANSACTIONS:
             steps = [
                 field(3, field(1, key)) if value is None else field(2, etcd_put(key, value)) for key, value in writes
             ]
-            channel.unary_unary(ETCD_TXN)(b"".join(field(2, step) for step in steps), timeout=PATIENCE_SECONDS)
+            channel.unary_unary(ETCD_TXN)(b"".join(field(2, step) for step in steps), timeout=TIMEOUT_SECONDS)
         events = (dict(fields(data)) for response in stream for number, data in fields(response) if number == 11)
         # Event: is a delete = 1, kv = 2, prev_kv = 3. KeyValue: key = 1, mod_revision = 3, version = 4, value = 5.
         for event in islice(events, len(ours)):

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from raftcache import Client
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 WIKI = Path(__file__).parents[2] / "examples" / "python" / "wiki.py"
@@ -32,7 +32,7 @@ def wikis(cluster: Cluster) -> Iterator[list[str]]:
     environment = os.environ | {"RAFTCACHE_ENDPOINTS": cluster.endpoints, "RAFTCACHE_TIMEOUT": "60"}
     with ExitStack() as stack:
         stack.callback(
-            stack.enter_context(Client(cluster.endpoints, timeout=PATIENCE_SECONDS)).delete_range, prefix="wiki:"
+            stack.enter_context(Client(cluster.endpoints, timeout=TIMEOUT_SECONDS)).delete_range, prefix="wiki:"
         )
         addresses = []
         for _ in range(2):

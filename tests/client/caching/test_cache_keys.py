@@ -22,7 +22,7 @@ import pytest
 
 from raftcache import Client, cached
 from raftcache.client.caching.cache_keys import canonical_text
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 HOUR = 3600
@@ -31,7 +31,7 @@ HOUR = 3600
 @pytest.fixture
 def client(cluster: Cluster) -> Iterator[Client]:
     """A client of a cluster in which nothing is cached."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as found:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as found:
         yield found
         found.delete_range(prefix="{cached:")
         found.delete_range(prefix="cached-tag:")

@@ -19,7 +19,7 @@ from raftcache import AsyncClient, Client, DeadlineExceeded, InvalidRequest, cac
 from raftcache.client.caching import cached_call
 from raftcache.client.caching.cache_keys import custom_key
 from raftcache.client.flows.steps import Flow, Pause
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 from tests.framework.processes.ports import free_port
 
@@ -30,7 +30,7 @@ RESULT, CLAIM = "{cached:k}", "{cached:k}:claim"
 @pytest.fixture
 def client(cluster: Cluster) -> Iterator[Client]:
     """With nothing cached."""
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as found:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as found:
         yield found
         found.delete_range(prefix="{cached:")
         found.delete_range(prefix="cached-tag:")
@@ -53,8 +53,8 @@ def test_one_of_many_clients_computes(cluster: Cluster, client: Client, monkeypa
         return Pause(seconds)
 
     def caller(_: int) -> Any:
-        with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as own:
-            return call(own, lambda: [all_wait.wait(PATIENCE_SECONDS), own.incr("{cached:runs}")], tags=["t"])
+        with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as own:
+            return call(own, lambda: [all_wait.wait(TIMEOUT_SECONDS), own.incr("{cached:runs}")], tags=["t"])
 
     monkeypatch.setattr(cached_call, "Pause", pause)
     with ThreadPoolExecutor(6) as pool:
@@ -122,7 +122,7 @@ def test_a_function_that_is_always_overdue_is_cached(client: Client) -> None:
 
 
 def test_nobody_waits_for_ever(client: Client) -> None:
-    """A caller out of patience computes for itself, and stores nothing."""
+    """A caller that has waited too long computes for itself, and stores nothing."""
     inner = call(client, lambda: [call(client, lambda: "own", compute_timeout=0.01), client.ttl(RESULT)])
     assert ["own", None] == inner
 
@@ -208,7 +208,7 @@ def test_mistakes_are_refused_where_the_function_is_defined(client: Client) -> N
 async def test_a_cancelled_coroutine_hands_the_computation_on(cluster: Cluster, client: Client) -> None:
     """One of the waiting tasks computes for all."""
     runs, begun = iter(range(100)), asyncio.Event()
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc, asyncio.TaskGroup() as group:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc, asyncio.TaskGroup() as group:
 
         @cached(rc, ttl=HOUR, compute_timeout=HOUR)
         async def load() -> int:
@@ -228,7 +228,7 @@ async def test_a_cancelled_coroutine_hands_the_computation_on(cluster: Cluster, 
 
 
 def after_requests(monkeypatch: pytest.MonkeyPatch, then: Callable[[str], object]) -> None:
-    """Calls `then` with the kind of each single request, before its caller has the answer."""
+    """Calls `then` with the kind of each single request, before its caller has the response."""
     run_operation = cached_call.run_operation
 
     def run(core: Any, operation: Any, *others: Any, **options: Any) -> Flow[Any]:
@@ -323,7 +323,7 @@ def test_a_full_lfu_namespace_evicts_nothing_that_a_computation_needs(cluster: C
     """The claim and a new tag outlast the keys that are written after them, and afterwards no lease is left."""
     words = ["namespace", "create", "full", "--max-keys=400", "--evict=lfu", f"--endpoints={cluster.endpoints}"]
     subprocess.check_output([sys.executable, "-m", "raftcache.cli", *words, "--timeout=60s"])
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS, namespace="full") as rc:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, namespace="full") as rc:
         popular, leases = [f"popular:{number}" for number in range(400)], []
         for _ in range(3):
             rc.batch([ops.put(key, b"") for key in popular])
@@ -361,7 +361,7 @@ async def test_a_task_that_a_computation_starts_does_not_wait_for_it(
     """A task that outlives the computation uses the cache like any other."""
     monkeypatch.setattr(cached_call, "Pause", lambda _: pytest.fail("it waits for itself"))
     attempts, stored, later = iter(range(100)), asyncio.Event(), []
-    async with AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc, asyncio.TaskGroup() as group:
+    async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc, asyncio.TaskGroup() as group:
 
         async def fetch_later() -> int:
             await stored.wait()

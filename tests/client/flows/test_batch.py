@@ -52,7 +52,7 @@ def fill_ok(result: kv_pb2.OperationResult, operation: kv_pb2.Operation) -> None
 
 
 def fails(*errors: RaftCacheError | None) -> Any:
-    """An answer in which the operations fail with `errors`; None succeeds."""
+    """A response in which the operations fail with `errors`; None succeeds."""
 
     def answer(call: Any) -> kv_pb2.BatchResponse:
         response = kv_pb2.BatchResponse()
@@ -184,7 +184,7 @@ def test_a_large_batch_is_cut() -> None:
 
 
 def test_a_batch_beyond_the_sessions_window_goes_in_rounds() -> None:
-    """The answers to the first part make room for the rest: the batch never waits for itself."""
+    """The responses to the first part free the window for the rest: the batch never waits for itself."""
     script = Scripted(*[ok] * 20)
     outcomes = run(script, [ops.put(key, b"v") for key in IN_1[: WINDOW + 100]])
     assert all(isinstance(outcome, PutResult) for outcome in outcomes)
@@ -214,7 +214,7 @@ def test_a_session_that_is_gone_is_replaced() -> None:
     assert [AmbiguousResult, PutResult] == [type(outcome) for outcome in outcomes]
 
 
-def test_at_the_deadline_each_operation_has_its_own_verdict() -> None:
+def test_at_the_deadline_each_operation_has_its_own_outcome() -> None:
     """Lost writes are ambiguous; reads, and writes that were refused every time, had no effect."""
     never = Unavailable("no leader")
     first = fails(OutcomeUnknown("lost"), never, never)
@@ -223,7 +223,7 @@ def test_at_the_deadline_each_operation_has_its_own_verdict() -> None:
     assert [AmbiguousResult, DeadlineExceeded, DeadlineExceeded] == [type(outcome) for outcome in outcomes]
 
 
-def test_several_leaders_that_moved_are_all_learnt_from_one_answer() -> None:
+def test_several_leaders_that_moved_are_all_learnt_from_one_response() -> None:
     """One round for the hints, not one for each shard."""
     hints = [
         NotLeader("no", metadata={"shard": "1", "leader_address": "c:1"}),
@@ -236,7 +236,7 @@ def test_several_leaders_that_moved_are_all_learnt_from_one_answer() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 2])
-def test_an_answer_of_the_wrong_length_is_not_matched_up(count: int) -> None:
+def test_a_response_of_the_wrong_length_is_not_matched_up(count: int) -> None:
     """Results without a place are nobody's: writes are ambiguous."""
     response = kv_pb2.BatchResponse()
     for _ in range(count):

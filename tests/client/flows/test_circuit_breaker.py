@@ -69,8 +69,8 @@ def test_only_the_first_call_of_an_outage_waits(outage: Outage, caplog: pytest.L
     assert 1 == len(caplog.records)
 
 
-def test_a_probe_waits_briefly_and_an_answer_ends_the_outage(outage: Outage) -> None:
-    """After the answer, calls have the client's whole timeout again."""
+def test_a_probe_waits_briefly_and_a_response_ends_the_outage(outage: Outage) -> None:
+    """After the response, calls have the client's whole timeout again."""
     outage.call(1)
     outage.wait(SHARD_OPEN_SECONDS)
     assert [(True, PROBE_SECONDS), (False, 0), (False, 0)] == [outage.call(1), outage.call(1), outage.call(2)]

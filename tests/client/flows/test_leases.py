@@ -13,7 +13,7 @@ from raftcache.client.flows.retry import ClientCore
 from raftcache.client.lock_contexts import LeaseContext
 from raftcache.v1.lease_pb2 import GrantLeaseResponse, KeepAliveResponse, LockResponse, ObserveLockResponse
 from tests.framework.client.scripted_driver import Scripted
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 
 SILENCE = attempt_timed_out("a node", sent=True)
 
@@ -26,7 +26,7 @@ def acquired(script: Scripted) -> Lock[Event]:
 
 
 def test_lost_comes_before_the_lock_can_pass_on() -> None:
-    """It counts from the first sending of the last renewal that succeeded, at 5 s, and not from its answer at 7 s."""
+    """It counts from the first sending of the last renewal that succeeded, at 5 s, and not from its response at 7 s."""
     script = Scripted(LockResponse(lease=7, token=1), SILENCE, KeepAliveResponse(), *[SILENCE] * 50)
     lock = acquired(script)
     lost = lock.lost
@@ -46,7 +46,7 @@ def test_a_holder_that_was_paused_for_a_minute_knows_at_once() -> None:
 
 
 def test_no_block_begins_with_a_lock_that_is_lost() -> None:
-    """Each answer takes longer than the TTL."""
+    """Each response takes longer than the TTL."""
 
     def late(_: object) -> LockResponse:
         script.clock.advance_ns(20 * 10**9)
@@ -82,7 +82,7 @@ def test_a_decorated_function_that_has_lost_its_lease_raises() -> None:
 
     @LeaseContext(lambda: script, new)
     def work() -> None:
-        assert signals[0].wait(PATIENCE_SECONDS)
+        assert signals[0].wait(TIMEOUT_SECONDS)
 
     with pytest.raises(LeaseExpired):
         work()

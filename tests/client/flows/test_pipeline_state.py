@@ -1,4 +1,4 @@
-"""Pipelines without a stream: what leaves together, what an answer settles, and what an end means."""
+"""Pipelines without a stream: what leaves together, what a response settles, and what an end means."""
 
 from concurrent.futures import Future
 from typing import Any
@@ -22,7 +22,7 @@ from raftcache.v1 import kv_pb2
 from tests.framework.fakes.clock import ManualClock
 
 AnyFuture = Future[Any]
-PATIENCE_SECONDS = 30.0
+TIMEOUT_SECONDS = 30.0
 
 
 @pytest.fixture
@@ -75,8 +75,8 @@ def test_requests_are_bounded(state: PipelineState[AnyFuture]) -> None:
     assert [1, 1, 2] == [len(sent(state).operations) for _ in range(3)]
 
 
-def test_answers_settle_their_own_in_any_order(state: PipelineState[AnyFuture]) -> None:
-    """The server answers when it is ready."""
+def test_responses_settle_their_own_in_any_order(state: PipelineState[AnyFuture]) -> None:
+    """The server responds when it is ready."""
     first = enqueue(state, ops.put("a", b"1"))
     one = sent(state)
     second = enqueue(state, ops.put("b", b"1"))
@@ -88,7 +88,7 @@ def test_answers_settle_their_own_in_any_order(state: PipelineState[AnyFuture]) 
     assert [] == state.on_response(puts_ok(one)), "an answer that comes twice settles nothing"
 
 
-def test_the_window_counts_what_is_not_answered(clock: ManualClock) -> None:
+def test_the_window_counts_unfinished_operations(clock: ManualClock) -> None:
     """Enqueued or sent makes no difference."""
     state: PipelineState[AnyFuture] = PipelineState("a:1", 5.0, 2, clock)
     enqueue(state, ops.put("a", b"1"), ops.put("b", b"1"))
@@ -127,7 +127,7 @@ def broken(error: RaftCacheError, *, definite: bool) -> CallFailure:
 
 
 @pytest.mark.interpreted
-def test_a_broken_stream_leaves_writes_ambiguous_and_reads_without_answer(state: PipelineState[AnyFuture]) -> None:
+def test_a_broken_stream_leaves_writes_ambiguous_and_reads_without_response(state: PipelineState[AnyFuture]) -> None:
     """What was still waiting here was certainly not sent."""
     in_flight = enqueue(state, ops.put("a", b"1"), ops.get("a"))
     sent(state)
@@ -143,7 +143,7 @@ def test_a_broken_stream_leaves_writes_ambiguous_and_reads_without_answer(state:
 
 @pytest.mark.interpreted
 def test_a_stream_that_ends_with_our_own_status_left_nothing_behind(state: PipelineState[AnyFuture]) -> None:
-    """A node that stops says so: what has no answer had no effect."""
+    """A node that stops says so: what has no response had no effect."""
     futures = enqueue(state, ops.put("a", b"1"))
     sent(state)
     apply(state.on_end(broken(Unavailable("stopping"), definite=True)))
@@ -163,7 +163,7 @@ def test_a_message_that_is_too_large_says_nothing_of_those_before_it(state: Pipe
 
 @pytest.mark.interpreted
 def test_a_message_that_is_too_large_and_alone_had_no_effect(state: PipelineState[AnyFuture]) -> None:
-    """All before it was answered, so it is the one that was refused."""
+    """All requests before it have their responses, so it is the one that was refused."""
     answered = enqueue(state, ops.put("a", b"1"))
     apply(state.on_response(puts_ok(sent(state))))
     large = enqueue(state, ops.put("b", b"2"))
@@ -192,7 +192,7 @@ def test_a_future_that_was_cancelled_is_left_alone(state: PipelineState[AnyFutur
 def test_the_oldest_request_decides_when_the_stream_is_overdue(
     state: PipelineState[AnyFuture], clock: ManualClock
 ) -> None:
-    """The server answers or refuses in time; one that does neither is gone."""
+    """The server responds or refuses in time; one that does neither is gone."""
     assert state.expires_in() is None
     enqueue(state, ops.put("a", b"1"))
     assert state.expires_in() is None, "nothing was sent"
@@ -207,7 +207,9 @@ def test_the_oldest_request_decides_when_the_stream_is_overdue(
     assert 0 == state.expires_in()
 
 
-def test_a_closing_pipeline_takes_no_more_and_is_finished_with_its_last_answer(state: PipelineState[AnyFuture]) -> None:
+def test_a_closing_pipeline_takes_no_more_and_is_finished_with_its_last_response(
+    state: PipelineState[AnyFuture],
+) -> None:
     """What was enqueued before is still sent."""
     enqueue(state, ops.put("a", b"1"))
     state.closing = True

@@ -8,7 +8,7 @@ import pytest
 
 from raftcache import Client
 from raftcache.client.flows.sessions import WINDOW, Ticket, WriteSessions
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster
 
 
@@ -63,8 +63,8 @@ def test_the_first_unacknowledged_number_moves_over_what_was_given_back(sessions
         assert expected == session.first_unacked
 
 
-def test_a_full_window_makes_wait_and_room_wakes(sessions: WriteSessions) -> None:
-    """As many as there is room for."""
+def test_a_full_window_blocks_callers_until_it_advances(sessions: WriteSessions) -> None:
+    """It wakes as many waiters as there are free sequence numbers."""
     opened(sessions)
     tickets = [ticket(sessions) for _ in range(WINDOW)]
     assert not sessions.can_take(1)
@@ -75,7 +75,7 @@ def test_a_full_window_makes_wait_and_room_wakes(sessions: WriteSessions) -> Non
     assert [True, True, False] == [one.is_set() for one in waiting]
 
 
-def test_who_stops_waiting_passes_the_wake_up_on(sessions: WriteSessions) -> None:
+def test_a_caller_that_stops_waiting_passes_the_wake_up_on(sessions: WriteSessions) -> None:
     """A wake-up for one that timed out meanwhile must not be lost."""
     opened(sessions)
     tickets = [ticket(sessions) for _ in range(WINDOW)]
@@ -161,7 +161,7 @@ def test_writes_go_on_after_an_interrupt_has_lost_a_ticket(
         raise KeyboardInterrupt
 
     monkeypatch.setattr("raftcache.client.flows.sessions.WINDOW", 4)
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         for _ in range(writes_before):
             rc.put(key, b"0")
         with monkeypatch.context() as patch:

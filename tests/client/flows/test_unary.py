@@ -34,7 +34,7 @@ from raftcache.errors import (
 )
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, shard_map_pb2, types_pb2
-from tests.framework.client.scripted_driver import Scripted, get_answer, header, lost, put_answer, refused, table
+from tests.framework.client.scripted_driver import Scripted, get_response, header, lost, put_response, refused, table
 
 KEY1 = next(f"k{i}" for i in range(100) if slot_of(f"k{i}".encode()) < 8192)
 KEY2 = next(f"k{i}" for i in range(100) if slot_of(f"k{i}".encode()) >= 8192)
@@ -68,7 +68,7 @@ def not_leader(hint: str = "") -> CallFailure:
 
 def test_a_request_goes_to_the_leader_of_its_shard() -> None:
     """The shard map is fetched once, and each key goes where it belongs."""
-    script = Scripted(get_answer(), get_answer(shard=2))
+    script = Scripted(get_response(), get_response(shard=2))
     get(script, KEY1)
     get(script, KEY2)
     assert ["a:1", "b:1"] == script.endpoints
@@ -77,7 +77,7 @@ def test_a_request_goes_to_the_leader_of_its_shard() -> None:
 
 def test_a_node_that_does_not_lead_names_the_leader_and_is_left_at_once() -> None:
     """A hint costs no pause, and is remembered."""
-    script = Scripted(not_leader(hint="c:1"), get_answer(), get_answer())
+    script = Scripted(not_leader(hint="c:1"), get_response(), get_response())
     get(script)
     get(script)
     assert ["a:1", "c:1", "c:1"] == script.endpoints
@@ -86,7 +86,7 @@ def test_a_node_that_does_not_lead_names_the_leader_and_is_left_at_once() -> Non
 
 def test_nodes_that_send_one_another_the_caller_are_not_asked_without_pause() -> None:
     """Only the first hint is free: two nodes may each think that the other leads."""
-    script = Scripted(not_leader("b:1"), not_leader("a:1"), not_leader("b:1"), get_answer())
+    script = Scripted(not_leader("b:1"), not_leader("a:1"), not_leader("b:1"), get_response())
     get(script)
     assert ["a:1", "b:1", "a:1", "b:1"] == script.endpoints
     assert 2 == len(script.pauses)
@@ -94,7 +94,7 @@ def test_nodes_that_send_one_another_the_caller_are_not_asked_without_pause() ->
 
 def test_a_node_without_a_hint_is_not_taken_for_the_leader_any_more() -> None:
     """The next attempt goes to a replica, which may know."""
-    script = Scripted(not_leader(), not_leader(), get_answer())
+    script = Scripted(not_leader(), not_leader(), get_response())
     get(script)
     assert 2 == len(script.pauses)
     assert "a:1" not in script.core.routes.leaders.values()
@@ -102,7 +102,7 @@ def test_a_node_without_a_hint_is_not_taken_for_the_leader_any_more() -> None:
 
 def test_a_wrong_shard_leads_to_a_newer_map() -> None:
     """The map is fetched again, and the request goes to the shard that owns the slot now."""
-    script = Scripted(refused(WrongShard("moved")), put_answer(shard=2))
+    script = Scripted(refused(WrongShard("moved")), put_response(shard=2))
 
     def moved(_: object) -> object:
         return table(1) if script.maps == 1 else table(2, leaders=("c:1",))
@@ -116,7 +116,7 @@ def test_a_wrong_shard_leads_to_a_newer_map() -> None:
 
 def test_a_write_that_moves_to_another_shard_takes_that_shards_session() -> None:
     """A stamp means something in its own shard only."""
-    script = Scripted(refused(WrongShard("moved")), put_answer(shard=2))
+    script = Scripted(refused(WrongShard("moved")), put_response(shard=2))
     script.table = lambda _: table(1, ("a:1", "b:1")) if script.maps == 1 else table(2, ("a:1", "b:1", "c:1", "c:1"))
     key = next(f"k{i}" for i in range(1000) if 4096 <= slot_of(f"k{i}".encode()) < 8192)
     put(script, key)
@@ -126,12 +126,12 @@ def test_a_write_that_moves_to_another_shard_takes_that_shards_session() -> None
     assert {1, 2} == {session.shard for session in sessions.idle()}, "both tickets were given back"
 
 
-def test_an_answers_hint_is_where_the_next_request_goes() -> None:
+def test_the_hint_of_a_response_is_where_the_next_request_goes() -> None:
     """A node that forwarded a request says where it went."""
-    answer = get_answer()
+    answer = get_response()
     answer.header.leader_address = "c:1"
     answer.header.epoch = 1
-    script = Scripted(answer, get_answer())
+    script = Scripted(answer, get_response())
     get(script)
     get(script)
     assert ["a:1", "c:1"] == script.endpoints
@@ -139,17 +139,17 @@ def test_an_answers_hint_is_where_the_next_request_goes() -> None:
 
 def test_a_hint_of_a_newer_map_has_it_fetched() -> None:
     """Otherwise a client would learn of a split only by refusals."""
-    answer = get_answer()
+    answer = get_response()
     answer.header.CopyFrom(header(leader="c:1", epoch=9))
-    script = Scripted(answer, get_answer())
+    script = Scripted(answer, get_response())
     get(script)
     get(script)
     assert 2 == script.maps
 
 
-def test_a_node_that_does_not_answer_is_avoided_for_a_while() -> None:
+def test_a_node_that_does_not_respond_is_avoided_for_a_while() -> None:
     """Each call would else trip over it; after a second it gets another chance."""
-    script = Scripted(lost(OutcomeUnknown("broken")), get_answer(), get_answer(), get_answer())
+    script = Scripted(lost(OutcomeUnknown("broken")), get_response(), get_response(), get_response())
     get(script)
     script.core.routes.leaders[1] = "a:1"
     get(script)
@@ -162,7 +162,7 @@ def test_a_node_that_does_not_answer_is_avoided_for_a_while() -> None:
 
 
 @pytest.mark.parametrize("stale", [False, True])
-def test_one_call_finds_out_whether_a_node_answers_again(stale: bool) -> None:
+def test_one_call_finds_out_whether_a_node_responds_again(stale: bool) -> None:
     """Were all calls to try a node that hangs, all of them would hang, again and again."""
     script = Scripted()
     routes, second = script.core.routes, 1_000_000_000
@@ -179,7 +179,7 @@ def test_one_call_finds_out_whether_a_node_answers_again(stale: bool) -> None:
     assert asked(second * 4) > 1
 
 
-def test_when_no_node_answers_all_are_asked_in_turn() -> None:
+def test_when_no_node_responds_all_are_asked_in_turn() -> None:
     """There is always somebody to ask, and no call gives up before its time."""
     never = [refused_connection() for _ in range(40)]
     script = Scripted(*never, sessions=False)
@@ -197,7 +197,7 @@ def refused_connection() -> CallFailure:
 
 def test_in_gateway_mode_everything_goes_to_one_endpoint() -> None:
     """Nodes' own addresses may lead nowhere from behind a load balancer."""
-    script = Scripted(get_answer(), get_answer(shard=2), put_answer(), routing="gateway")
+    script = Scripted(get_response(), get_response(shard=2), put_response(), routing="gateway")
     get(script, KEY1)
     get(script, KEY2)
     put(script)
@@ -206,7 +206,7 @@ def test_in_gateway_mode_everything_goes_to_one_endpoint() -> None:
 
 def test_the_smallest_client_asks_for_one_map_only() -> None:
     """In gateway mode without sessions: it says which cluster this is."""
-    script = Scripted(put_answer(), put_answer(), routing="gateway", sessions=False)
+    script = Scripted(put_response(), put_response(), routing="gateway", sessions=False)
     put(script)
     put(script)
     assert 1 == script.maps
@@ -215,7 +215,7 @@ def test_the_smallest_client_asks_for_one_map_only() -> None:
 
 def test_a_stale_read_asks_any_replica() -> None:
     """That is what makes it cheap, and possible without a leader."""
-    script = Scripted(*[get_answer() for _ in range(30)])
+    script = Scripted(*[get_response() for _ in range(30)])
     for _ in range(30):
         get(script, consistency="stale")
     assert {"a:1", "b:1", "c:1"} == set(script.endpoints)
@@ -235,7 +235,7 @@ def test_a_cluster_without_shards_is_not_there_yet() -> None:
 def test_an_address_that_leads_to_another_cluster_by_now_is_left() -> None:
     """Its node refuses, as the request says which cluster it means; the others are asked at once, and it is avoided."""
     stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
-    script = Scripted(put_answer(), stranger, put_answer(), put_answer())
+    script = Scripted(put_response(), stranger, put_response(), put_response())
     for _ in range(3):
         put(script)
     assert ["a:1", "a:1"] == script.endpoints[:2]
@@ -246,7 +246,7 @@ def test_an_address_that_leads_to_another_cluster_by_now_is_left() -> None:
 
 def test_a_map_of_another_cluster_is_not_believed() -> None:
     """As from a release that does not look at what a request says."""
-    script = Scripted(get_answer(), refused(WrongShard("moved")), get_answer())
+    script = Scripted(get_response(), refused(WrongShard("moved")), get_response())
     get(script)
     script.table = lambda call: table(cluster=8 if call.endpoint == "a:1" else 7)
     get(script)
@@ -257,7 +257,7 @@ def test_a_map_of_another_cluster_is_not_believed() -> None:
 def test_a_client_whose_cluster_is_gone_is_told_so() -> None:
     """All addresses lead to another one, which is not given the keys of the first."""
     stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
-    script = Scripted(put_answer(), *[stranger] * 40)
+    script = Scripted(put_response(), *[stranger] * 40)
     put(script)
     with pytest.raises(IdentityMismatch, match="make another client") as raised:
         put(script, timeout=1.0)
@@ -265,9 +265,9 @@ def test_a_client_whose_cluster_is_gone_is_told_so() -> None:
 
 
 def test_a_client_whose_own_nodes_are_down_is_not_sent_away() -> None:
-    """One address leads to a stranger, which answers; the others may be back in a moment."""
+    """One address leads to a stranger, which responds; the others may be back in a moment."""
     stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
-    script = Scripted(put_answer(), *[lambda call: stranger if call.endpoint == "a:1" else refused_connection()] * 40)
+    script = Scripted(put_response(), *[lambda call: stranger if call.endpoint == "a:1" else refused_connection()] * 40)
     put(script)
     with pytest.raises(DeadlineExceeded, match="a:1: meant for 7"):
         put(script, timeout=1.0)
@@ -275,7 +275,7 @@ def test_a_client_whose_own_nodes_are_down_is_not_sent_away() -> None:
 
 def test_endpoints_of_two_clusters_are_noticed_at_first_contact() -> None:
     """Each client would else pick one by chance. Those that the map lists need not be asked."""
-    script = Scripted(get_answer(), endpoints=("a:1", "b:1", "x:1", "y:1", "z:1"))
+    script = Scripted(get_response(), endpoints=("a:1", "b:1", "x:1", "y:1", "z:1"))
     clusters = {"x:1": lost(OutcomeUnknown("broken")), "y:1": table(cluster=0), "z:1": table(cluster=8)}
     asked: list[str] = []
 
@@ -295,8 +295,8 @@ def test_endpoints_of_two_clusters_are_noticed_at_first_contact() -> None:
 
 
 def test_addresses_that_lead_nowhere_from_here_are_given_up() -> None:
-    """Nodes advertise what only they can reach: one attempt, and the endpoint that answered is asked from then on."""
-    script = Scripted(refused_connection(), *[put_answer() for _ in range(3)], endpoints=("x:1", "y:1"))
+    """Nodes advertise what only they can reach: one attempt, and the endpoint that responded is asked from then on."""
+    script = Scripted(refused_connection(), *[put_response() for _ in range(3)], endpoints=("x:1", "y:1"))
     for _ in range(3):
         put(script)
     first, *others = script.endpoints
@@ -340,7 +340,7 @@ def test_each_endpoint_says_why_it_failed() -> None:
 )
 def test_a_read_is_repeated_after_whatever_may_pass(failure: CallFailure) -> None:
     """A read has no effect, so that it may always be sent again."""
-    script = Scripted(failure, failure, get_answer())
+    script = Scripted(failure, failure, get_response())
     assert get(script) is not None
     assert 3 == len(script.calls)
 
@@ -356,7 +356,7 @@ def test_what_will_never_succeed_is_not_repeated(error: RaftCacheError) -> None:
 
 def test_pauses_grow_with_jitter_and_stay_bounded() -> None:
     """From 10 to 500 ms; clients that failed together do not come back together."""
-    script = Scripted(*[refused(Unavailable("no leader")) for _ in range(60)], get_answer())
+    script = Scripted(*[refused(Unavailable("no leader")) for _ in range(60)], get_response())
     get(script, timeout=60)
     assert max(script.pauses) <= BACKOFF_SECONDS_MAX
     assert script.pauses[0] <= 0.01
@@ -366,7 +366,7 @@ def test_pauses_grow_with_jitter_and_stay_bounded() -> None:
 
 def test_the_servers_advice_is_a_lower_bound() -> None:
     """RetryInfo says when it makes sense."""
-    script = Scripted(refused(Overloaded("full"), retry_after=0.1), get_answer())
+    script = Scripted(refused(Overloaded("full"), retry_after=0.1), get_response())
     get(script)
     assert script.pauses[0] >= 0.1
 
@@ -382,7 +382,7 @@ def test_advice_beyond_the_deadline_ends_the_call_at_once() -> None:
 
 def test_a_silent_node_does_not_use_up_the_callers_time() -> None:
     """One attempt of what may be repeated has a part of the time only."""
-    script = Scripted(lost(OutcomeUnknown("silence"), timed_out=True), get_answer())
+    script = Scripted(lost(OutcomeUnknown("silence"), timed_out=True), get_response())
     get(script, timeout=5.0)
     assert ATTEMPT_SECONDS_MAX == script.calls[0].timeout
     assert script.calls[1].timeout == ATTEMPT_SECONDS_MAX
@@ -390,8 +390,8 @@ def test_a_silent_node_does_not_use_up_the_callers_time() -> None:
 
 
 def test_an_impatient_caller_learns_nothing_about_the_node() -> None:
-    """20 ms without an answer are no reason to avoid it."""
-    script = Scripted(lost(OutcomeUnknown("silence"), timed_out=True), get_answer())
+    """20 ms without a response are no reason to avoid it."""
+    script = Scripted(lost(OutcomeUnknown("silence"), timed_out=True), get_response())
     with pytest.raises(DeadlineExceeded):
         get(script, timeout=0.02)
     get(script)
@@ -412,9 +412,9 @@ def test_short_timeouts_add_up_until_the_endpoint_is_left(kind: str) -> None:
     assert "a:1" != script.endpoints[4]
 
 
-def test_an_answer_between_short_timeouts_keeps_the_endpoint() -> None:
+def test_a_response_between_short_timeouts_keeps_the_endpoint() -> None:
     """A node that is slow now and then is not avoided."""
-    script = Scripted(*[attempt_timed_out("a:1", sent=True), get_answer()] * 6)
+    script = Scripted(*[attempt_timed_out("a:1", sent=True), get_response()] * 6)
     for _ in range(6):
         with pytest.raises(DeadlineExceeded):
             get(script, timeout=0.5)
@@ -424,8 +424,8 @@ def test_an_answer_between_short_timeouts_keeps_the_endpoint() -> None:
 
 @pytest.mark.parametrize(("leader", "waits"), [("a:1", True), ("c:1", False), ("", False)])
 def test_a_slow_write_waits_as_long_as_its_leader_stays(leader: str, waits: bool) -> None:
-    """Its attempt has all the time; it is given up when the endpoint knows another leader or none. Slow writes share the question."""
-    script = Scripted(put_answer(), put_answer())
+    """Its attempt has all the time; it is given up when the endpoint knows another leader or none. Slow writes share the check."""
+    script = Scripted(put_response(), put_response())
     for _ in range(2):
         put(script, timeout=30.0)
     assert [30.0, 30.0] == [call.timeout for call in script.calls]
@@ -455,14 +455,14 @@ def test_what_made_a_write_ambiguous_is_told() -> None:
 
 def test_a_lost_write_is_repeated_with_the_same_stamp() -> None:
     """The shard applies it once, whatever became of the first copy."""
-    script = Scripted(lost(OutcomeUnknown("broken")), lost(OutcomeUnknown("silence"), timed_out=True), put_answer())
+    script = Scripted(lost(OutcomeUnknown("broken")), lost(OutcomeUnknown("silence"), timed_out=True), put_response())
     put(script)
     assert [(100, 1, 1)] * 3 == script.stamps
 
 
 def test_writes_are_numbered_and_acknowledged() -> None:
-    """The next write says that the answers below it have come."""
-    script = Scripted(put_answer(), put_answer(), put_answer())
+    """The next write says that the responses below it have come."""
+    script = Scripted(put_response(), put_response(), put_response())
     for _ in range(3):
         put(script)
     assert [(100, 1, 1), (100, 2, 2), (100, 3, 3)] == script.stamps
@@ -471,14 +471,14 @@ def test_writes_are_numbered_and_acknowledged() -> None:
 def test_a_session_that_is_gone_at_the_first_attempt_is_replaced() -> None:
     """Nothing was applied, so that the write goes on under a new session."""
     expired = CallFailure(SessionExpired("gone"), definite=True, retryable=False)
-    script = Scripted(put_answer(), expired, put_answer())
+    script = Scripted(put_response(), expired, put_response())
     put(script)
     put(script)
     assert [(100, 1, 1), (100, 2, 2), (101, 1, 1)] == script.stamps
 
 
 def test_a_session_that_is_gone_after_a_lost_attempt_is_ambiguous() -> None:
-    """The first attempt may have been applied, and its answer forgotten with the session."""
+    """The first attempt may have been applied, and its response forgotten with the session."""
     expired = CallFailure(SessionExpired("gone"), definite=True, retryable=False)
     script = Scripted(lost(OutcomeUnknown("broken")), expired)
     with pytest.raises(AmbiguousResult) as raised:
@@ -490,7 +490,7 @@ def test_a_session_that_is_gone_after_a_lost_attempt_is_ambiguous() -> None:
 def test_a_session_that_is_gone_after_refusals_alone_is_replaced() -> None:
     """A repetition is not ambiguous by itself: nothing was lost."""
     expired = CallFailure(SessionExpired("gone"), definite=True, retryable=False)
-    script = Scripted(not_leader("b:1"), expired, put_answer())
+    script = Scripted(not_leader("b:1"), expired, put_response())
     put(script)
     assert [(100, 1, 1), (100, 1, 1), (101, 1, 1)] == script.stamps
 
@@ -498,7 +498,7 @@ def test_a_session_that_is_gone_after_refusals_alone_is_replaced() -> None:
 def test_a_full_window_of_the_shard_is_waited_for() -> None:
     """`limits.session_window` may be set lower than this client knows."""
     window = CallFailure(SessionWindow("full"), definite=True, retryable=True)
-    script = Scripted(window, put_answer())
+    script = Scripted(window, put_response())
     put(script)
     assert [(100, 1, 1)] * 2 == script.stamps
     assert 1 == len(script.pauses)
@@ -516,19 +516,19 @@ def test_without_a_session_a_lost_write_is_ambiguous_at_once() -> None:
 
 def test_without_a_session_a_refused_write_is_repeated() -> None:
     """A definite refusal is safe to repeat, session or not."""
-    script = Scripted(refused_connection(), not_leader("c:1"), put_answer(), sessions=False)
+    script = Scripted(refused_connection(), not_leader("c:1"), put_response(), sessions=False)
     put(script)
     assert 3 == len(script.calls)
 
 
 def test_without_a_session_a_write_has_all_the_time_there_is() -> None:
     """Cutting an attempt short would make an outcome unknown that was about to be told."""
-    script = Scripted(put_answer(), sessions=False)
+    script = Scripted(put_response(), sessions=False)
     put(script, timeout=5.0)
     assert script.calls[0].timeout > 4.9
 
 
-def test_a_write_that_was_never_answered_is_ambiguous_at_the_deadline() -> None:
+def test_a_write_that_got_no_response_is_ambiguous_at_the_deadline() -> None:
     """It may be applied by now, or later."""
     script = Scripted(*[lost(OutcomeUnknown("silence"), timed_out=True) for _ in range(9)])
     with pytest.raises(AmbiguousResult) as raised:
@@ -543,7 +543,7 @@ def test_a_write_whose_last_attempts_were_refused_stays_ambiguous() -> None:
         put(script)
 
 
-def test_a_read_that_was_never_answered_exceeded_its_deadline() -> None:
+def test_a_read_that_got_no_response_exceeded_its_deadline() -> None:
     """It had no effect, which is definite."""
     script = Scripted(*[lost(OutcomeUnknown("silence"), timed_out=True) for _ in range(9)])
     with pytest.raises(DeadlineExceeded) as raised:
@@ -593,9 +593,9 @@ def test_an_error_that_may_hide_a_bug_is_told_and_not_repeated() -> None:
 
 
 def test_a_condition_that_does_not_hold_shows_what_is_stored() -> None:
-    """It is an answer, and raised as an error with the entry."""
+    """It is a response, and raised as an error with the entry."""
     answer = kv_pb2.PutResponse(header=header(), succeeded=False)
-    answer.current.CopyFrom(get_answer(b"other").entry)
+    answer.current.CopyFrom(get_response(b"other").entry)
     script = Scripted(answer)
     with pytest.raises(ConditionFailed) as raised:
         put(script)
@@ -605,21 +605,21 @@ def test_a_condition_that_does_not_hold_shows_what_is_stored() -> None:
 
 @pytest.mark.parametrize("unknown", [False, True])
 @pytest.mark.parametrize("stamped", [False, True])
-def test_no_verdict_repeats_a_lost_write_without_its_stamp(stamped: bool, unknown: bool) -> None:
+def test_no_decision_repeats_a_lost_write_without_its_stamp(stamped: bool, unknown: bool) -> None:
     """Exactly-once in one line: over all errors, an unsettled write never goes out under another stamp or none."""
     for definite in (False, True):
         for again in (False, True):
             for cls in error_classes().values():
                 failure = CallFailure(cls("x"), definite=definite, retryable=again)
-                verdict = decide_retry(failure, writes=True, stamped=stamped, unknown=unknown)
+                decision = decide_retry(failure, writes=True, stamped=stamped, unknown=unknown)
                 lost_now = unknown or not definite
                 if lost_now:
                     allowed = {RetryDecision.RETRY, RetryDecision.AMBIGUOUS, RetryDecision.REFUSED}
-                    assert verdict in allowed, (cls, definite, again)
+                    assert decision in allowed, (cls, definite, again)
                 if not stamped and not definite:
-                    assert verdict is RetryDecision.AMBIGUOUS, (cls, again)
-                if verdict is RetryDecision.REFUSED and lost_now:
-                    # Only a shard refuses with the last three, and its session would have had the lost attempt's answer.
+                    assert decision is RetryDecision.AMBIGUOUS, (cls, again)
+                if decision is RetryDecision.REFUSED and lost_now:
+                    # Only a shard refuses with the last three, and its session would have had the lost attempt's response.
                     assert cls.reason in ("INVALID_REQUEST", "QUOTA_EXCEEDED", "LEASE_EXPIRED", "FENCED")
 
 
@@ -627,8 +627,8 @@ def test_no_verdict_repeats_a_lost_write_without_its_stamp(stamped: bool, unknow
 
 
 def test_a_full_window_is_waited_for_and_goes_on() -> None:
-    """The window is the shard's; who finds it full waits for an answer to others."""
-    script = Scripted(put_answer())
+    """The window is the shard's; who finds it full waits for a response to others."""
+    script = Scripted(put_response())
     sessions = script.core.sessions
     assert sessions is not None
     assert sessions.take(1) is None
@@ -656,7 +656,7 @@ def test_a_window_that_stays_full_ends_with_the_deadline() -> None:
 
 def test_a_session_that_cannot_be_opened_is_tried_again() -> None:
     """A session opened unheard is one that nobody uses: the write itself was not sent."""
-    script = Scripted(put_answer())
+    script = Scripted(put_response())
     opened = kv_pb2.OpenSessionResponse(header=header(), session=55)
     answers = [lost(OutcomeUnknown("broken")), refused(Unavailable("no leader")), opened]
     script.open_session = lambda _: answers.pop(0)
@@ -664,7 +664,7 @@ def test_a_session_that_cannot_be_opened_is_tried_again() -> None:
     assert [(55, 1, 1)] == script.stamps
 
 
-def test_who_may_not_open_a_session_is_told_so() -> None:
+def test_a_client_that_may_not_open_a_session_is_told_so() -> None:
     """A refusal is not taken for weather."""
     script = Scripted()
     script.open_session = refused(PermissionDenied("no"))
@@ -714,9 +714,9 @@ def test_a_write_under_way_when_the_client_is_closed_is_ambiguous() -> None:
         get(script)
 
 
-def test_idle_sessions_are_closed_and_a_cluster_that_does_not_answer_is_not_waited_for() -> None:
+def test_idle_sessions_are_closed_and_a_cluster_that_does_not_respond_is_not_waited_for() -> None:
     """Goodbyes are a courtesy."""
-    script = Scripted(put_answer(), put_answer(shard=2))
+    script = Scripted(put_response(), put_response(shard=2))
     put(script, KEY1)
     put(script, KEY2)
     sessions = script.core.sessions

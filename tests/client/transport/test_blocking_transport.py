@@ -28,7 +28,7 @@ from raftcache.client.transport.http2.blocking_transport import BlockingTranspor
 from raftcache.errors import Unavailable
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
-from tests.framework.client.transport_calls import NO_EFFECT, OPTIONS, PATIENCE_SECONDS, call, outcome
+from tests.framework.client.transport_calls import NO_EFFECT, OPTIONS, TIMEOUT_SECONDS, call, outcome
 from tests.framework.network.raw_http2_node import (
     OK_BODY,
     On,
@@ -71,7 +71,7 @@ async def test_calls_of_one_thread_use_one_connection_and_no_other_thread() -> N
 
 
 async def test_the_pool_is_bounded_and_no_call_waits_behind_slow_ones() -> None:
-    """Fifty threads wait for answers, as for a lock, on a few connections; one more call is answered meanwhile."""
+    """Fifty threads wait for responses, as for a lock, on a few connections; one more call completes meanwhile."""
     held: list[tuple[Peer, Http2Stream]] = []
     async with both(when_complete(lambda peer, stream: held.append((peer, stream)))) as (node, transport):
         with ThreadPoolExecutor(50) as threads:
@@ -89,8 +89,8 @@ async def test_the_pool_is_bounded_and_no_call_waits_behind_slow_ones() -> None:
         assert 1 < len(node.peers) <= CHECKED_OUT_MAX + 2
 
 
-async def test_each_thread_gets_its_own_answers_when_the_node_allows_few_calls() -> None:
-    """Calls that find no room on any connection wait for their turn."""
+async def test_each_thread_gets_its_own_responses_when_the_node_allows_few_calls() -> None:
+    """Calls that find no free stream on any connection wait for one."""
 
     def echo(peer: Peer, event: HeadersReceived | DataReceived) -> None:
         if event.ended:
@@ -135,7 +135,7 @@ def test_a_resolver_that_hangs_does_not_hold_up_the_caller(monkeypatch: pytest.M
     answered = threading.Event()
 
     def getaddrinfo(*_: object, **__: object) -> list[object]:
-        answered.wait(2 * PATIENCE_SECONDS)
+        answered.wait(2 * TIMEOUT_SECONDS)
         raise OSError("no such name")
 
     monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 0.01)
@@ -217,7 +217,7 @@ def pipeline_error(transport: BlockingTransport, endpoint: str, timeout: float) 
     driver.run = lambda ping: SimpleNamespace(address=endpoint)
     with Pipeline(driver, timeout, 10) as pipeline:
         try:
-            return pipeline.put("k", b"v").exception(PATIENCE_SECONDS)
+            return pipeline.put("k", b"v").exception(TIMEOUT_SECONDS)
         except Unavailable as error:
             return error
 
@@ -233,7 +233,7 @@ async def test_a_pipeline_ends_with_its_connection() -> None:
         assert isinstance(await asyncio.to_thread(pipeline_error, transport, node.endpoint, 1e6), AmbiguousResult)
 
 
-async def test_a_pipeline_ends_when_an_answer_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     """The write may have been applied, and the node is told that nobody waits."""
     monkeypatch.setattr(pipeline_state, "GRACE_SECONDS", 0.0)
     async with both(silent) as (node, transport):
@@ -253,5 +253,5 @@ async def test_a_pipeline_of_a_closed_client_leaves_nobody_waiting() -> None:
 def test_clients_work_in_a_program_that_gevent_has_patched(cluster: Cluster) -> None:
     """Two clients, many greenlets, a watch, a pipeline, a lock, a timeout of gevent, a thread of the system, and a fork."""
     program = [sys.executable, "-m", "tests.framework.client.gevent_main", cluster.endpoints, uuid.uuid4().hex]
-    run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=2 * PATIENCE_SECONDS)
+    run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=2 * TIMEOUT_SECONDS)
     assert (0, "ok\n", "") == (run.returncode, run.stdout, run.stderr)

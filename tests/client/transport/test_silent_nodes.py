@@ -20,8 +20,8 @@ from raftcache.client.transport.http2 import blocking_transport
 from raftcache.net.http2.errors import REFUSED_STREAM
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from raftcache.v1 import kv_pb2
-from tests.framework.client.scripted_driver import header, put_answer, table
-from tests.framework.client.shared_cluster import PATIENCE_SECONDS
+from tests.framework.client.scripted_driver import header, put_response, table
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.network.raw_http2_node import Peer, until, wire_node
 from tests.framework.processes.cluster import Cluster
 
@@ -56,7 +56,7 @@ async def with_each_client(scenario: Callable[[Callable[..., Any]], Awaitable[No
     """Runs a scenario with all four kinds of clients side by side, because each spends seconds waiting."""
     async with asyncio.TaskGroup() as group:
         for kind, transport in KINDS:
-            make = partial(kind, transport=transport, timeout=PATIENCE_SECONDS)
+            make = partial(kind, transport=transport, timeout=TIMEOUT_SECONDS)
             group.create_task(scenario(make), name=f"{kind.__name__} {transport}")  # type: ignore[arg-type]
 
 
@@ -113,8 +113,8 @@ class Firewall:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seconds", [SHORT_SECONDS, PATIENCE_SECONDS])
-async def test_one_silent_connection_discredits_all_that_a_firewall_dropped(cluster: Cluster, seconds: float) -> None:
+@pytest.mark.parametrize("seconds", [SHORT_SECONDS, TIMEOUT_SECONDS])
+async def test_one_silent_connection_discards_all_that_a_firewall_dropped(cluster: Cluster, seconds: float) -> None:
     """The client has a connection to each endpoint, and tries only one of them before it connects anew."""
 
     async def scenario(make: Callable[..., Any]) -> None:
@@ -151,7 +151,7 @@ async def test_streams_and_leases_outlive_a_firewall_that_dropped_their_connecti
                 await until(future.done)
                 assert isinstance(future.exception(), RaftCacheError)
 
-    with Client(cluster.endpoints, timeout=PATIENCE_SECONDS) as writer:
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as writer:
         await with_each_client(scenario)
 
 
@@ -169,7 +169,7 @@ async def test_clients_with_a_short_timeout_leave_a_leader_that_has_vanished(clu
             await elected.wait()
             assert await failures_before_success(lambda: do(rc.put, key, b"v", timeout=SHORT_SECONDS)) <= FAILURES_MAX
 
-    async with asyncio.TaskGroup() as group, AsyncClient(cluster.endpoints, timeout=PATIENCE_SECONDS) as rc:
+    async with asyncio.TaskGroup() as group, AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc:
         scenarios = group.create_task(with_each_client(scenario), name="clients")
         await ready.wait()
         leader = cluster.leader_of((await rc.shard_map()).shard_of(key).shard)
@@ -183,7 +183,7 @@ async def test_clients_with_a_short_timeout_leave_a_leader_that_has_vanished(clu
 
 
 class SlowLeader:
-    """A node that answers everything but writes, and says that `leader` leads."""
+    """A node that responds to everything but writes, and says that `leader` leads."""
 
     def __init__(self) -> None:
         self.leader = ""
@@ -206,7 +206,7 @@ class SlowLeader:
 
     def answer_last_write(self) -> None:
         peer, stream, method = self.writes[-1]
-        answer: Any = put_answer()
+        answer: Any = put_response()
         if method == "Batch":
             answer = kv_pb2.BatchResponse(results=[kv_pb2.OperationResult(put=answer)])
         peer.answer(stream, answer.SerializeToString())
@@ -225,7 +225,7 @@ def _quick_rechecks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("_quick_rechecks")
 @pytest.mark.parametrize("batch", [False, True])
 async def test_a_slow_write_is_sent_again_only_when_its_leader_has_changed(batch: bool) -> None:
-    """It stays in flight through five questions about the leader, longer than an attempt of a read may take."""
+    """It stays in flight through five checks of the leader, longer than an attempt of a read may take."""
 
     async def scenario(make: Callable[..., Any]) -> None:
         slow = SlowLeader()
@@ -244,7 +244,7 @@ async def test_a_slow_write_is_sent_again_only_when_its_leader_has_changed(batch
     await with_each_client(scenario)
 
 
-async def test_the_next_pipeline_leaves_a_node_that_answers_pings_and_no_operations() -> None:
+async def test_the_next_pipeline_leaves_a_node_that_responds_only_to_pings() -> None:
     """A node that is cut off from its peers behaves like that."""
 
     def cut_off(peer: Peer, event: HeadersReceived | DataReceived) -> None:

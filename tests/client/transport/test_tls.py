@@ -64,7 +64,7 @@ async def test_both_sides_prove_themselves(endpoint: str, tls: Tls, transport: T
         assert 7 == (await rc_of_loop.ping()).cluster
 
 
-def test_who_is_not_trusted_is_not_talked_to(endpoint: str, tls: Tls, tmp_path: Path, transport: Transport) -> None:
+def test_an_untrusted_node_gets_no_request(endpoint: str, tls: Tls, tmp_path: Path, transport: Transport) -> None:
     """A node of another authority, a client without a certificate, a client without TLS."""
 
     def complaint(wrong: Tls | None, seconds: float) -> str:

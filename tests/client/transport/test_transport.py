@@ -1,4 +1,4 @@
-"""The client's own transport: what it makes of nodes that answer, that do not, and that break off in the middle; above all,
+"""The client's own transport: what it makes of nodes that respond, that do not, and that break off in the middle; above all,
 whether it says rightly that a request had no effect.
 """
 
@@ -49,7 +49,7 @@ from tests.framework.client.transport_calls import (
     METHOD,
     NO_EFFECT,
     OPTIONS,
-    PATIENCE_SECONDS,
+    TIMEOUT_SECONDS,
     WHO_KNOWS,
     call,
     outcome,
@@ -140,7 +140,7 @@ async def test_every_request_says_which_cluster_it_means(kind: type[AsyncTranspo
     """Also a stream, and by either way to make calls."""
     async with wire_node() as node, transport(kind) as found:
         for cluster in ("", "7"):
-            await found.call(ClientCall(node.endpoint, METHOD, kv_pb2.GetRequest(), PATIENCE_SECONDS, cluster))
+            await found.call(ClientCall(node.endpoint, METHOD, kv_pb2.GetRequest(), TIMEOUT_SECONDS, cluster))
         stream = await found.open_stream(node.endpoint, PIPELINE, "7")
         await until(lambda: len(node.heads) == 3)
         stream.cancel("the test is over")
@@ -149,7 +149,7 @@ async def test_every_request_says_which_cluster_it_means(kind: type[AsyncTranspo
 
 @pytest.mark.slow
 @each_transport
-async def test_who_may_ask_others_does_not_wait_for_a_silent_address(
+async def test_a_call_that_can_fail_over_does_not_wait_for_a_silent_address(
     monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
     """It waits for a moment, once; who has nobody else to ask waits as long as a connection may take."""
@@ -158,9 +158,9 @@ async def test_who_may_ask_others_does_not_wait_for_a_silent_address(
     with contextlib.ExitStack() as held:
         endpoint = f"127.0.0.1:{silent_port(held)}"
         async with transport(kind) as found:
-            hurried, patient = (
-                ClientCall(endpoint, METHOD, kv_pb2.GetRequest(), PATIENCE_SECONDS, can_fail_over=hurried)
-                for hurried in (True, False)
+            failover, patient = (
+                ClientCall(endpoint, METHOD, kv_pb2.GetRequest(), TIMEOUT_SECONDS, can_fail_over=failover)
+                for failover in (True, False)
             )
             order: list[str] = []
 
@@ -170,12 +170,12 @@ async def test_who_may_ask_others_does_not_wait_for_a_silent_address(
 
             async with asyncio.TaskGroup() as group:
                 group.create_task(ask("patient", patient))
-                group.create_task(ask("hurried", hurried))
-            assert ["hurried", "patient"] == order
+                group.create_task(ask("failover", failover))
+            assert ["failover", "patient"] == order
 
 
 @each_transport
-async def test_a_name_is_reached_by_whichever_of_its_addresses_answers(
+async def test_a_name_is_reached_by_whichever_of_its_addresses_responds(
     monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
     """One is dead without a word, one refuses, and the third is tried all the same (RFC 8305)."""
@@ -202,13 +202,13 @@ async def test_a_name_is_reached_though_one_of_its_addresses_takes_connections_a
         async with both(kind=kind) as pair:
             found = (mute.getsockname(), ("127.0.0.1", int(pair.node.endpoint.rpartition(":")[2])))
             resolve(monkeypatch, lambda _: [(socket.AF_INET, socket.SOCK_STREAM, 6, "", each) for each in found])
-            async with asyncio.timeout(PATIENCE_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 while OK_BODY != await pair.transport.call(call("several.test:7400")):
                     pass
 
 
 async def test_a_name_whose_resolver_hangs_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is asked for again and again meanwhile, and each question takes half a minute."""
+    """It is asked for again and again meanwhile, and each lookup takes half a minute."""
     answered = threading.Event()
 
     def found(host: str) -> list[Any]:
@@ -222,7 +222,7 @@ async def test_a_name_whose_resolver_hangs_holds_up_no_other(monkeypatch: pytest
         dead = [loop.create_task(connected_socket(loop, "dead.test", 1)) for _ in range(LOOKUPS)]
         await asyncio.sleep(0)  # They ask first.
         try:
-            async with asyncio.timeout(PATIENCE_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 (await connected_socket(loop, "sound.test", 1)).close()
         finally:
             answered.set()
@@ -280,7 +280,7 @@ async def test_calls_of_one_turn_leave_in_one_write(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("size", [0, 16_380, 100_000, 3_000_000])
 @each_transport
-async def test_requests_and_answers_of_any_size_arrive(size: int, kind: Any) -> None:
+async def test_requests_and_responses_of_any_size_arrive(size: int, kind: Any) -> None:
     """Through windows that are smaller than they are, and many at once."""
     sizes: list[int] = []
 
@@ -376,7 +376,7 @@ async def test_a_node_that_came_back_is_found(kind: Any) -> None:
         port = int(endpoint.rpartition(":")[2])
         back = WireNode(answering, Http2Limits(), None)
         async with await asyncio.get_running_loop().create_server(lambda: Peer(back), "127.0.0.1", port):
-            async with asyncio.timeout(PATIENCE_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 while await found.call(call(endpoint)) != OK_BODY:  # noqa: ASYNC110 # a call is what is repeated
                     await asyncio.sleep(0.01)
             assert 1 == len(back.peers)
@@ -387,7 +387,7 @@ async def test_a_node_that_came_back_is_found(kind: Any) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("hello", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x15\x03\x03\x00\x02\x02\x46", b"\0" * 40])
 @each_transport
-async def test_who_speaks_something_else_was_never_asked(hello: bytes, kind: Any) -> None:
+async def test_a_call_to_a_server_of_another_protocol_is_never_sent(hello: bytes, kind: Any) -> None:
     """HTTP/1, TLS, nonsense: calls wait for HTTP/2's hello before they are written."""
     async with both(hello=hello, kind=kind) as pair:
         failure = await pair.ask()
@@ -408,7 +408,7 @@ async def test_calls_that_waited_in_vain_are_not_kept() -> None:
 
 
 @each_transport
-async def test_who_says_nothing_was_never_asked(kind: Any) -> None:
+async def test_a_call_to_a_server_that_stays_silent_is_never_sent(kind: Any) -> None:
     """Also where the call's time is over before the connection's."""
     async with both(hello=b"", kind=kind) as pair:
         failure = await pair.ask(seconds=0.05)
@@ -484,7 +484,7 @@ async def test_a_reset_is_no_effect_only_if_the_node_says_so(code: int, expected
 
 
 @each_transport
-async def test_a_refusal_after_half_an_answer_is_not_believed(kind: Any) -> None:
+async def test_a_refusal_after_half_a_response_is_not_believed(kind: Any) -> None:
     """It contradicts itself."""
 
     def contradict(peer: Peer, stream: Http2Stream) -> None:
@@ -496,7 +496,7 @@ async def test_a_refusal_after_half_an_answer_is_not_believed(kind: Any) -> None
 
 
 @each_transport
-async def test_a_goodbye_refuses_what_is_above_it_and_answers_the_rest(kind: Any) -> None:
+async def test_goaway_refuses_later_streams_and_lets_the_others_finish(kind: Any) -> None:
     """The calls above the last id had no effect; the next call goes over a new connection."""
 
     def on_complete(peer: Peer, stream: Http2Stream) -> None:
@@ -515,7 +515,7 @@ async def test_a_goodbye_refuses_what_is_above_it_and_answers_the_rest(kind: Any
 
 
 @each_transport
-async def test_a_connection_that_was_said_goodbye_is_closed_with_its_last_call(kind: Any) -> None:
+async def test_a_connection_that_got_goaway_is_closed_with_its_last_call(kind: Any) -> None:
     """By this end, if the other does not."""
     held: list[tuple[Peer, Http2Stream]] = []
 
@@ -549,7 +549,7 @@ async def test_a_connection_whose_stream_ids_are_used_up_makes_way_for_another()
 
 
 @each_transport
-async def test_who_says_goodbye_at_once_was_never_asked(kind: Any) -> None:
+async def test_a_call_to_a_server_that_sends_goaway_at_once_is_never_sent(kind: Any) -> None:
     """Calls do not wait for a connection that will never take them."""
     hello = frames.settings({}) + frames.goaway(0, 0)
     async with both(hello=hello, kind=kind) as pair:
@@ -575,7 +575,7 @@ async def test_a_node_that_breaks_the_protocol_loses_its_calls(kind: Any) -> Non
 
 @each_transport
 async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
-    """A connection without a sign of life is given up: no ping is answered, while the call has all the time it wants."""
+    """A silent connection is given up: no ping is acknowledged, while the call has all the time it wants."""
     monkeypatch.setattr(connection_state, "PING_TIMEOUT_SECONDS", 0.02)
     monkeypatch.setattr(exchange, "UNREPEATABLE_GRACE_SECONDS", 0.02)
 
@@ -590,7 +590,7 @@ async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch, kind: Any) 
 
 
 @each_transport
-async def test_a_quiet_connection_that_answers_pings_is_kept(kind: Any) -> None:
+async def test_a_quiet_connection_that_acknowledges_pings_is_kept(kind: Any) -> None:
     """However long its calls take."""
     held: list[tuple[Peer, Http2Stream]] = []
 
@@ -628,11 +628,11 @@ async def test_closing_tells_what_was_sent_from_what_was_not(kind: Any) -> None:
         assert (True, False) == outcome(await pair.ask())
 
 
-# --- What a node may answer -----------------------------------------------------------------------------------------------
+# --- A node's responses --------------------------------------------------------------------------------------------------
 
 
 def replies(head: Fields, body: bytes = b"", trailers: Fields | None = None, *, cut: bool = False) -> On:
-    """Answers with whatever, in one piece or in three."""
+    """Responds with any status, in one piece or in three."""
 
     def on_complete(peer: Peer, stream: Http2Stream) -> None:
         sender = peer.http2.sender
@@ -678,10 +678,10 @@ HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
         (((*HEAD, (b"grpc-encoding", b"br")), frame_message(b"x"), OK_TRAILERS), OutcomeUnknown, "br"),
     ],
 )
-async def test_whatever_is_answered_has_a_meaning(
+async def test_every_response_has_a_meaning(
     reply: tuple[Any, ...], expected: type[Exception], says: str, cut: bool
 ) -> None:
-    """Statuses, with and without a message before; proxies' pages; what is no answer at all. Only who says that the request was
+    """Statuses, with and without a message before; proxies' pages; what is no response at all. Only who says that the request was
     not let in is believed to have done nothing."""
     async with both(replies(*reply, cut=cut)) as pair:
         failure = await pair.ask()
@@ -701,8 +701,8 @@ async def test_a_head_that_is_all_there_is_may_come_again() -> None:
 
 
 @each_transport
-async def test_good_trailers_mend_no_bad_head(kind: Any) -> None:
-    """Also where they have ended a good answer before."""
+async def test_good_trailers_do_not_excuse_bad_headers(kind: Any) -> None:
+    """Also where they have ended a good response before."""
     heads = [HEAD, HEAD, HEAD, ((b":status", b"500"),)]
 
     def on_complete(peer: Peer, event: HeadersReceived | DataReceived) -> None:
@@ -717,7 +717,7 @@ async def test_good_trailers_mend_no_bad_head(kind: Any) -> None:
 
 
 @each_transport
-async def test_answers_may_be_compressed(kind: Any) -> None:
+async def test_responses_may_be_compressed(kind: Any) -> None:
     """Nobody is asked to, but some proxies do."""
     packed = gzip.compress(b"answer" * 100)
     body = b"\1" + len(packed).to_bytes(4, "big") + packed
@@ -781,7 +781,7 @@ async def test_a_response_that_is_none_ends_the_stream_for_its_writer_as_well() 
         found.peer.flush()
         assert await found.stream.read() is None
         assert WHO_KNOWS == outcome(found.stream.failure)
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             assert not await found.writing
 
 
@@ -809,7 +809,7 @@ async def test_a_reader_that_does_not_read_holds_the_node_up() -> None:
         assert (count, None) == (responses, stream.failure)
 
 
-async def test_a_pipeline_ends_when_an_answer_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     """The write may have been applied: nobody knows how far it came."""
     monkeypatch.setattr(pipeline_state, "GRACE_SECONDS", 0.0)
 
@@ -860,7 +860,7 @@ print("grpc" in sys.modules)
             stderr=subprocess.PIPE,
             cwd=TOP,
         )
-        said, complained = await asyncio.wait_for(process.communicate(), PATIENCE_SECONDS)
+        said, complained = await asyncio.wait_for(process.communicate(), TIMEOUT_SECONDS)
     assert ("DEADLINE_EXCEEDED\nDEADLINE_EXCEEDED\nFalse\n", "", 0) == (
         said.decode(),
         complained.decode(),

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from raftcache import AsyncClient, Client
 
 ENDPOINTS, KEY, TRANSPORT = sys.argv[1:]
-PATIENCE_SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 
-rc = Client(ENDPOINTS, timeout=PATIENCE_SECONDS, transport=TRANSPORT)  # type: ignore[arg-type] # the test names it
-async_rc = AsyncClient(ENDPOINTS, timeout=PATIENCE_SECONDS, transport=TRANSPORT)  # type: ignore[arg-type]
+rc = Client(ENDPOINTS, timeout=TIMEOUT_SECONDS, transport=TRANSPORT)  # type: ignore[arg-type] # the test names it
+async_rc = AsyncClient(ENDPOINTS, timeout=TIMEOUT_SECONDS, transport=TRANSPORT)  # type: ignore[arg-type]
 
 
 def in_child(work: Callable[[], None]) -> None:
@@ -30,7 +30,7 @@ def in_child(work: Callable[[], None]) -> None:
             os._exit(1)
         sys.stdout.flush()
         os._exit(0)
-    give_up = time.monotonic() + PATIENCE_SECONDS
+    give_up = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < give_up:
         done, status = os.waitpid(child, os.WNOHANG)
         if done:

@@ -46,12 +46,12 @@ def header(shard: int = 1, revision: int = 5, leader: str = "", epoch: int = 0) 
     return types_pb2.ResponseHeader(shard=shard, index=9, revision=revision, leader_address=leader, epoch=epoch)
 
 
-def put_answer(shard: int = 1, revision: int = 5) -> kv_pb2.PutResponse:
+def put_response(shard: int = 1, revision: int = 5) -> kv_pb2.PutResponse:
     """Returns the response to a put that succeeded."""
     return kv_pb2.PutResponse(header=header(shard, revision), succeeded=True)
 
 
-def get_answer(value: bytes = b"v", shard: int = 1) -> kv_pb2.GetResponse:
+def get_response(value: bytes = b"v", shard: int = 1) -> kv_pb2.GetResponse:
     """Returns the response to a get that found `value`."""
     entry = types_pb2.KeyEntry(key=b"k", value=value, version=1, create_revision=3, mod_revision=5)
     return kv_pb2.GetResponse(header=header(shard), entry=entry)
@@ -77,7 +77,7 @@ class Scripted:
         self.answers = list(answers)
         self.table: Answer = table()
         self.open_session: Answer = None
-        """What OpenSession is answered; None: session 100, 101, ..."""
+        """The response to OpenSession; None: session 100, 101, ..."""
         self.calls: list[ClientCall] = []
         """Without those for the shard map."""
         self.pauses: list[float] = []

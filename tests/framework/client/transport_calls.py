@@ -9,11 +9,11 @@ from raftcache.client.model.options import ClientOptions
 from raftcache.v1 import kv_pb2
 
 METHOD = UnaryMethod("/raftcache.v1.KvService/Get", bytes)
-"""Answers are bytes here."""
-PATIENCE_SECONDS = 30.0
+"""Responses are bytes here."""
+TIMEOUT_SECONDS = 30.0
 
 
-def call(endpoint: str, *, seconds: float = PATIENCE_SECONDS, key: bytes = b"k") -> ClientCall:
+def call(endpoint: str, *, seconds: float = TIMEOUT_SECONDS, key: bytes = b"k") -> ClientCall:
     """A request."""
     return ClientCall(endpoint, METHOD, kv_pb2.GetRequest(key=key), seconds)
 

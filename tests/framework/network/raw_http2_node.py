@@ -13,7 +13,7 @@ from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Event, Http2Stream, StreamReset
 
 OK_BODY = b"answer"
-PATIENCE_SECONDS = 30.0
+TIMEOUT_SECONDS = 30.0
 
 
 class Peer(asyncio.Protocol):
@@ -102,7 +102,7 @@ def when_complete(do: Callable[[Peer, Http2Stream], None]) -> On:
 
 async def until(condition: Callable[[], object]) -> None:
     """Waits until `condition()` is true. This event loop or another thread may make it so."""
-    async with asyncio.timeout(PATIENCE_SECONDS):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while not condition():  # noqa: ASYNC110 # conditions are about whatever objects
             await asyncio.sleep(0.001)
 
