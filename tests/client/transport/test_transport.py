@@ -444,7 +444,7 @@ async def test_a_call_that_leaves_after_its_end_may_have_had_an_effect(how: str)
         assert started.stream is not None
         match how:
             case "the client is closed":
-                connection.leave()
+                connection.close()
             case "the node breaks HTTP/2":
                 connection.data_received(frames.frame(frames.DATA, 0, 0, b"x"))
             case _:
